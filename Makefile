@@ -1,4 +1,4 @@
-# `make help` lists the commands; README.md and docs/development.md explain them.
+# `make help` lists the commands; README.md and docs/how-to/development.md explain them.
 PYTHON := .venv/bin/python
 SEEDS ?= 200
 N ?= 3
@@ -21,45 +21,54 @@ JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-headless-shell fonts-dejavu-core \
 	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl $(JDBC_PACKAGES)
 
-.PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests decay histories harm failover soak bench \
-	analytics coordination leases django-suite sql-random sql-logic sql-django tpcc tpch drill reset fresh image venv \
-	packages protocol-fuzz large-dump psycopg-suite sql-suites
+.PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
+	noisy-neighbor failover soak bench analytics coordination leases django-suite sql-random sql-logic sql-django \
+	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump psycopg-suite sql-suites
 
 help:
-	@echo "make up            start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
-	@echo "make compiled      compile the nodes for their next start; needs gcc and python3-dev"
-	@echo "make demo          run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
-	@echo "make analytics     compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
-	@echo "make test          check a commit as CI does, in about ten minutes; installs what the tests need"
-	@echo "make test-long     run load, long fault runs, full matrices, mutants, compiled nodes and the image, within an hour"
-	@echo "make fuzz          search for bugs with fresh seeds (MINUTES=10)"
-	@echo "make check         check style, types, house rules and the docs"
-	@echo "make sim           run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
-	@echo "make kill          move money while nodes are killed (N=3 rounds)"
-	@echo "make atomic-kill   run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
-	@echo "make django-tests  run Django's own transaction tests with distributed_atomic in place of atomic"
-	@echo "make django-suite  run Django's own test suite on txstore.backend, or some of it (MODULES=\"basic lookup\")"
-	@echo "make psycopg-suite run psycopg's own test suite against the SQL server (SOURCE=its checkout)"
-	@echo "make decay         move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
-	@echo "make histories     run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
-	@echo "make harm          run 32 attackers for a minute, and measure what others notice (ONLY=log_ins,wounds EACH=1)"
-	@echo "make leases        pause holders of a lock, and kill the beat that leads (ARGS=\"--pauses 200 --kills 50\")"
-	@echo "make failover      measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
-	@echo "make drill         cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
-	@echo "make soak          check that memory and disk use stay flat under full load (MINUTES=30)"
-	@echo "make sql-random    compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
-	@echo "make sql-suites    compare with PostgreSQL on its own regression and isolation suites (FILES=\"join nowait\")"
-	@echo "make sql-logic     run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
-	@echo "make sql-django    replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
-	@echo "make protocol-fuzz send malformed messages to the SQL server (ROUNDS=100000)"
-	@echo "make large-dump    move a million rows in and out with pg_dump and pg_restore (ARGS=\"--rows 100000\")"
-	@echo "make tpcc          run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
-	@echo "make tpch          compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
-	@echo "make bench         run the benchmarks, side by side with PostgreSQL"
-	@echo "make coordination  measure locks and notifications beside etcd and ZooKeeper; needs root to install them"
-	@echo "make reset         delete the home and its data, after asking"
-	@echo "make fresh         run make up and make test in a new Debian root; needs root and debootstrap"
-	@echo "make image         build and run the files in docker/ without Docker; needs root and debootstrap"
+	@echo "Every day:"
+	@echo "make up             start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
+	@echo "make demo           run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
+	@echo "make check          check style, types, house rules and the docs"
+	@echo "make test           check a commit as CI does, in about ten minutes; installs what the tests need"
+	@echo "make reset          delete the data directory, after asking"
+	@echo
+	@echo "Examples and benchmarks:"
+	@echo "make compiled       compile the nodes for their next start; needs gcc and python3-dev"
+	@echo "make analytics      compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
+	@echo "make bench          run the benchmarks, side by side with PostgreSQL"
+	@echo "make coordination   measure locks and notifications beside etcd and ZooKeeper; needs root to install them"
+	@echo "make tpcc           run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
+	@echo "make tpch           compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
+	@echo
+	@echo "Longer tests:"
+	@echo "make test-long      run load, long fault runs, full matrices, mutants, compiled nodes and the image, within an hour"
+	@echo "make fuzz           search for bugs with fresh seeds (MINUTES=10)"
+	@echo "make sim            run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
+	@echo "make protocol-fuzz  send malformed messages to the SQL server (ROUNDS=100000)"
+	@echo "make large-dump     move a million rows in and out with pg_dump and pg_restore (ARGS=\"--rows 100000\")"
+	@echo "make fresh          run make up and make test in a new Debian root; needs root and debootstrap"
+	@echo "make image          build and run the files in docker/ without Docker; needs root and debootstrap"
+	@echo
+	@echo "Fault injection:"
+	@echo "make kill           move money while nodes are killed (N=3 rounds)"
+	@echo "make atomic-kill    run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
+	@echo "make failover       measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
+	@echo "make histories      run the self-check's workloads under faults, and check their histories (ROUNDS=10)"
+	@echo "make leases         pause holders of a lock, and kill the beat that leads (ARGS=\"--pauses 200 --kills 50\")"
+	@echo "make chaos          move money while disks, clocks, credentials and connections fail (MINUTES=10); needs root"
+	@echo "make drill          cause six faults under load, and show what reports each first (ARGS=\"--steady 60\"); needs root"
+	@echo "make noisy-neighbor run 32 attackers for a minute, and measure what others notice (ONLY=logins,wounds EACH=1)"
+	@echo "make soak           check that memory and disk use stay flat under full load (MINUTES=30)"
+	@echo
+	@echo "Compatibility with PostgreSQL and Django:"
+	@echo "make sql-random     compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
+	@echo "make sql-suites     compare with PostgreSQL on its own regression and isolation suites (FILES=\"join nowait\")"
+	@echo "make sql-logic      run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
+	@echo "make sql-django     replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
+	@echo "make django-suite   run Django's own test suite on txstore.backend, or some of it (MODULES=\"basic lookup\")"
+	@echo "make django-tests   run Django's own transaction tests with distributed_atomic in place of atomic"
+	@echo "make psycopg-suite  run psycopg's own test suite against the SQL server (SOURCE=its checkout)"
 
 # This is separate from `venv`, so that `manage.py` is a direct child of make and gets its signals.
 up: venv
@@ -68,7 +77,7 @@ up: venv
 compiled: venv
 	@nice $(PYTHON) -m nodes.compile
 
-# The demo uses the cluster that `make up` started on the same home.
+# The demo uses the cluster that `make up` started on the same data directory.
 demo: venv
 	@$(PYTHON) manage.py demo $(ARGS)
 
@@ -104,6 +113,7 @@ fuzz: packages venv
 check: venv
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
+	.venv/bin/lint-imports --no-cache
 	$(PYTHON) -m pytest -q tests/static
 	$(PYTHON) -m mypy
 
@@ -112,14 +122,14 @@ sim: venv
 	$(PYTHON) -m tests.sim --seeds $(SEEDS)
 
 kill: venv
-	$(PYTHON) -m tests.e2e.kill --rounds $(N)
+	$(PYTHON) -m tests.e2e.faults.kill --rounds $(N)
 
 atomic-kill: ROUNDS = 25
 atomic-kill: packages venv
-	$(PYTHON) -m tests.e2e.atomic_kill --rounds $(ROUNDS)
+	$(PYTHON) -m tests.e2e.databases.atomic_kill --rounds $(ROUNDS)
 
 django-tests: packages venv
-	$(PYTHON) -m tests.e2e.atomic_django
+	$(PYTHON) -m tests.e2e.databases.atomic_django
 
 django-suite: compiled
 	$(PYTHON) -m tests.pgwire.django_suite $(MODULES)
@@ -127,31 +137,31 @@ django-suite: compiled
 psycopg-suite: venv
 	$(PYTHON) -m tests.pgwire.psycopg_suite $(SOURCE)
 
-decay: MINUTES = 10
-decay: packages venv
-	$(PYTHON) -m tests.e2e.decay --minutes $(MINUTES)
+chaos: MINUTES = 10
+chaos: packages venv
+	$(PYTHON) -m tests.e2e.faults.chaos --minutes $(MINUTES)
 
 leases: venv
-	$(PYTHON) -m tests.e2e.leases $(ARGS)
+	$(PYTHON) -m tests.e2e.faults.leases $(ARGS)
 
 histories: ROUNDS = 10
 histories: venv
-	$(PYTHON) -m tests.e2e.histories --rounds $(ROUNDS)
+	$(PYTHON) -m tests.e2e.faults.histories --rounds $(ROUNDS)
 
 # ONLY is a comma-separated list of attacks. EACH=1 runs them one at a time.
-harm: compiled
-	$(PYTHON) -m tests.e2e.harm $(if $(ONLY),--only $(ONLY)) $(if $(EACH),--each) $(ARGS)
+noisy-neighbor: compiled
+	$(PYTHON) -m tests.e2e.noisy_neighbor $(if $(ONLY),--only $(ONLY)) $(if $(EACH),--each) $(ARGS)
 
 # By default, ten minutes of full load follow the rounds.
 failover: MINUTES = 10
 failover: venv
-	$(PYTHON) -m tests.e2e.failover --rounds $(ROUNDS) --minutes $(MINUTES)
+	$(PYTHON) -m tests.e2e.faults.failover --rounds $(ROUNDS) --minutes $(MINUTES)
 
 drill: packages venv
 	$(PYTHON) -m tests.e2e.drill $(ARGS)
 
 soak: venv
-	$(PYTHON) -m tests.e2e.soak --minutes $(MINUTES)
+	$(PYTHON) -m tests.e2e.faults.soak --minutes $(MINUTES)
 
 sql-random: COUNT = 100000
 sql-random: venv

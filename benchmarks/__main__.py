@@ -3,8 +3,8 @@
 It uses the Python client, REST and the SQL server, and also measures idle cost and startup time.
 
 In each round, every subject starts in a new directory, is loaded, and is measured with each number of clients. Subjects
-with a bar then run side by side with their peer (`pairs.py`), each with its best number of clients. The command prints
-a table and the bars of `report.py`, writes a JSON file, and exits with 1 if a bar is missed.
+with a target then run side by side with their peer (`pairs.py`), each with its best number of clients. The command
+prints a table and the targets of `report.py`, writes a JSON file, and exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from typing import Any, Protocol
 
 from benchmarks import (
     atomic,
-    clients,
     contended,
     drivers,
-    facts,
     footprint,
+    loadgen,
     loading,
+    machine,
     pairs,
     postgres,
     queries,
     report,
     rest,
-    starts,
+    startup,
     store,
 )
 
 ROWS, BALANCE = 100_000, 1_000
-OUR_CLIENTS, PEER_CLIENTS, ONE_WIDTH = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
+OUR_CLIENTS, PEER_CLIENTS, FIXED_CLIENTS = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
 
 
 class Subject(Protocol):
@@ -61,31 +61,31 @@ class Subject(Protocol):
 
 
 SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
-    "txstore-1": (lambda directory, multiplexed: store.Store(directory, 1, multiplexed), OUR_CLIENTS),
-    "txstore-3": (lambda directory, multiplexed: store.Store(directory, 3, multiplexed), OUR_CLIENTS),
-    report.PEER: (lambda directory, _: postgres.Servers(directory), PEER_CLIENTS),
-    "rest-txstore": (lambda directory, _: rest.RestStore(directory), ONE_WIDTH),
+    "txstore-1": (lambda directory, multiplexed: store.ClusterSubject(directory, 1, multiplexed), OUR_CLIENTS),
+    "txstore-3": (lambda directory, multiplexed: store.ClusterSubject(directory, 3, multiplexed), OUR_CLIENTS),
+    report.PEER: (lambda directory, _: postgres.TwoPhaseSubject(directory), PEER_CLIENTS),
+    "rest-txstore": (lambda directory, _: rest.RestSubject(directory), FIXED_CLIENTS),
     report.REST_PEER: (
-        lambda directory, _: rest.RestPeer(directory, postgres.Servers(directory / "servers")),
-        ONE_WIDTH,
+        lambda directory, _: rest.RestPeer(directory, postgres.TwoPhaseSubject(directory / "servers")),
+        FIXED_CLIENTS,
     ),
-    "rest-nothing": (lambda directory, _: rest.RestPeer(directory, None), ONE_WIDTH),
-    "interactive-1": (lambda directory, _: store.Store(directory, 1, False, "interactive"), ONE_WIDTH),
-    "contended-1": (lambda directory, _: store.Store(directory, 1, False, "contended"), ONE_WIDTH),
-    "contended-3": (lambda directory, _: store.Store(directory, 3, False, "contended"), ONE_WIDTH),
-    report.HOT_PEER: (lambda directory, _: contended.Serializable(directory), ONE_WIDTH),
-    "atomic-3": (lambda directory, _: atomic.Atomic(directory), (1, *ONE_WIDTH)),
-    report.ATOMIC_PEER: (lambda directory, _: atomic.Peer(directory), (1, *ONE_WIDTH)),
-    "reads-3": (lambda directory, _: queries.Reads(directory), (1, 16, 64)),
-    report.READ_PEER: (lambda directory, _: queries.PeerReads(directory), (1, 2, 16)),
-    "sql-transfers": (lambda directory, _: drivers.Sql(directory, drivers.TRANSFERS), ONE_WIDTH),
-    "standby-transfers": (lambda directory, _: drivers.Replicated(directory, drivers.TRANSFERS), ONE_WIDTH),
-    "sql-reads": (lambda directory, _: drivers.Sql(directory, drivers.READS), ONE_WIDTH),
-    "standby-reads": (lambda directory, _: drivers.Replicated(directory, drivers.READS), ONE_WIDTH),
+    "rest-nothing": (lambda directory, _: rest.RestPeer(directory, None), FIXED_CLIENTS),
+    "interactive-1": (lambda directory, _: store.ClusterSubject(directory, 1, False, "interactive"), FIXED_CLIENTS),
+    "contended-1": (lambda directory, _: store.ClusterSubject(directory, 1, False, "contended"), FIXED_CLIENTS),
+    "contended-3": (lambda directory, _: store.ClusterSubject(directory, 3, False, "contended"), FIXED_CLIENTS),
+    report.HOT_PEER: (lambda directory, _: contended.PostgresSubject(directory), FIXED_CLIENTS),
+    "atomic-3": (lambda directory, _: atomic.AtomicSubject(directory), (1, *FIXED_CLIENTS)),
+    report.ATOMIC_PEER: (lambda directory, _: atomic.AtomicPeer(directory), (1, *FIXED_CLIENTS)),
+    "reads-3": (lambda directory, _: queries.ReadSubject(directory), (1, 16, 64)),
+    report.READ_PEER: (lambda directory, _: queries.ReadPeer(directory), (1, 2, 16)),
+    "sql-transfers": (lambda directory, _: drivers.PgwireSubject(directory, drivers.TRANSFERS), FIXED_CLIENTS),
+    "standby-transfers": (lambda directory, _: drivers.StandbySubject(directory, drivers.TRANSFERS), FIXED_CLIENTS),
+    "sql-reads": (lambda directory, _: drivers.PgwireSubject(directory, drivers.READS), FIXED_CLIENTS),
+    "standby-reads": (lambda directory, _: drivers.StandbySubject(directory, drivers.READS), FIXED_CLIENTS),
 }
 # These measurements return named figures instead of a rate.
 FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
-    "nodes": starts.measure,
+    "nodes": startup.measure,
     "queries": queries.measure,
     "up": footprint.measure,
     "loading": loading.measure,
@@ -93,10 +93,14 @@ FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
 }
 NAMES = [*SUBJECTS, *FIGURES]
 # The key says whether the subject's nodes are compiled. Peers have None.
-CODE = {True: ", by compiled nodes", False: ", by interpreted nodes: `make compiled` makes them faster", None: ""}
+BUILD_NOTES = {
+    True: ", by compiled nodes",
+    False: ", by interpreted nodes: `make compiled` makes them faster",
+    None: "",
+}
 
 
-class Run:
+class BenchmarkRun:
     """Runs all rounds and collects `points`, `pairs`, `figures`, and facts about the `running` processes."""
 
     def __init__(self, directory: Path, options: argparse.Namespace) -> None:
@@ -106,7 +110,7 @@ class Run:
         self.figures: list[dict[str, Any]] = []
         self.running: dict[str, dict[str, Any]] = {}
 
-    def play(self) -> None:
+    def run_rounds(self) -> None:
         only = self.options.only
         for number in range(1, self.options.rounds + 1):
             for name in only:
@@ -114,12 +118,12 @@ class Run:
                     self._measure(number, name)
                 else:
                     self._read_figures(number, name)
-            for bar in report.FASTER if self.options.pairs else ():
-                if bar.subject in only and bar.peer in only:
-                    self._compare(number, bar.subject, bar.peer)
+            for target in report.RATIO_TARGETS if self.options.pairs else ():
+                if target.subject in only and target.peer in only:
+                    self._compare(number, target.subject, target.peer)
 
     def _read_figures(self, number: int, name: str) -> None:
-        with self._room(f"{name}-{number}") as directory:
+        with self._directory(f"{name}-{number}") as directory:
             figures = FIGURES[name](directory, self.options)
         self.figures.append({"round": number, "subject": name} | figures)
         print(f"round {number} {name}: {figures}", flush=True)
@@ -152,14 +156,14 @@ class Run:
         )
 
     @contextmanager
-    def _room(self, name: str) -> Iterator[Path]:
+    def _directory(self, name: str) -> Iterator[Path]:
         yield self.directory / name
         shutil.rmtree(self.directory / name, ignore_errors=True)
 
     @contextmanager
-    def _loaded(self, name: str, room: str) -> Iterator[Subject]:
+    def _loaded(self, name: str, label: str) -> Iterator[Subject]:
         """Starts and loads the subject in an empty directory. Checks at the end that no money is missing."""
-        with self._room(room) as directory:
+        with self._directory(label) as directory:
             subject = SUBJECTS[name][0](directory, self.options.multiplexed)
             try:
                 subject.start()
@@ -167,8 +171,8 @@ class Run:
                 subject.load(self.options.rows, BALANCE)
                 seconds = time.monotonic() - begun
                 self.running[name] = subject.facts()
-                code = CODE[self.running[name].get("compiled")]
-                print(f"{room}: loaded in {seconds:.1f} s{code}", flush=True)
+                code = BUILD_NOTES[self.running[name].get("compiled")]
+                print(f"{label}: loaded in {seconds:.1f} s{code}", flush=True)
                 before = subject.counters()["fsyncs"]
                 yield subject
                 _syncs_since(before, subject)
@@ -179,7 +183,7 @@ class Run:
 
     def _point(self, number: int, subject: Subject, count: int) -> None:
         before = subject.counters()["fsyncs"]
-        point = clients.measure(subject.arguments(), count, self.options.rows, self.options.seconds)
+        point = loadgen.measure(subject.arguments(), count, self.options.rows, self.options.seconds)
         syncs = _syncs_since(before, subject)
         self.points.append(
             {"round": number, "subject": subject.name, "per_second": round(point.per_second, 1), "fsyncs": syncs}
@@ -217,39 +221,39 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="must be on a real file system")
     parser.add_argument("--json", type=Path, default=Path("build/bench.json"))
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
-    parser.add_argument("--assert", dest="judge", action=argparse.BooleanOptionalAction, default=True)
+    parser.add_argument("--assert", dest="enforce", action=argparse.BooleanOptionalAction, default=True)
     return parser.parse_args()
 
 
 def main() -> int:
     options = parse()
-    facts.refuse_memory(options.directory)
+    machine.require_disk(options.directory)
     os.umask(0o022)  # PostgreSQL's user must be able to enter our directories
     directory = Path(tempfile.mkdtemp(prefix="txstore-bench-", dir=options.directory))
     directory.chmod(0o755)
-    run = Run(directory, options)
-    result: dict[str, Any] = {"at": datetime.now(UTC).isoformat(), "machine": facts.machine(directory)}
+    run = BenchmarkRun(directory, options)
+    result: dict[str, Any] = {"at": datetime.now(UTC).isoformat(), "machine": machine.describe(directory)}
     try:
-        run.play()
+        run.run_rounds()
     except BaseException:
         print(f"the data and logs of this run are kept in {directory}")
         raise
     shutil.rmtree(directory, ignore_errors=True)
     rates = report.medians(run.points)
-    judged = report.verdicts(run.pairs, run.figures)
+    verdicts = report.verdicts(run.pairs, run.figures)
     result |= {
         "rows": options.rows, "seconds": options.seconds, "rounds": options.rounds, "window": options.window,
         "multiplexed": options.multiplexed,
         "running": run.running,
-        "points": run.points, "pairs": run.pairs, "figures": run.figures, "medians": rates, "verdicts": judged,
+        "points": run.points, "pairs": run.pairs, "figures": run.figures, "medians": rates, "verdicts": verdicts,
     }  # fmt: skip
     options.json.parent.mkdir(parents=True, exist_ok=True)
     options.json.write_text(json.dumps(result, indent=2) + "\n")
     print(f"\n{report.table(run.points, rates)}\n" if rates else "")
-    for verdict in judged:
+    for verdict in verdicts:
         print(f"{'met' if verdict['met'] else 'MISSED':6}  {verdict['words']}")
     print(f"written: {options.json}")
-    return 1 if options.judge and not all(verdict["met"] for verdict in judged) else 0
+    return 1 if options.enforce and not all(verdict["met"] for verdict in verdicts) else 0
 
 
 if __name__ == "__main__":

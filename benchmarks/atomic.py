@@ -12,22 +12,22 @@ from typing import Any
 
 from benchmarks import postgres, report
 from benchmarks.postgres import CREDIT, DEBIT
-from benchmarks.store import Store
+from benchmarks.store import ClusterSubject
 from tests.support.atomic_worker import DATABASES, configure
 
 
-class Peer(postgres.Servers):
+class AtomicPeer(postgres.TwoPhaseSubject):
     name = report.ATOMIC_PEER
 
 
-class Atomic(postgres.Servers):
+class AtomicSubject(postgres.TwoPhaseSubject):
     """This subject consists of both servers and the cluster."""
 
     name, replicas = "atomic-3", 3
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory / "servers")
-        self.store = Store(directory / "nodes", self.replicas, multiplexed=False)
+        self.store = ClusterSubject(directory / "nodes", self.replicas, multiplexed=False)
 
     def start(self) -> None:
         super().start()
@@ -55,7 +55,7 @@ class Atomic(postgres.Servers):
         super().stop()
 
 
-class Transfers:
+class AtomicClient:
     """One client runs one transfer after another."""
 
     def __init__(self, rows: int, rng: Random) -> None:
@@ -81,7 +81,7 @@ class Transfers:
         """The connections belong to the thread, and end with it."""
 
 
-def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[AtomicClient]:
     """Configures Django in this process and returns its clients."""
     configure(**arguments["settings"])
-    return [Transfers(rows, Random(f"{process}-{client}")) for client in range(clients)]
+    return [AtomicClient(rows, Random(f"{process}-{client}")) for client in range(clients)]

@@ -21,9 +21,9 @@ from typing import Any
 
 from txstore.client import Cluster
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello
-from txstore.protocol.messages import AskStatus, Done, FromClient, Named, StatusIs
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo
+from txstore.protocol.messages import AttemptStarted, ExecuteResponse, FromClient, StatusRequest, StatusResponse
 from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
 
 SECRET = b"the secret of this benchmark"
@@ -31,15 +31,15 @@ TXN = "t" + "a" * 40
 REQUEST = Request([Statement("UPDATE a SET b = b - $1 WHERE id = $2", [1, 2], 1) for _ in range(2)], 10_000)
 
 
-class Node(asyncio.Protocol):
+class FakeNode(asyncio.Protocol):
     """Answers every call with Named and Done in two writes, as a node does."""
 
     codec: Codec[FromClient] = Codec(FromClient)
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
-        hello = Hello(FORMAT, NODE, 1, b"", b"i", os.urandom(NONCE_BYTES))
-        self.handshake, self.splitter = Handshake({CLIENT: SECRET}, hello, False), Splitter(MAX_HANDSHAKE_BYTES)
+        hello = PeerInfo(FORMAT, NODE, 1, b"", b"i", os.urandom(NONCE_BYTES))
+        self.handshake, self.splitter = Handshake({CLIENT: SECRET}, hello, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
 
     def data_received(self, data: bytes) -> None:
         for body in self.splitter.feed(data):
@@ -48,12 +48,13 @@ class Node(asyncio.Protocol):
                 self.splitter.limit = MAX_CLIENT_BYTES
                 continue
             message = self.codec.decode(body)
-            if isinstance(message, AskStatus):
-                self._send(StatusIs(message.number, {}))
+            if isinstance(message, StatusRequest):
+                self._send(StatusResponse(message.number, {}))
                 continue
-            self._send(Named(message.number, TXN))
+            self._send(AttemptStarted(message.number, TXN))
             asyncio.get_running_loop().call_soon(
-                self._send, Done(message.number, Reply(TXN, COMMITTED, 77, 1, ["s1", "s2"], [Result(row_count=1)] * 2))
+                self._send,
+                ExecuteResponse(message.number, Reply(TXN, COMMITTED, 77, 1, ["s1", "s2"], [Result(row_count=1)] * 2)),
             )
 
     def _send(self, message: Any) -> None:
@@ -65,7 +66,7 @@ def serve(pipe: Pipe) -> None:
     import uvloop
 
     async def run() -> None:
-        server = await asyncio.get_running_loop().create_server(Node, "127.0.0.1", 0)
+        server = await asyncio.get_running_loop().create_server(FakeNode, "127.0.0.1", 0)
         pipe.send(server.sockets[0].getsockname()[1])
         await asyncio.Event().wait()
 
@@ -77,12 +78,12 @@ def blocking(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
     with Cluster.connect(addresses, secret=SECRET) as cluster:
         counts, over = [0] * threads, threading.Event()
 
-        def work(place: int) -> None:
+        def work(index: int) -> None:
             while not over.is_set():
                 cluster.submit(REQUEST)
-                counts[place] += 1
+                counts[index] += 1
 
-        workers = [threading.Thread(target=work, args=(place,)) for place in range(threads)]
+        workers = [threading.Thread(target=work, args=(index,)) for index in range(threads)]
         for worker in workers:
             worker.start()
         time.sleep(0.5)
@@ -100,7 +101,7 @@ def awaited(addresses: str, tasks: int, seconds: float) -> tuple[int, float]:
     from txstore.client import aio
 
     async def run() -> tuple[int, float]:
-        async with aio.Cluster.connect(addresses, secret=SECRET) as cluster:
+        async with aio.AsyncCluster.connect(addresses, secret=SECRET) as cluster:
             count, is_over = 0, False
 
             async def work() -> None:
@@ -135,11 +136,11 @@ def main() -> None:
     addresses = f"127.0.0.1:{ours.recv()}"
     forms: dict[str, Callable[[str, int, float], tuple[int, float]]] = {"blocking": blocking, "awaited": awaited}
     for name, form in forms.items():
-        for width in map(int, options.threads.split(",")):
+        for concurrency in map(int, options.threads.split(",")):
             if options.form in (name, "both"):
-                calls, cpu = form(addresses, width, options.seconds)
+                calls, cpu = form(addresses, concurrency, options.seconds)
                 cost, rate = cpu / calls * 1e6, calls / options.seconds
-                print(f"{name:9} {width:4}: {cost:6.1f} us CPU a call, {rate:7.0f} calls/s")
+                print(f"{name:9} {concurrency:4}: {cost:6.1f} us CPU a call, {rate:7.0f} calls/s")
     node.terminate()
 
 

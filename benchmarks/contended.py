@@ -15,24 +15,24 @@ import psycopg
 from psycopg.errors import DeadlockDetected, SerializationFailure
 
 from benchmarks import report
-from benchmarks.postgres import CREDIT, DEBIT, Server, count_money, fill, settings_of, syncs_of
+from benchmarks.postgres import CREDIT, DEBIT, PostgresServer, fill, settings_of, syncs_of, total_balance
 
-HOT = 10
+HOT_ACCOUNTS = 10
 
 
 def draw_hot(rng: Random) -> tuple[int, int]:
     """Returns (source, target)."""
-    source, target = rng.sample(range(1, HOT + 1), 2)
+    source, target = rng.sample(range(1, HOT_ACCOUNTS + 1), 2)
     return source, target
 
 
-class Serializable:
+class PostgresSubject:
     """This subject is one server with all accounts."""
 
     name, replicas, is_durable = report.HOT_PEER, 1, True
 
     def __init__(self, directory: Path) -> None:
-        self.server = Server(directory / "p1")
+        self.server = PostgresServer(directory / "p1")
 
     def start(self) -> None:
         self.server.start()
@@ -41,7 +41,7 @@ class Serializable:
         fill(self.server, range(1, rows + 1), balance)
 
     def total(self) -> int:
-        return count_money([self.server])
+        return total_balance([self.server])
 
     def facts(self) -> dict[str, Any]:
         return settings_of([self.server]) | {"isolation": "serializable"}
@@ -59,7 +59,7 @@ class Serializable:
         self.server.stop()
 
 
-class Transfers:
+class SqlClient:
     """One client runs one transfer after another, and retries each until it commits."""
 
     def __init__(self, connection: psycopg.Connection[Any], draw: Callable[[], tuple[int, int]]) -> None:
@@ -68,11 +68,11 @@ class Transfers:
     def transfer(self) -> None:
         source, target = self.draw()
         attempts = 1
-        while not self._moved(source, target):
+        while not self._try_transfer(source, target):
             attempts += 1
         self.most_attempts = max(self.most_attempts, attempts)
 
-    def _moved(self, source: int, target: int) -> bool:
+    def _try_transfer(self, source: int, target: int) -> bool:
         try:
             with self.connection.transaction():
                 for account in sorted((source, target)):
@@ -88,10 +88,10 @@ class Transfers:
         self.connection.close()
 
 
-def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    def client(rng: Random) -> Transfers:
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[SqlClient]:
+    def client(rng: Random) -> SqlClient:
         connection = psycopg.connect(arguments["dsn"])
         connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
-        return Transfers(connection, lambda: draw_hot(rng))
+        return SqlClient(connection, lambda: draw_hot(rng))
 
     return [client(Random(f"{process}-{number}")) for number in range(clients)]

@@ -1,4 +1,4 @@
-"""Makes days on which the learned baselines can be measured (docs/history.md).
+"""Makes days on which the learned baselines can be measured (docs/explanation/history.md).
 
     python -m benchmarks.days synthetic
     python -m benchmarks.days record FOLDER [--days 4] [--minutes 28]
@@ -23,10 +23,10 @@ import django
 from django.core.management import call_command
 from rich.console import Console
 
-from monitoring.history import measure, series
+from monitoring.history import backtest, series
 from monitoring.history.baseline import DAY
-from monitoring.metrics.window import Window
-from tests.support.cluster import served
+from monitoring.promql import Window
+from tests.support.cluster import running_cluster
 from tests.support.load import ACCOUNTS, DEBIT, open_bank, transfer
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -63,11 +63,11 @@ def _poisson(mean: float, rng: Random) -> int:
     return count
 
 
-def score_synthetic(kind: str, count: int) -> measure.Score:
+def score_synthetic(kind: str, count: int) -> backtest.Score:
     """Counts alarms on days 9 to 14 of `count` series, and doubles each at 10:00 on day 15."""
     made = (synthetic(kind, Random()) for _ in range(count))
-    scores = (measure.score(each, range(8 * DAY, 14 * DAY), floor=0, trials=[14 * DAY + 600]) for each in made)
-    return sum(scores, measure.Score())
+    scores = (backtest.score(each, range(8 * DAY, 14 * DAY), min_change=0, trials=[14 * DAY + 600]) for each in made)
+    return sum(scores, backtest.Score())
 
 
 def record(client: Cluster, count: int, minute_s: float) -> list[series.Values]:
@@ -93,11 +93,11 @@ def _drive(client: Cluster, began: float, count: int, minute_s: float) -> None:
             time.sleep(rng.expovariate(REQUESTS_A_SECOND * load_at(minute)))
 
 
-def _request(client: Cluster, lot: float, source: int, target: int) -> None:
+def _request(client: Cluster, roll: float, source: int, target: int) -> None:
     with suppress(StoreError):
-        if lot < 0.35:
+        if roll < 0.35:
             transfer(client, source, target)
-        elif lot < 0.6:
+        elif roll < 0.6:
             client.execute(DEBIT, [10**9, source])  # an overdraft, which is aborted
         else:
             client.query("SELECT balance FROM accounts WHERE id = $1", [source])
@@ -111,8 +111,8 @@ def prepare(folder: Path) -> None:
     call_command("migrate", verbosity=0)
 
 
-def keep(minutes: list[series.Values]) -> None:
-    """Stores the minutes as the history of the home, ending now, and measures the baselines on it."""
+def save(minutes: list[series.Values]) -> None:
+    """Stores the minutes as the history of the data directory, ending now, and measures the baselines on it."""
     from monitoring.history import store
 
     with django.db.transaction.atomic():
@@ -123,23 +123,23 @@ def keep(minutes: list[series.Values]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = parser.add_subparsers(dest="verb", required=True)
-    verbs.add_parser("synthetic")
-    recorder = verbs.add_parser("record")
+    subcommands = parser.add_subparsers(dest="subcommand", required=True)
+    subcommands.add_parser("synthetic")
+    recorder = subcommands.add_parser("record")
     recorder.add_argument("folder", type=Path)
     recorder.add_argument("--days", type=int, default=4, choices=range(3, 15))
     recorder.add_argument("--minutes", type=float, default=28, help="how long the recording really takes")
-    wish = parser.parse_args()
-    if wish.verb == "synthetic":
-        Console().print(measure.table({kind: score_synthetic(kind, 25) for kind in KINDS}))
+    options = parser.parse_args()
+    if options.subcommand == "synthetic":
+        Console().print(backtest.table({kind: score_synthetic(kind, 25) for kind in KINDS}))
         return
-    if wish.folder.exists():
-        parser.error(f"{wish.folder} exists already; name a new folder")
-    prepare(wish.folder.resolve())
-    with served(wish.folder.resolve() / "cluster") as cluster, cluster.client() as client:
+    if options.folder.exists():
+        parser.error(f"{options.folder} exists already; name a new folder")
+    prepare(options.folder.resolve())
+    with running_cluster(options.folder.resolve() / "cluster") as cluster, cluster.client() as client:
         open_bank(client)
-        minutes = record(client, wish.days * DAY, wish.minutes * 60 / (wish.days * DAY))
-    keep(minutes)
+        minutes = record(client, options.days * DAY, options.minutes * 60 / (options.days * DAY))
+    save(minutes)
 
 
 if __name__ == "__main__":

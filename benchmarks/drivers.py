@@ -13,12 +13,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import psutil
 import psycopg
 from psycopg.conninfo import make_conninfo
 
 from benchmarks import contended, store
 from benchmarks.postgres import Standby
-from tests.support.processes import memory_kb
 from tests.support.sql_server import SqlServer
 
 TRANSFERS, READS = "transfers", "reads"
@@ -27,7 +27,7 @@ CONNECTIONS = 1_000
 _MODULES = {TRANSFERS: "drivers", READS: "queries"}  # these have the clients
 
 
-class Sql(store.Store):
+class PgwireSubject(store.ClusterSubject):
     """This subject is a cluster with three replicas, and its SQL server. `work` is TRANSFERS or READS."""
 
     def __init__(self, directory: Path, work: str) -> None:
@@ -54,7 +54,7 @@ class Sql(store.Store):
             super().stop()
 
 
-class Replicated(contended.Serializable):
+class StandbySubject(contended.PostgresSubject):
     """This subject is the peer. Its clients use PostgreSQL's default isolation level."""
 
     replicas = 2
@@ -82,9 +82,9 @@ class Replicated(contended.Serializable):
         self.standby.stop()
 
 
-def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[contended.Transfers]:
-    def client(rng: Random) -> contended.Transfers:
-        return contended.Transfers(psycopg.connect(arguments["dsn"]), lambda: store.draw_accounts(rows, rng))
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[contended.SqlClient]:
+    def client(rng: Random) -> contended.SqlClient:
+        return contended.SqlClient(psycopg.connect(arguments["dsn"]), lambda: store.draw_accounts(rows, rng))
 
     return [client(Random(f"{process}-{number}")) for number in range(clients)]
 
@@ -92,13 +92,14 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Opens connections that each read one row and stay. Returns their number (`open`), and by how many kB each makes
     the SQL server grow (`idle_kb`)."""
-    subject, count = Sql(directory, READS), min(CONNECTIONS, options.rows)
+    subject, count = PgwireSubject(directory, READS), min(CONNECTIONS, options.rows)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with ExitStack() as stack:
         stack.callback(subject.stop)
         subject.start()
         subject.load(count, balance=1)
-        before = memory_kb(subject.server.process.pid, "VmRSS")
+        process = psutil.Process(subject.server.process.pid)
+        before = process.memory_info().rss
         for id in range(1, count + 1):
             stack.enter_context(subject.server.connect()).execute("SELECT balance FROM accounts WHERE id = %s", [id])
-        return {"open": count, "idle_kb": round((memory_kb(subject.server.process.pid, "VmRSS") - before) / count, 1)}
+        return {"open": count, "idle_kb": round((process.memory_info().rss - before) / 1024 / count, 1)}

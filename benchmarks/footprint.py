@@ -1,4 +1,4 @@
-"""Measures the idle cost of `up` with the accounts loaded, and how soon `make up` is ready on that home.
+"""Measures the idle cost of `up` with the accounts loaded, and how soon `make up` is ready on that data directory.
 
 Memory is the Pss after the idle time. CPU is the sum over the nodes while all health checks run, except for the canary,
 which is a transaction.
@@ -16,24 +16,26 @@ import time
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from benchmarks import processes
 from benchmarks.store import NODES, SHARDS, fill
 from tests.support.cluster import ROOT, free_ports
 from txstore.client import Cluster
-from txstore.server.config.home import Home
-from txstore.server.launcher.up import is_free, missing
+from txstore.server.config.data_dir import DataDir
+from txstore.server.launcher.up import is_free, not_ready_reason
 
 BALANCE = 1_000
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 CANARY_S = 10.0  # beat needs this long to see that the canary is off and to finish its last run
 
 
-class Up:
-    """Runs `up` with `directory` as its home."""
+class LauncherProcess:
+    """Runs `up` with `directory` as its data directory."""
 
     def __init__(self, directory: Path) -> None:
-        self.home = Home(directory)
-        first, self.web_port = _free_row(NODES), free_ports(1)[0]
+        self.data_dir = DataDir(directory)
+        first, self.web_port = _free_port_range(NODES), free_ports(1)[0]
         self.environment = {
             **os.environ, "TXSTORE_HOME": str(directory), "TXSTORE_WEB_PORT": str(self.web_port),
             "TXSTORE_NODE_PORT": str(first), "TXSTORE_NODES": str(NODES), "TXSTORE_SHARDS": str(SHARDS),
@@ -47,21 +49,22 @@ class Up:
         self._process = subprocess.Popen(
             command, cwd=ROOT, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
         )
-        while missing(self.web_port, timeout_s=2.0):
-            if self._process.poll() is not None or time.monotonic() - begun > PATIENCE_S:
-                raise RuntimeError(f"{' '.join(command)} is not ready; see {self.home.path}")
+        while not_ready_reason(self.web_port, timeout_s=2.0):
+            if self._process.poll() is not None or time.monotonic() - begun > TIMEOUT_S:
+                raise RuntimeError(f"{' '.join(command)} is not ready; see {self.data_dir.path}")
             time.sleep(0.02)
         return time.monotonic() - begun
 
     def processes(self) -> dict[str, list[int]]:
         """Returns the pids of each program: supervisor, n1 …, web, pgwire, worker and beat."""
-        supervisor = int(self.home.pid_file.read_text())
+        supervisor = int(self.data_dir.pid_file.read_text())
         found = {"supervisor": [supervisor]}
-        for child in processes.children(supervisor):
-            name = re.search(r"nodes/(n\d+)/config|txstore\.(web|pgwire)|\b(worker|beat)\b", processes.command(child))
+        for child in psutil.Process(supervisor).children():
+            command = " ".join(child.cmdline())
+            name = re.search(r"nodes/(n\d+)/config|txstore\.server\.(web|pgwire)|\b(worker|beat)\b", command)
             if name is None:
-                raise RuntimeError(f"up runs an unknown program: {processes.command(child)}")
-            found[str(name[name.lastindex or 0])] = processes.family(child)
+                raise RuntimeError(f"up runs an unknown program: {command}")
+            found[str(name[name.lastindex or 0])] = processes.process_tree(child.pid)
         return found
 
     def without_canary(self) -> None:
@@ -73,16 +76,16 @@ class Up:
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:
-            os.kill(int(self.home.pid_file.read_text()), signal.SIGTERM)
-            self._process.wait(PATIENCE_S)
+            os.kill(int(self.data_dir.pid_file.read_text()), signal.SIGTERM)
+            self._process.wait(TIMEOUT_S)
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns `nodes_mb`, `all_mb`, each program's `mb` (10^6 bytes of Pss), the nodes' `cpu_percent` and `ready_s`."""
-    up = Up(directory)
+    up = LauncherProcess(directory)
     try:
         up.start([sys.executable, "manage.py", "up"])
-        with Cluster.connect(",".join(up.home.node_addresses()), secret=up.home.cluster_secret()) as cluster:
+        with Cluster.connect(",".join(up.data_dir.node_addresses()), secret=up.data_dir.cluster_secret()) as cluster:
             fill(cluster, options.rows, BALANCE)
         time.sleep(options.idle_seconds)
         found = up.processes()
@@ -104,7 +107,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-def _free_row(count: int) -> int:
+def _free_port_range(count: int) -> int:
     """Returns the first of `count` consecutive ports that are free right now."""
     while True:
         first = free_ports(1)[0]

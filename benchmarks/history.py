@@ -16,7 +16,7 @@ from statistics import median
 
 from monitoring.history import series
 from tests.support.browser import Window, chromium
-from tests.support.cluster import served
+from tests.support.cluster import running_cluster
 from tests.support.web import WebServer
 
 NODES, LIMIT_S = 27, 1.0  # so many nodes have 250 series, and 14 days of those are 5 million samples
@@ -27,14 +27,14 @@ def fill(nodes: int, days: float) -> None:
     from django.db import transaction
 
     from monitoring.history import store
-    from monitoring.history.models import Anomaly
+    from monitoring.models import SeriesAnomaly
 
     labels = {"node": [f"n{number + 1}" for number in range(nodes)], "kind": ["read", "write"]}
     names = [f"{name}:{label}" for name, chart in series.CHARTS.items() for label in labels.get(chart.by, [""])]
-    sizes = {name: 3 * series.chart_of(name).floor or 1 for name in names}
+    sizes = {name: 3 * series.chart_of(name).min_change or 1 for name in names}
     rng, now_s, span_s = Random(), int(time.time()), int(days * store.DAY)
     with transaction.atomic():
-        for width_s, kept_s in store.KEPT_S.items():
+        for width_s, kept_s in store.RETENTION_S.items():
             for start_s in range((now_s - min(kept_s, span_s)) // width_s * width_s, now_s, width_s):
                 load = 1 + 0.5 * math.sin(2 * math.pi * start_s / store.DAY)
                 parts = (
@@ -43,7 +43,9 @@ def fill(nodes: int, days: float) -> None:
                 )
                 store.write(width_s, start_s, store.Period(*parts))
         for since_s in range(now_s - span_s, now_s, store.HOUR):
-            Anomaly.objects.create(series="aborts:", since_s=since_s, until_s=since_s + 600, value=2, low=0, high=1)
+            SeriesAnomaly.objects.create(
+                series="aborts:", since_s=since_s, until_s=since_s + 600, value=2, low=0, high=1
+            )
     print(f"{len(names) * span_s // store.MINUTE:,} one-minute samples of {len(names)} series")
 
 
@@ -58,7 +60,7 @@ def _load_s(window: Window, path: str) -> float:
 def main() -> int:
     paths = [f"/admin/history/?span={span}" for span in ("15m", "1h", "3h", "1d", "7d", "14d")]
     paths.append(f"/admin/history/minute/?at={datetime.now(UTC) - timedelta(days=9):%Y-%m-%dT%H:%M}")
-    with tempfile.TemporaryDirectory() as folder, served(Path(folder)) as cluster, chromium() as browser:
+    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder)) as cluster, chromium() as browser:
         web = WebServer(cluster)
         try:
             web.start()

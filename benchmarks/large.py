@@ -15,9 +15,9 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from benchmarks.processes import family_pss_mb, is_compiled
-from tests.support import large
-from tests.support.cluster import LocalCluster, served
+from benchmarks.processes import is_compiled, tree_pss_mb
+from tests.support import large_transactions
+from tests.support.cluster import LocalCluster, running_cluster
 from txstore.client import Cluster, Transaction
 
 EVERY_S = 0.05
@@ -27,20 +27,20 @@ PROBES = {
     "writes": "UPDATE counters SET value = value + 1 WHERE id = $1",
 }
 LONG_S = 1_800  # a busy machine must not end the measurement
-LIVES = {"txn_age_max_ms": 1_000 * LONG_S}
+CONSTANTS = {"txn_age_max_ms": 1_000 * LONG_S}
 
 
 def probe(cluster: LocalCluster, sql: str, pipe: Connection) -> None:
     """Sends a request every EVERY_S until it is asked for the latencies, and for the memory of the largest node."""
-    latencies, most_mb, due = [], 0.0, time.monotonic()
+    latencies, max_mb, due = [], 0.0, time.monotonic()
     with cluster.client() as client:
         while not pipe.poll(max(0.0, due - time.monotonic())):
             client.execute(sql, [random.randrange(COUNTERS)])
             latencies.append(time.monotonic() - due)
             due += EVERY_S
             if len(latencies) % 100 == 1:
-                most_mb = max(most_mb, *(family_pss_mb(process.pid) for process in cluster.processes.values()))
-    pipe.send((sorted(latencies), most_mb))
+                max_mb = max(max_mb, *(tree_pss_mb(process.pid) for process in cluster.processes.values()))
+    pipe.send((sorted(latencies), max_mb))
 
 
 def measure(cluster: LocalCluster, name: str, work: Callable[[], object]) -> None:
@@ -49,13 +49,13 @@ def measure(cluster: LocalCluster, name: str, work: Callable[[], object]) -> Non
         multiprocessing.Process(target=probe, args=(cluster, PROBES[kind], theirs), daemon=True).start()
     begun = time.monotonic()
     work()
-    line, most_mb = f"{name:16} {time.monotonic() - begun:6.1f} s", 0.0
+    line, max_mb = f"{name:16} {time.monotonic() - begun:6.1f} s", 0.0
     for kind, (ours, _) in pipes.items():
         ours.send(None)
-        latencies, most_mb = ours.recv()
-        p50, p99, most = (1_000 * latencies[int(share * (len(latencies) - 1))] for share in (0.5, 0.99, 1))
-        line += f"   {kind} p50 {p50:3.0f} p99 {p99:4.0f} max {most:4.0f} ms"
-    print(f"{line}   {most_mb:4.0f} MB", flush=True)
+        latencies, max_mb = ours.recv()
+        p50, p99, slowest = (1_000 * latencies[int(share * (len(latencies) - 1))] for share in (0.5, 0.99, 1))
+        line += f"   {kind} p50 {p50:3.0f} p99 {p99:4.0f} max {slowest:4.0f} ms"
+    print(f"{line}   {max_mb:4.0f} MB", flush=True)
 
 
 def run(cluster: LocalCluster, client: Cluster, rows: int) -> None:
@@ -64,14 +64,14 @@ def run(cluster: LocalCluster, client: Cluster, rows: int) -> None:
         measure(cluster, name, lambda: (txn.begin(), work(txn), txn.commit()))
 
     measure(cluster, "nothing", lambda: time.sleep(5))
-    commit("insert", lambda txn: large.load(txn, range(rows)))
-    commit("update", lambda txn: txn.execute(large.UPDATE))
+    commit("insert", lambda txn: large_transactions.load(txn, range(rows)))
+    commit("update", lambda txn: txn.execute(large_transactions.UPDATE))
     txn = client.transaction(timeout=LONG_S)
-    measure(cluster, "delete", lambda: (txn.begin(), txn.execute(large.DELETE)))
+    measure(cluster, "delete", lambda: (txn.begin(), txn.execute(large_transactions.DELETE)))
     waits_for_all_shards = "UPDATE events SET amount = 0 WHERE id < 0"
     measure(cluster, "its rollback", lambda: (txn.rollback(), client.execute(waits_for_all_shards, timeout=LONG_S)))
-    assert client.query(large.TOTALS, timeout=60)[0] == [rows, str(2 * rows)]
-    commit("delete, commit", lambda txn: txn.execute(large.DELETE))
+    assert client.query(large_transactions.TOTALS, timeout=60)[0] == [rows, str(2 * rows)]
+    commit("delete, commit", lambda txn: txn.execute(large_transactions.DELETE))
     print(_loop_delays(client))
 
 
@@ -91,10 +91,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large")
     parser.add_argument("--rows", type=int, default=1_000_000)
     rows = parser.parse_args().rows
-    with tempfile.TemporaryDirectory() as folder, served(Path(folder, "home"), constants=LIVES) as cluster:
+    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder, "home"), constants=CONSTANTS) as cluster:
         print(f"{rows:,} rows, {'compiled' if is_compiled(cluster.processes[1].pid) else 'interpreted'} nodes")
         with cluster.client() as client:
-            client.execute(large.TABLE)
+            client.execute(large_transactions.TABLE)
             client.execute("CREATE TABLE counters (id BIGINT PRIMARY KEY, value BIGINT)")
             client.execute("INSERT INTO counters VALUES " + ", ".join(f"({key}, 0)" for key in range(COUNTERS)))
             run(cluster, client, rows)

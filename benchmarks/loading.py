@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.store import Store
+from benchmarks.store import ClusterSubject
 
 TABLE = """CREATE TABLE payments (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer INT NOT NULL,
     amount NUMERIC(10, 2) NOT NULL, paid_at TIMESTAMPTZ NOT NULL, note TEXT)"""
@@ -35,7 +35,7 @@ def seconds(work: Callable[..., object], *arguments: object) -> float:
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns the seconds to load the first file (`load_s`) and to unload it (`unload_s`), and those of the first
     query for the revenue per day over all files (`revenue_s`)."""
-    store, rows = Store(directory, replicas=3, multiplexed=False), options.rows
+    store, rows = ClusterSubject(directory, replicas=3, multiplexed=False), options.rows
     figures: dict[str, Any] = {"rows": rows}
     try:
         store.start()

@@ -13,20 +13,20 @@ import time
 from typing import Any, NamedTuple, Protocol
 
 from benchmarks import processes
-from benchmarks.clients import WARM_UP_S, Clients
+from benchmarks.loadgen import WARM_UP_S, LoadGenerator
 
 
-class Subject(Protocol):
+class RunningSubject(Protocol):
     def pids(self) -> list[int]: ...
     def arguments(self) -> dict[str, Any]: ...
 
 
 class Side(NamedTuple):
-    subject: Subject
+    subject: RunningSubject
     clients: int
 
 
-class Window(NamedTuple):
+class LoadWindow(NamedTuple):
     """Times are monotonic. `resting` is the share of all cores that the other side used in this window."""
 
     start: float
@@ -34,7 +34,7 @@ class Window(NamedTuple):
     resting: float
 
 
-class Count(NamedTuple):
+class WindowResult(NamedTuple):
     """Holds the result of one window."""
 
     transfers: int
@@ -47,40 +47,40 @@ class Count(NamedTuple):
         return self.transfers / self.seconds / (1 - self.resting)
 
 
-def measure(sides: tuple[Side, Side], rows: int, pairs: int, seconds: float) -> list[tuple[Count, Count]]:
+def measure(sides: tuple[Side, Side], rows: int, pairs: int, seconds: float) -> list[tuple[WindowResult, WindowResult]]:
     """Measures `pairs` pairs of windows of `seconds` each. The sides take turns going first."""
     first, second = sides
     with (
-        Clients(first.subject.arguments(), first.clients, rows) as ours,
-        Clients(second.subject.arguments(), second.clients, rows) as theirs,
+        LoadGenerator(first.subject.arguments(), first.clients, rows) as ours,
+        LoadGenerator(second.subject.arguments(), second.clients, rows) as theirs,
     ):
         runs = [(ours, second.subject), (theirs, first.subject)]
         for clients, other in runs:
             _window(clients, other, WARM_UP_S)
-        windows: tuple[list[Window], list[Window]] = ([], [])
+        windows: tuple[list[LoadWindow], list[LoadWindow]] = ([], [])
         for number in range(pairs):
-            for place in (number % 2, 1 - number % 2):
-                windows[place].append(_window(*runs[place], seconds))
+            for index in (number % 2, 1 - number % 2):
+                windows[index].append(_window(*runs[index], seconds))
         done = ours.end(), theirs.end()
     counts = [
         [
-            Count(len(tallies.took(start, end)), end - start, resting, tallies.failures(start, end))
+            WindowResult(len(results.took(start, end)), end - start, resting, results.failures(start, end))
             for start, end, resting in side
         ]
-        for tallies, side in zip(done, windows, strict=True)
+        for results, side in zip(done, windows, strict=True)
     ]
     return list(zip(*counts, strict=True))
 
 
-def _window(clients: Clients, other: Subject, seconds: float) -> Window:
+def _window(clients: LoadGenerator, other: RunningSubject, seconds: float) -> LoadWindow:
     """Runs the load for one window. The clients are idle before and after it."""
     before = _cpu_s(other)
     start = clients.go()
     time.sleep(seconds)
     end = clients.pause()
-    return Window(start, end, (_cpu_s(other) - before) / (end - start) / (os.cpu_count() or 1))
+    return LoadWindow(start, end, (_cpu_s(other) - before) / (end - start) / (os.cpu_count() or 1))
 
 
-def _cpu_s(subject: Subject) -> float:
+def _cpu_s(subject: RunningSubject) -> float:
     """Returns the CPU seconds that the subject's processes have used so far."""
-    return sum(map(processes.family_cpu_s, subject.pids()))
+    return sum(map(processes.tree_cpu_s, subject.pids()))

@@ -56,7 +56,7 @@ def as_postgres(command: list[str]) -> list[str]:
     return ["setpriv", *identity, "--", *command]
 
 
-class Server:
+class PostgresServer:
     """Runs one PostgreSQL server in `directory`."""
 
     def __init__(self, directory: Path) -> None:
@@ -80,7 +80,7 @@ class Server:
         self.directory.mkdir(parents=True)
         if os.geteuid() == 0:
             shutil.chown(self.directory, "postgres", "postgres")
-        program, *options = self._creation()
+        program, *options = self._init_command()
         command = [str(BINARIES / program), "-D", str(self.directory / "data"), *options]
         ended = subprocess.run(as_postgres(command), capture_output=True, text=True, cwd=self.directory)
         if ended.returncode != 0:
@@ -89,7 +89,7 @@ class Server:
         with (self.directory / "data" / "postgresql.conf").open("a") as file:
             file.write(lines)
 
-    def _creation(self) -> list[str]:
+    def _init_command(self) -> list[str]:
         """Returns the program that makes the data directory, and its options."""
         return ["initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C"]
 
@@ -112,7 +112,7 @@ class Server:
     def settings(self) -> dict[str, str]:
         """Reads the settings back from the running server."""
         with psycopg.connect(self.dsn) as connection:
-            return {name: _one(connection, f"SHOW {name}") for name in READ_BACK}
+            return {name: _scalar(connection, f"SHOW {name}") for name in READ_BACK}
 
     def stop(self) -> None:
         if self.process is None:
@@ -125,10 +125,10 @@ class Server:
             self.process.wait()
 
 
-class Standby(Server):
+class Standby(PostgresServer):
     """Replicates `primary`, whose commits then wait until this server has synced them too."""
 
-    def __init__(self, directory: Path, primary: Server) -> None:
+    def __init__(self, directory: Path, primary: PostgresServer) -> None:
         super().__init__(directory)
         self._primary = primary
 
@@ -138,19 +138,19 @@ class Standby(Server):
             connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
             connection.execute("SELECT pg_reload_conf()")
         synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
-        eventually(lambda: _ask(self._primary, synchronous))
+        eventually(lambda: _query_int(self._primary, synchronous))
 
-    def _creation(self) -> list[str]:
+    def _init_command(self) -> list[str]:
         return ["pg_basebackup", "--dbname", self._primary.dsn, "--write-recovery-conf", "--checkpoint=fast"]
 
 
-class Servers:
+class TwoPhaseSubject:
     """This subject consists of both servers with their accounts."""
 
     name, replicas, is_durable = "postgres-2pc", 1, True
 
     def __init__(self, directory: Path) -> None:
-        self.servers = [Server(directory / f"p{number}") for number in range(1, SERVERS + 1)]
+        self.servers = [PostgresServer(directory / f"p{number}") for number in range(1, SERVERS + 1)]
 
     def start(self) -> None:
         for server in self.servers:
@@ -161,7 +161,7 @@ class Servers:
             fill(server, range(1 + index, rows + 1, SERVERS), balance)
 
     def total(self) -> int:
-        return count_money(self.servers)
+        return total_balance(self.servers)
 
     def facts(self) -> dict[str, Any]:
         return settings_of(self.servers)
@@ -180,7 +180,7 @@ class Servers:
             server.stop()
 
 
-def fill(server: Server, accounts: Iterable[int], balance: int) -> None:
+def fill(server: PostgresServer, accounts: Iterable[int], balance: int) -> None:
     """Creates the table with these accounts."""
     with psycopg.connect(server.dsn) as connection:
         connection.execute("CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL)")
@@ -191,25 +191,25 @@ def fill(server: Server, accounts: Iterable[int], balance: int) -> None:
         connection.execute("VACUUM ANALYZE accounts")
 
 
-def count_money(servers: Iterable[Server]) -> int:
-    return sum(_ask(server, "SELECT sum(balance) FROM accounts") for server in servers)
+def total_balance(servers: Iterable[PostgresServer]) -> int:
+    return sum(_query_int(server, "SELECT sum(balance) FROM accounts") for server in servers)
 
 
-def settings_of(servers: Iterable[Server]) -> dict[str, Any]:
+def settings_of(servers: Iterable[PostgresServer]) -> dict[str, Any]:
     return {"servers": [server.settings() for server in servers], "replicas": 1}
 
 
-def syncs_of(servers: Iterable[Server]) -> dict[str, int]:
+def syncs_of(servers: Iterable[PostgresServer]) -> dict[str, int]:
     """Counts the WAL syncs of all servers since they started."""
-    return {"fsyncs": sum(_ask(server, "SELECT wal_sync FROM pg_stat_wal") for server in servers)}
+    return {"fsyncs": sum(_query_int(server, "SELECT wal_sync FROM pg_stat_wal") for server in servers)}
 
 
-def _ask(server: Server, query: str) -> int:
+def _query_int(server: PostgresServer, query: str) -> int:
     with psycopg.connect(server.dsn) as connection:
-        return int(_one(connection, query))
+        return int(_scalar(connection, query))
 
 
-def _one(connection: psycopg.Connection[Any], query: Any) -> Any:
+def _scalar(connection: psycopg.Connection[Any], query: Any) -> Any:
     row = connection.execute(query).fetchone()
     assert row is not None, "the query must return a row"
     return row[0]
@@ -258,7 +258,7 @@ def server_of(account: int) -> int:
     return (account + 1) % SERVERS
 
 
-class Transfers(TwoPhase):
+class TwoPhaseClient(TwoPhase):
     """One client runs one transfer after another."""
 
     def __init__(self, dsns: list[str], rows: int, name: str, rng: Random) -> None:
@@ -269,6 +269,6 @@ class Transfers(TwoPhase):
         self.move(*draw_accounts(self.rows, self.rng))
 
 
-def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[TwoPhaseClient]:
     names = [f"{process}-{client}" for client in range(clients)]
-    return [Transfers(arguments["dsns"], rows, name, Random(name)) for name in names]
+    return [TwoPhaseClient(arguments["dsns"], rows, name, Random(name)) for name in names]

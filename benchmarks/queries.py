@@ -22,7 +22,7 @@ INSERT = "INSERT INTO owners VALUES ($1, $1, 'an owner')"
 SAMPLES = 500
 
 
-class Reads(store.Store):
+class ReadSubject(store.ClusterSubject):
     """This subject is a cluster with three replicas, whose clients read single rows."""
 
     is_durable = False  # it writes nothing
@@ -34,7 +34,7 @@ class Reads(store.Store):
         return super().arguments() | {"module": "queries"}
 
 
-class PeerReads(contended.Serializable):
+class ReadPeer(contended.PostgresSubject):
     """This subject is one PostgreSQL server, whose clients read single rows outside of transactions."""
 
     name, is_durable = report.READ_PEER, False
@@ -43,7 +43,7 @@ class PeerReads(contended.Serializable):
         return super().arguments() | {"module": "queries"}
 
 
-class Reader:
+class ReadClient:
     """Reads random accounts. `transfer` is the name that the measurement has for any unit of work."""
 
     def __init__(self, read: Callable[[int], object], close: Callable[[], None], rows: int, rng: Random) -> None:
@@ -51,22 +51,22 @@ class Reader:
         self.close = close
 
 
-def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Reader]:
-    def of_peer(rng: Random) -> Reader:
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[ReadClient]:
+    def of_peer(rng: Random) -> ReadClient:
         connection, sql = psycopg.connect(arguments["dsn"], autocommit=True), READ.replace("$1", "%s").encode()
-        return Reader(lambda id: connection.execute(sql, [id]).fetchall()[0], connection.close, rows, rng)
+        return ReadClient(lambda id: connection.execute(sql, [id]).fetchall()[0], connection.close, rows, rng)
 
     rngs = [Random(f"{process}-{client}") for client in range(clients)]
     if "dsn" in arguments:
         return [of_peer(rng) for rng in rngs]
     cluster = Cluster.connect(arguments["endpoints"], secret=arguments["secret"])
-    return [Reader(lambda id: cluster.query(READ, [id])[0], cluster.close, rows, rng) for rng in rngs]
+    return [ReadClient(lambda id: cluster.query(READ, [id])[0], cluster.close, rows, rng) for rng in rngs]
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns median milliseconds at one client: of a point read (`read_ms`), of one whose text is new
     (`new_text_ms`), of an INSERT with a foreign key (`insert_ms`), and of a join by key (`join_ms`)."""
-    subject, ids = Reads(directory), range(1, min(SAMPLES, options.rows) + 1)
+    subject, ids = ReadSubject(directory), range(1, min(SAMPLES, options.rows) + 1)
 
     def median_ms(run: Callable[[int], object]) -> float:
         took = []

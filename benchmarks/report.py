@@ -1,4 +1,4 @@
-"""Computes medians, ratios and verdicts from measured points. It is pure, so a saved result can be judged again."""
+"""Computes medians, ratios and verdicts from measured points. It is pure, so a saved result can be evaluated again."""
 
 from __future__ import annotations
 
@@ -12,51 +12,51 @@ READ_PEER = "reads-postgres"
 
 
 @dataclass(frozen=True)
-class Faster:
-    """Requires `subject` to be at least `bar` times as fast as `peer`, each with its best number of clients."""
+class RatioTarget:
+    """Requires `subject` to be at least `threshold` times as fast as `peer`, each with its best number of clients."""
 
     subject: str
     peer: str
-    bar: float
+    threshold: float
 
 
 @dataclass(frozen=True)
-class AtMost:
-    """Requires `figure` of `subject` to be at most `bar` in the worst round."""
+class LimitTarget:
+    """Requires `figure` of `subject` to be at most `threshold` in the worst round."""
 
     subject: str
     figure: str
-    bar: float
+    threshold: float
     unit: str
-    words: str
+    description: str
 
 
-FASTER = (
-    Faster("txstore-1", PEER, 2.0),
-    Faster("txstore-3", PEER, 1.0),
-    Faster("rest-txstore", REST_PEER, 1.0),
-    Faster("contended-1", HOT_PEER, 0.5),
-    Faster("contended-3", HOT_PEER, 0.2),
-    Faster("atomic-3", ATOMIC_PEER, 0.5),
-    Faster("reads-3", READ_PEER, 0.5),
-    Faster("sql-transfers", "standby-transfers", 0.6),
-    Faster("sql-reads", "standby-reads", 0.6),
+RATIO_TARGETS = (
+    RatioTarget("txstore-1", PEER, 2.0),
+    RatioTarget("txstore-3", PEER, 1.0),
+    RatioTarget("rest-txstore", REST_PEER, 1.0),
+    RatioTarget("contended-1", HOT_PEER, 0.5),
+    RatioTarget("contended-3", HOT_PEER, 0.2),
+    RatioTarget("atomic-3", ATOMIC_PEER, 0.5),
+    RatioTarget("reads-3", READ_PEER, 0.5),
+    RatioTarget("sql-transfers", "standby-transfers", 0.6),
+    RatioTarget("sql-reads", "standby-reads", 0.6),
 )
-AT_MOST = (
-    AtMost("nodes", "first_s", 5.0, "s", "all groups are led, at the first start"),
-    AtMost("nodes", "again_s", 5.0, "s", "all groups are led, at a later start"),
-    AtMost("queries", "new_text_ms", 2.0, "ms", "the first execution of a text"),
-    AtMost("queries", "join_ms", 5.0, "ms", "a join of two tables by key"),
-    AtMost("up", "nodes_mb", 300.0, "MB", "Pss of the three nodes with their PostgreSQL, idle"),
-    AtMost("up", "all_mb", 900.0, "MB", "Pss of all of up, idle"),
-    AtMost("up", "cpu_percent", 5.0, "% of a core", "CPU of the three nodes, idle"),
-    AtMost("up", "ready_s", 12.0, "s", "make up on an installed home, until /readyz is 200"),
-    AtMost("loading", "load_s", 5.0, "s", "loading a CSV file, with three replicas"),
-    AtMost("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),
-    AtMost("connections", "idle_kb", 100.0, "kB", "an idle connection to the SQL server"),
+LIMIT_TARGETS = (
+    LimitTarget("nodes", "first_s", 5.0, "s", "all groups are led, at the first start"),
+    LimitTarget("nodes", "again_s", 5.0, "s", "all groups are led, at a later start"),
+    LimitTarget("queries", "new_text_ms", 2.0, "ms", "the first execution of a text"),
+    LimitTarget("queries", "join_ms", 5.0, "ms", "a join of two tables by key"),
+    LimitTarget("up", "nodes_mb", 300.0, "MB", "Pss of the three nodes with their PostgreSQL, idle"),
+    LimitTarget("up", "all_mb", 900.0, "MB", "Pss of all of up, idle"),
+    LimitTarget("up", "cpu_percent", 5.0, "% of a core", "CPU of the three nodes, idle"),
+    LimitTarget("up", "ready_s", 12.0, "s", "make up on an installed data directory, until /readyz is 200"),
+    LimitTarget("loading", "load_s", 5.0, "s", "loading a CSV file, with three replicas"),
+    LimitTarget("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),
+    LimitTarget("connections", "idle_kb", 100.0, "kB", "an idle connection to the SQL server"),
 )
-PEERS = {each.subject: each.peer for each in FASTER} | {each.peer: each.peer for each in FASTER}
-PEERS |= {"interactive-1": "txstore-1"}  # this has no bar; it shows the cost of round trips
+PEERS = {each.subject: each.peer for each in RATIO_TARGETS} | {each.peer: each.peer for each in RATIO_TARGETS}
+PEERS |= {"interactive-1": "txstore-1"}  # this has no target; it shows the cost of round trips
 
 Rates = dict[str, dict[int, float]]
 
@@ -90,41 +90,43 @@ def ratio(pairs: list[tuple[float, float]]) -> tuple[float, float]:
 
 
 def verdicts(pairs: list[dict[str, Any]], figures: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Returns a description, the value and the verdict for each bar that was measured."""
+    """Returns a description, the value and the verdict for each target that was measured."""
     found = []
-    for each in FASTER:
+    for each in RATIO_TARGETS:
         measured = [pair for pair in pairs if (pair["subject"], pair["peer"]) == (each.subject, each.peer)]
         if measured:
-            found.append(_faster(each, measured))
-    for bar in AT_MOST:
-        values = [figure[bar.figure] for figure in figures if figure["subject"] == bar.subject]
+            found.append(_ratio_verdict(each, measured))
+    for target in LIMIT_TARGETS:
+        values = [figure[target.figure] for figure in figures if figure["subject"] == target.subject]
         if values:
             worst = max(values)
-            words = f"{bar.words}: {worst:g} {bar.unit}, at most {bar.bar:g}"
-            found.append(_verdict(bar.subject, bar.figure, words, worst, bar.bar, worst <= bar.bar))
+            description = f"{target.description}: {worst:g} {target.unit}, at most {target.threshold:g}"
+            found.append(
+                _verdict(target.subject, target.figure, description, worst, target.threshold, worst <= target.threshold)
+            )
     return found
 
 
-def _faster(bar: Faster, pairs: list[dict[str, Any]]) -> dict[str, Any]:
+def _ratio_verdict(target: RatioTarget, pairs: list[dict[str, Any]]) -> dict[str, Any]:
     rates = [(pair["per_second"][0], pair["per_second"][1]) for pair in pairs]
     value, error = ratio(rates)
     ours, theirs = (statistics.fmean(rate[side] for rate in rates) for side in (0, 1))
-    words = (
-        f"{bar.subject}: {value:.2f} x {bar.peer}, standard error {error:.2f}, in {len(rates)} pairs of windows"
-        f" ({ours:.0f}/s with {_widths(pairs, 0)} clients over {theirs:.0f}/s with {_widths(pairs, 1)}),"
-        f" at least {bar.bar:g} x"
+    description = (
+        f"{target.subject}: {value:.2f} x {target.peer}, standard error {error:.2f}, in {len(rates)} pairs of windows"
+        f" ({ours:.0f}/s with {_client_counts(pairs, 0)} clients over {theirs:.0f}/s with {_client_counts(pairs, 1)}),"
+        f" at least {target.threshold:g} x"
     )
-    return _verdict(bar.subject, "ratio", words, round(value, 3), bar.bar, value >= bar.bar) | {
-        "error": round(error, 3)
-    }
+    return _verdict(
+        target.subject, "ratio", description, round(value, 3), target.threshold, value >= target.threshold
+    ) | {"error": round(error, 3)}
 
 
-def _widths(pairs: list[dict[str, Any]], side: int) -> str:
+def _client_counts(pairs: list[dict[str, Any]], side: int) -> str:
     return " or ".join(map(str, sorted({pair["clients"][side] for pair in pairs})))
 
 
-def _verdict(subject: str, figure: str, words: str, value: float, bar: float, met: bool) -> dict[str, Any]:
-    return {"subject": subject, "figure": figure, "words": words, "value": value, "bar": bar, "met": met}
+def _verdict(subject: str, figure: str, description: str, value: float, threshold: float, met: bool) -> dict[str, Any]:
+    return {"subject": subject, "figure": figure, "words": description, "value": value, "bar": threshold, "met": met}
 
 
 def table(points: list[dict[str, Any]], rates: Rates) -> str:

@@ -8,28 +8,84 @@ from __future__ import annotations
 
 import http.client
 import json
+import os
+import subprocess
+import sys
+import time
+from http.client import HTTPException
 from pathlib import Path
 from random import Random
 from typing import Any
+from urllib.request import urlopen
 
 from benchmarks import postgres
-from benchmarks.store import Store, draw_transfer
-from benchmarks.web import Web
+from benchmarks.store import ClusterSubject, draw_transfer
+from tests.support.cluster import HOST, ROOT, free_ports
+from tests.support.processes import die_with_parent
 from txstore.protocol.requests import Request
-from txstore.server.config.home import Home, Shape
+from txstore.server.config.data_dir import DataDir, Topology
 
+WEB_TIMEOUT_S = 60.0
 PEER_SETTINGS = "benchmarks.rest_settings"
 
 
-class RestStore(Store):
+class WebProcess:
+    """Runs the web server on a data directory, with `variables` added to the environment that `up` gives it."""
+
+    def __init__(self, directory: Path, **variables: str) -> None:
+        self.data_dir, self.port = DataDir(directory), free_ports(1)[0]
+        self._environment = {
+            **os.environ,
+            "PYTHONPATH": str(ROOT),
+            "DJANGO_SETTINGS_MODULE": "txstore.settings",
+            "TXSTORE_HOME": str(directory),
+            "TXSTORE_WEB_PORT": str(self.port),
+            **variables,
+        }
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Creates the tables of Django, starts the server, and waits until it answers."""
+        subprocess.run([sys.executable, "manage.py", "prepare"], cwd=ROOT, env=self._environment, check=True)
+        with self.data_dir.log_file("web").open("ab") as log:
+            command = [*die_with_parent(), sys.executable, "-m", "txstore.server.web"]
+            self._process = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
+        deadline = time.monotonic() + WEB_TIMEOUT_S
+        while not self._is_up():
+            if self._process.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"the web server does not answer; see {self.data_dir.log_file('web')}")
+            time.sleep(0.05)
+
+    def pids(self) -> list[int]:
+        return [self._process.pid] if self._process else []
+
+    def arguments(self, path: str, shape: str) -> dict[str, str]:
+        """Returns what a client process needs in order to connect."""
+        token = self.data_dir.api_token()
+        return {"module": "rest", "address": f"{HOST}:{self.port}", "token": token, "path": path, "shape": shape}
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.terminate()
+            self._process.wait(WEB_TIMEOUT_S)
+
+    def _is_up(self) -> bool:
+        try:
+            with urlopen(f"http://{HOST}:{self.port}/healthz", timeout=2) as response:
+                return bool(response.status == 200)
+        except (OSError, HTTPException):
+            return False
+
+
+class RestSubject(ClusterSubject):
     """This subject is our cluster with its web server."""
 
     name = "rest-txstore"
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, replicas=3, multiplexed=False)
-        self.name = RestStore.name
-        self.web = Web(directory)
+        self.name = RestSubject.name
+        self.web = WebProcess(directory)
 
     def start(self) -> None:
         super().start()
@@ -49,11 +105,11 @@ class RestStore(Store):
 class RestPeer:
     """Runs a web server with the peers' views. Only the view that moves money needs `servers`."""
 
-    def __init__(self, directory: Path, servers: postgres.Servers | None) -> None:
+    def __init__(self, directory: Path, servers: postgres.TwoPhaseSubject | None) -> None:
         self.name, self.servers, self.is_durable = "rest-2pc" if servers else "rest-nothing", servers, bool(servers)
-        Home(directory / "home").create(Shape(), {})
+        DataDir(directory / "home").create(Topology(), {})
         dsns = json.dumps([server.dsn for server in servers.servers] if servers else [])
-        self.web = Web(directory / "home", DJANGO_SETTINGS_MODULE=PEER_SETTINGS, TXSTORE_BENCH_DSNS=dsns)
+        self.web = WebProcess(directory / "home", DJANGO_SETTINGS_MODULE=PEER_SETTINGS, TXSTORE_BENCH_DSNS=dsns)
 
     def start(self) -> None:
         if self.servers:
@@ -89,15 +145,15 @@ class RestPeer:
             self.servers.stop()
 
 
-def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Transfers]:
-    return [Transfers(arguments, rows, Random(f"{process}-{client}")) for client in range(clients)]
+def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[RestClient]:
+    return [RestClient(arguments, rows, Random(f"{process}-{client}")) for client in range(clients)]
 
 
-class Transfers:
-    PATIENCE_S = 15.0
+class RestClient:
+    TIMEOUT_S = 15.0
 
     def __init__(self, arguments: dict[str, Any], rows: int, rng: Random) -> None:
-        self.connection = http.client.HTTPConnection(arguments["address"], timeout=self.PATIENCE_S)
+        self.connection = http.client.HTTPConnection(arguments["address"], timeout=self.TIMEOUT_S)
         self.headers = {"Authorization": f"Bearer {arguments['token']}", "Content-Type": "application/json"}
         self.path, self.shape, self.rows, self.rng = arguments["path"], arguments["shape"], rows, rng
 

@@ -19,28 +19,28 @@ from rest_framework.views import APIView
 from benchmarks.postgres import TwoPhase
 from txstore.server.api.endpoints.health import healthz
 
-_own = threading.local()
+_local = threading.local()
 
 
-class Nothing(APIView):
+class NoopView(APIView):
     """Parses the body and replies."""
 
     def post(self, request: Request) -> Response:
         return Response({"state": "committed", "statements": len(request.data["statements"])})
 
 
-class Transfer(APIView):
+class TransferView(APIView):
     """Moves one unit from `source` to `target`, which are on different servers."""
 
     def post(self, request: Request) -> Response:
-        if not hasattr(_own, "servers"):
-            _own.servers = TwoPhase(json.loads(os.environ["TXSTORE_BENCH_DSNS"]), secrets.token_hex(8))
-        _own.servers.move(request.data["source"], request.data["target"])
+        if not hasattr(_local, "servers"):
+            _local.servers = TwoPhase(json.loads(os.environ["TXSTORE_BENCH_DSNS"]), secrets.token_hex(8))
+        _local.servers.move(request.data["source"], request.data["target"])
         return Response({"state": "committed"})
 
 
 urlpatterns = [
     path("healthz", healthz),
-    path("nothing", Nothing.as_view()),
-    path("transfer", Transfer.as_view()),
+    path("nothing", NoopView.as_view()),
+    path("transfer", TransferView.as_view()),
 ]

@@ -21,14 +21,14 @@ from benchmarks.contended import draw_hot
 from nodes.sql.keys import shard_of_slot, shard_slot
 from tests.support.cluster import LocalCluster
 from txstore.client import Cluster
+from txstore.client.blocking import Transaction
 from txstore.client.connection import Connection
-from txstore.client.threads import Threads, run
-from txstore.client.transaction import Transaction
-from txstore.protocol.messages import Call, Failed, ToClient
+from txstore.client.threads import BlockingEnvironment, run
+from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ToClient
 from txstore.protocol.requests import Request, Statement
 
 if TYPE_CHECKING:
-    from benchmarks.clients import Tally
+    from benchmarks.loadgen import LoadRecorder
 
 NODES, SHARDS = 3, 6
 ROWS_PER_INSERT = 500
@@ -46,8 +46,8 @@ def account_shard(account: int) -> int:
 def draw_accounts(rows: int, rng: Random) -> tuple[int, int]:
     """Returns (source, target) on two shards."""
     source = rng.randint(1, rows)
-    home = account_shard(source)
-    while account_shard(target := rng.randint(1, rows)) == home:
+    source_shard = account_shard(source)
+    while account_shard(target := rng.randint(1, rows)) == source_shard:
         pass
     return source, target
 
@@ -65,12 +65,12 @@ def fill(client: Cluster, rows: int, balance: int) -> None:
     client.execute(TABLE)
     for first in range(1, rows + 1, ROWS_PER_INSERT):
         accounts = range(first, min(first + ROWS_PER_INSERT, rows + 1))
-        values = ", ".join(f"(${2 * place + 1}, ${2 * place + 2})" for place in range(len(accounts)))
+        values = ", ".join(f"(${2 * index + 1}, ${2 * index + 2})" for index in range(len(accounts)))
         params = [value for account in accounts for value in (account, balance)]
         client.execute(f"INSERT INTO accounts (id, balance) VALUES {values}", params, expect_rows=len(accounts))
 
 
-class Store:
+class ClusterSubject:
     """This subject is one cluster with its accounts."""
 
     is_durable = True
@@ -102,7 +102,7 @@ class Store:
         # The system shard, with the catalog, is on every node; a transfer never touches it.
         if {count for group, count in counted.items() if group != "s0"} != {self.replicas}:
             raise RuntimeError(f"{self.name} needs {self.replicas} replicas per group, but its status says {counted}")
-        compiled = all(map(processes.is_compiled, Store.pids(self)))
+        compiled = all(map(processes.is_compiled, ClusterSubject.pids(self)))
         return {"groups": counted, "replicas": self.replicas, "journals": journals, "compiled": compiled}
 
     def counters(self) -> dict[str, int]:
@@ -133,13 +133,15 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
     nodes = endpoints.split(",")
     start = Random(process).randrange(len(nodes))
     nodes = nodes[start:] + nodes[:start]
-    shares = {node: len(range(place, clients, len(nodes))) for place, node in enumerate(nodes)}
+    shares = {node: len(range(index, clients, len(nodes))) for index, node in enumerate(nodes)}
     return [
-        Multiplexed(node, secret, share, rows, Random(f"{process}-{node}")) for node, share in shares.items() if share
+        MultiplexedClient(node, secret, share, rows, Random(f"{process}-{node}"))
+        for node, share in shares.items()
+        if share
     ]
 
 
-class Transfers:
+class TransferClient:
     """Runs one transfer after another, through a Cluster that the whole process shares."""
 
     def __init__(self, cluster: Cluster, rows: int, rng: Random) -> None:
@@ -152,7 +154,7 @@ class Transfers:
         """Does nothing, because the Cluster belongs to the process."""
 
 
-class Contended(Transfers):
+class ContendedClient(TransferClient):
     """All clients use the same ten accounts. The gateway and the client retry after a conflict."""
 
     most_attempts = 0
@@ -162,7 +164,7 @@ class Contended(Transfers):
         self.most_attempts = max(self.most_attempts, reply.attempts)
 
 
-class Interactive(Transfers):
+class InteractiveClient(TransferClient):
     """Sends the statements one by one, in three round trips, and retries when it is wounded."""
 
     def transfer(self) -> None:
@@ -175,44 +177,44 @@ class Interactive(Transfers):
         self.cluster.run(move)
 
 
-KINDS = {"txstore": Transfers, "contended": Contended, "interactive": Interactive}
+KINDS = {"txstore": TransferClient, "contended": ContendedClient, "interactive": InteractiveClient}
 
 
-class Multiplexed:
+class MultiplexedClient:
     """Runs `clients` clients on one connection to one node. Each reply triggers the next transfer."""
 
-    PATIENCE_S = 15.0
+    TIMEOUT_S = 15.0
 
     def __init__(self, endpoint: str, secret: bytes, clients: int, rows: int, rng: Random) -> None:
         host, _, port = endpoint.rpartition(":")
-        self.connection = run(Connection.open(Threads(), (host, int(port)), secret, self.PATIENCE_S))
+        self.connection = run(Connection.open(BlockingEnvironment(), (host, int(port)), secret, self.TIMEOUT_S))
         self.clients, self.rows, self.rng = clients, rows, rng
         self.encoder, self.decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(ToClient)
         self.numbers, self.begun = count(1), dict[int, float]()
 
-    def work(self, tally: Tally) -> None:
+    def work(self, recorder: LoadRecorder) -> None:
         """Runs until the measurement ends. It pauses only after every running transfer has been answered."""
-        while tally.turn():
+        while recorder.wait_until_running():
             for _ in range(self.clients):
                 self._send()
-            self._answer(tally)
+            self._answer(recorder)
 
-    def _answer(self, tally: Tally) -> None:
+    def _answer(self, recorder: LoadRecorder) -> None:
         while self.begun:
-            answer = self.decoder.decode(run(self.connection.receive(self.PATIENCE_S)))
+            answer = self.decoder.decode(run(self.connection.receive(self.TIMEOUT_S)))
             ended, begun = time.monotonic(), self.begun.pop(answer.number)
-            if isinstance(answer, Failed):
-                tally.failures.append((ended, answer.error.code))
+            if isinstance(answer, ErrorResponse):
+                recorder.failures.append((ended, answer.error.code))
             else:
-                tally.done.append((ended, ended - begun))
-            if tally.is_going:
+                recorder.done.append((ended, ended - begun))
+            if recorder.is_running:
                 self._send()
 
     def _send(self) -> None:
         number = next(self.numbers)
         self.begun[number] = time.monotonic()
-        call = Call(number, draw_transfer(self.rows, self.rng))
-        run(self.connection.send(self.encoder.encode(call), self.PATIENCE_S))
+        call = ExecuteRequest(number, draw_transfer(self.rows, self.rng))
+        run(self.connection.send(self.encoder.encode(call), self.TIMEOUT_S))
 
     def close(self) -> None:
         self.connection.close()

@@ -16,18 +16,18 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks import processes
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 from txstore.client import Cluster
 
 CREATE = "CREATE TABLE {} (id BIGINT PRIMARY KEY, a TEXT, b INT DEFAULT 1, d TIMESTAMPTZ DEFAULT now())"
-FEW, AT_ONCE, SAMPLES = 10, 50, 40
+FEW, BATCH, SAMPLES = 10, 50, 40
 MAX_RATIO = 2.0
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 
 
 def fill(client: Cluster, count: int) -> None:
-    for first in range(0, count, AT_ONCE):
-        client.execute_many([(CREATE.format(f"t{n}"), []) for n in range(first, min(first + AT_ONCE, count))])
+    for first in range(0, count, BATCH):
+        client.execute_many([(CREATE.format(f"t{n}"), []) for n in range(first, min(first + BATCH, count))])
         if first and not first % 1_000:
             print(f"{first} tables exist", flush=True)
 
@@ -52,7 +52,7 @@ def restart(cluster: LocalCluster) -> None:
         cluster.stop(node)
     for node in cluster.numbers:
         cluster.start(node)
-    cluster.wait_ready(PATIENCE_S)
+    cluster.wait_ready(TIMEOUT_S)
 
 
 def compare(name: str, few: float, many: float) -> float:
@@ -67,8 +67,8 @@ def main() -> int:
     counts = FEW, parser.parse_args().tables
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-        clusters = [stack.enter_context(served(folder / name, restart_s=None)) for name in ("few", "many")]
-        clients = [stack.enter_context(cluster.client(timeout=PATIENCE_S)) for cluster in clusters]
+        clusters = [stack.enter_context(running_cluster(folder / name, restart_s=None)) for name in ("few", "many")]
+        clients = [stack.enter_context(cluster.client(timeout=TIMEOUT_S)) for cluster in clusters]
         for client, count in zip(clients, counts, strict=True):
             fill(client, count)
         sides = list(zip(*([sample(client) for client in clients] for _ in range(SAMPLES)), strict=True))
@@ -78,7 +78,7 @@ def main() -> int:
             for name in sides[0][0]
         }
         compare("restart, ms", *(milliseconds(lambda it=cluster: restart(it)) for cluster in clusters))
-        compare("one node, MB", *(processes.family_pss_mb(cluster.processes[1].pid) for cluster in clusters))
+        compare("one node, MB", *(processes.tree_pss_mb(cluster.processes[1].pid) for cluster in clusters))
     return int(ratios["CREATE TABLE"] > MAX_RATIO)
 
 

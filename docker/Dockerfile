@@ -1,4 +1,4 @@
-# All programs of txstore share this image, and a container's command selects one (docs/docker.md). tests/support/image.py
+# All programs of txstore share this image, and a container's command selects one (docs/how-to/docker.md). tests/support/image.py
 # executes this file without Docker, so use only the instructions that it supports.
 FROM debian:bookworm-slim AS base
 RUN apt-get update && \
@@ -23,6 +23,7 @@ RUN sed '/^# Tests and checks/,$d' requirements.txt >compiling.txt && \
     .venv/bin/python -m ensurepip && \
     .venv/bin/python -m pip install --no-cache-dir --disable-pip-version-check -r compiling.txt
 COPY nodes nodes
+COPY txstore txstore
 RUN .venv/bin/python -m nodes.compile
 
 FROM base AS txstore

@@ -4,7 +4,7 @@
 #   docker compose -f docker/compose.yaml build
 #   docker compose -f docker/compose.yaml up --detach
 #
-# See docs/docker.md. tests/e2e/deployment/test_docker.py runs every command in this file with its environment.
+# See docs/how-to/docker.md. tests/e2e/deployment/test_docker.py runs every command in this file with its environment.
 name: txstore
 
 x-program: &program

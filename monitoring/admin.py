@@ -17,15 +17,15 @@ from unfold.decorators import display
 from unfold.views import ChangeList
 from unfold.widgets import UnfoldAdminSelectWidget, UnfoldAdminTextInputWidget
 
-from monitoring import dashboard
-from monitoring.checks import health
-from monitoring.checks.diagnosis import Verdict
-from monitoring.checks.health import RUN_CHECK, SELFCHECK
-from monitoring.checks.rules import TITLES, check_named
-from monitoring.guarded_admin import GuardedAdmin
-from monitoring.invariants.admin import InvariantAdmin as InvariantAdmin
-from monitoring.models import STATE_CHOICES, CheckResult, Flip, SelfCheck, Standing
-from monitoring.selfcheck.run import WORKLOADS, Wishes
+from monitoring.checks.rules import TITLES, build_check
+from monitoring.checks.schedule import CHECK_TASK, SELFCHECK_TASK
+from monitoring.health import overall
+from monitoring.health.diagnosis import HealthVerdict
+from monitoring.models import STATE_CHOICES, CheckResult, CheckState, HealthEvent, SelfCheck
+from monitoring.pages import dashboard
+from monitoring.pages.guarded_admin import GuardedAdmin
+from monitoring.pages.invariants import InvariantAdmin as InvariantAdmin
+from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions
 
 COLOURS = {"ok": "success", "unknown": "info", "warn": "warning", "fail": "danger"}
 LINE = (
@@ -33,7 +33,7 @@ LINE = (
 )
 
 
-def moment(name: str) -> Callable[[Any], str]:
+def time_column(name: str) -> Callable[[Any], str]:
     """Returns a column that shows the time in field `name` with seconds, which Django's default omits."""
 
     @display(description=name.replace("_", " "), ordering=name)
@@ -44,7 +44,7 @@ def moment(name: str) -> Callable[[Any], str]:
     return column
 
 
-def coloured(name: str) -> Callable[[Any], str]:
+def state_column(name: str) -> Callable[[Any], str]:
     """Returns a column that shows the state in field `name` as a coloured label."""
 
     @display(description=name, ordering=name, label=COLOURS)
@@ -67,7 +67,7 @@ class ReadOnlyAdmin(GuardedAdmin):
         return False
 
 
-class UnderVerdict(GuardedAdmin):
+class HealthBannerAdmin(GuardedAdmin):
     """Shows the health verdict above a list, as on the cluster page."""
 
     list_before_template = "monitoring/_above_list.html"
@@ -76,7 +76,7 @@ class UnderVerdict(GuardedAdmin):
         css: ClassVar = {"all": ["monitoring/monitoring.css"]}
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        shown = dashboard.verdict(health.verdict())
+        shown = dashboard.verdict(overall.verdict())
         return super().changelist_view(request, {**(extra_context or {}), "verdict": shown})
 
 
@@ -94,8 +94,8 @@ class CheckFilter(admin.SimpleListFilter):
 
 
 @admin.register(CheckResult)
-class CheckResultAdmin(UnderVerdict, ReadOnlyAdmin):
-    list_display = (moment("at"), "check_name", coloured("state"), "words", "took_ms")
+class CheckResultAdmin(HealthBannerAdmin, ReadOnlyAdmin):
+    list_display = (time_column("at"), "check_name", state_column("state"), "message", "took_ms")
     list_filter = (CheckFilter, "state")
     show_full_result_count = False
 
@@ -112,50 +112,51 @@ class StateFilter(admin.SimpleListFilter):
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if not self.value():
             return queryset
-        found = health.verdict()
-        return queryset.filter(pk__in=[row.pk for row in queryset if as_judged(row, found).state == self.value()])
+        found = overall.verdict()
+        return queryset.filter(pk__in=[row.pk for row in queryset if with_live_state(row, found).state == self.value()])
 
 
-class JudgedList(ChangeList):
+class LiveStateList(ChangeList):
     """Shows each row with its state in the current verdict."""
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
-        found = health.verdict()
-        self.result_list = [as_judged(row, found) for row in self.result_list]
+        found = overall.verdict()
+        self.result_list = [with_live_state(row, found) for row in self.result_list]
 
 
-def as_judged(row: Standing, found: Verdict) -> Standing:
+def with_live_state(row: CheckState, found: HealthVerdict) -> CheckState:
     """Overrides the row with the current verdict, because the record may be outdated."""
     for finding in found.checks[row.check_name].findings if row.check_name in found.checks else ():
         if finding.subject == row.subject:
-            row.state, row.since, row.words = finding.state, finding.since, finding.words
+            row.state, row.since, row.message = finding.state, finding.since, finding.message
     return row
 
 
-@admin.register(Standing)
-class StandingAdmin(UnderVerdict, ReadOnlyAdmin):
-    list_display = ("check_name", "subject", coloured("state"), moment("since"), "words")
+@admin.register(CheckState)
+class CheckStateAdmin(HealthBannerAdmin, ReadOnlyAdmin):
+    list_display = ("check_name", "subject", state_column("state"), time_column("since"), "message")
     list_filter = (CheckFilter, StateFilter)
 
     def get_ordering(self, request: HttpRequest) -> list[Any]:
         """Puts the worst problems on top, as the verdict does."""
-        reasons = enumerate(health.verdict().reasons)
-        places = [When(check_name=each.check, subject=each.subject, then=place) for place, each in reasons]
-        return [*([Case(*places, default=len(places)).asc()] if places else []), "check_name", "subject"]
+        reasons = enumerate(overall.verdict().reasons)
+        cases = [When(check_name=each.check, subject=each.subject, then=index) for index, each in reasons]
+        return [*([Case(*cases, default=len(cases)).asc()] if cases else []), "check_name", "subject"]
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        return JudgedList
+        return LiveStateList
 
-    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Standing | None:
+    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> CheckState | None:
         row = super().get_object(request, object_id, from_field)
-        return as_judged(row, health.verdict()) if row else None
+        return with_live_state(row, overall.verdict()) if row else None
 
 
-@admin.register(Flip)
-class FlipAdmin(UnderVerdict, ReadOnlyAdmin):
+@admin.register(HealthEvent)
+class HealthEventAdmin(HealthBannerAdmin, ReadOnlyAdmin):
     list_display = (
-        moment("at"), "check_name", "subject", coloured("before"), coloured("after"), "cause", moment("told_at"),
+        time_column("at"), "check_name", "subject", state_column("before"), state_column("after"),
+        "cause", time_column("notified_at"),
     )  # fmt: skip
     list_filter = (CheckFilter, "after")
     search_fields = ("subject", "cause")
@@ -177,11 +178,11 @@ class WorkloadFilter(admin.SimpleListFilter):
 @admin.register(SelfCheck)
 class SelfCheckAdmin(ReadOnlyAdmin):
     list_display = (
-        moment("at"), "workload", coloured("state"), "words", "happened", "did_not_happen", "unknown",
+        time_column("at"), "workload", state_column("state"), "message", "happened", "did_not_happen", "unknown",
     )  # fmt: skip
     list_filter = (WorkloadFilter, "state")
     fields = (
-        moment("at"), "took_ms", "workload", "state", "words",
+        time_column("at"), "took_ms", "workload", "state", "message",
         "happened", "did_not_happen", "unknown", "cycles",
     )  # fmt: skip
     readonly_fields = fields
@@ -213,30 +214,30 @@ class PeriodicTaskForm(beat.PeriodicTaskForm):
 
     def clean(self) -> dict[str, Any]:
         data: dict[str, Any] = super().clean()
-        if data.get("task") == RUN_CHECK and "args" in data and "kwargs" in data:
-            _refuse_arguments(data["args"], data["kwargs"])
-        if data.get("task") == SELFCHECK and "args" in data and "kwargs" in data:
-            _refuse_wishes(data["args"], data["kwargs"])
+        if data.get("task") == CHECK_TASK and "args" in data and "kwargs" in data:
+            _validate_check(data["args"], data["kwargs"])
+        if data.get("task") == SELFCHECK_TASK and "args" in data and "kwargs" in data:
+            _validate_selfcheck(data["args"], data["kwargs"])
         return data
 
 
-def _refuse_arguments(args: str, kwargs: str) -> None:
+def _validate_check(args: str, kwargs: str) -> None:
     listed, thresholds = json.loads(args), json.loads(kwargs)
     if not isinstance(listed, list) or len(listed) != 1 or not isinstance(thresholds, dict):
         raise forms.ValidationError(
             'A check has arguments like ["node_answers"] and keyword arguments like {"patience": 2}.'
         )
     try:
-        check_named(listed[0], thresholds)
+        build_check(listed[0], thresholds)
     except ValueError as error:
         raise forms.ValidationError(f"The check cannot run with these settings: {error}.") from error
 
 
-def _refuse_wishes(args: str, kwargs: str) -> None:
+def _validate_selfcheck(args: str, kwargs: str) -> None:
     try:
         if json.loads(args):
             raise ValueError('a self-check takes only keyword arguments, like {"seconds": 10, "clients": 3}')
-        Wishes(**json.loads(kwargs))
+        SelfCheckOptions(**json.loads(kwargs))
     except (TypeError, ValueError) as error:
         raise forms.ValidationError(f"The self-check cannot run with these settings: {error}.") from error
 
@@ -246,7 +247,7 @@ for model in (PeriodicTask, IntervalSchedule, CrontabSchedule, SolarSchedule, Cl
 
 
 @admin.register(PeriodicTask)
-class PeriodicTaskAdmin(UnderVerdict, beat.PeriodicTaskAdmin, GuardedAdmin):
+class PeriodicTaskAdmin(HealthBannerAdmin, beat.PeriodicTaskAdmin, GuardedAdmin):
     """Puts the fields that change most often first."""
 
     form = PeriodicTaskForm

@@ -1,33 +1,35 @@
-"""Stores check results, each subject's current state, changes of state, and the verdicts of self-checks.
+"""Defines the tables of monitoring. The checks' intervals and thresholds are rows of django-celery-beat.
 
-*Invariants*: each run has one result, even if its task is delivered twice. Each check and subject has one standing,
-whose state is that of its last flip. Each self-check has one verdict per workload.
-
-The checks' intervals and thresholds are rows of django-celery-beat.
+*Invariants*: each run has one result, even if its task is delivered twice. Each check and subject has one CheckState,
+which agrees with its last HealthEvent, and at most one unresolved alert of our own. Each self-check has one row per
+workload. Where a model or field has been renamed, its table or column keeps the first name.
 """
 
 from __future__ import annotations
 
+from datetime import timedelta
+
+from django.core.validators import MaxValueValidator, MinValueValidator
 from django.db import models
 
-from monitoring.alerts.models import Alert as Alert
-from monitoring.checks import verdicts
-from monitoring.history.models import Rollup as Rollup
-from monitoring.invariants.models import Invariant as Invariant
-from monitoring.workload.models import UsageCursor as UsageCursor
+from monitoring.checks import states
+from monitoring.checks.rules import ADVICE, ALERT_TITLES, CLUSTER, TITLES
 
-STATE_CHOICES = [(state, state) for state in verdicts.STATES]
+STATE_CHOICES = [(state, state) for state in states.STATES]
+
+
+# -- health checks
 
 
 class CheckResult(models.Model):
-    """Records one run of a check. `state` and `words` come from its worst sample, and `samples` has all that are not
+    """Records one run of a check. `state` and `message` come from its worst sample, and `samples` has all that are not
     ok."""
 
     check_name = models.CharField("check", max_length=40)
     at = models.DateTimeField(help_text="when its facts were gathered")
     took_ms = models.PositiveIntegerField("took (ms)")
     state = models.CharField(max_length=8, choices=STATE_CHOICES)
-    words = models.TextField()
+    message = models.TextField(db_column="words")
     samples = models.JSONField(default=list)
     run = models.CharField(max_length=64, unique=True, help_text="the id of the task that ran it")
 
@@ -44,35 +46,30 @@ class CheckResult(models.Model):
         return f"{self.check_name} {self.state}"
 
 
-class Scrape(models.Model):
-    """Stores the cluster's samples at one moment (monitoring/metrics/recent.py). `steady_s` is monotonic time, so only
-    differences are meaningful."""
-
-    at = models.DateTimeField()
-    steady_s = models.FloatField()
-    data = models.BinaryField()
-
-
-class SignOfLife(models.Model):
+class Heartbeat(models.Model):
     """Records when the worker or beat was last active, by its own clock."""
 
     program = models.CharField(max_length=20, primary_key=True)
     at = models.DateTimeField()
 
+    class Meta:
+        db_table = "monitoring_signoflife"
 
-class Standing(models.Model):
-    """Stores a subject's current state. `words` and `value` come from its last sample. `recent` has the states of its
+
+class CheckState(models.Model):
+    """Stores a subject's current state. `message` and `value` come from its last sample. `recent` has the states of its
     last samples, oldest first, separated by spaces."""
 
     check_name = models.CharField("check", max_length=40)
     subject = models.CharField(max_length=80)
     state = models.CharField(max_length=8, choices=STATE_CHOICES)
     since = models.DateTimeField()
-    words = models.TextField()
+    message = models.TextField(db_column="words")
     value = models.FloatField(null=True)
     recent = models.CharField(max_length=1000)
 
     class Meta:
+        db_table = "monitoring_standing"
         verbose_name = "health check"
         constraints = [models.UniqueConstraint(fields=["check_name", "subject"], name="one_standing_per_subject")]
         ordering = ["check_name", "subject"]
@@ -81,8 +78,8 @@ class Standing(models.Model):
         return f"{self.check_name} {self.subject} {self.state}"
 
 
-class Flip(models.Model):
-    """Records a change of a subject's state. `told_at` is when the webhook accepted it, and null until then."""
+class HealthEvent(models.Model):
+    """Records a change of a subject's state. `notified_at` is when the webhook accepted it, and null until then."""
 
     check_name = models.CharField("check", max_length=40)
     subject = models.CharField(max_length=80)
@@ -93,9 +90,10 @@ class Flip(models.Model):
     is_muted = models.BooleanField(
         "muted", default=False, db_default=False, help_text="a silence or an inhibition kept it back"
     )
-    told_at = models.DateTimeField(null=True, blank=True)
+    notified_at = models.DateTimeField(null=True, blank=True, db_column="told_at")
 
     class Meta:
+        db_table = "monitoring_flip"
         verbose_name = "health event"
         indexes = [models.Index(fields=["at"])]
         ordering = ["-id"]
@@ -111,7 +109,7 @@ class SelfCheck(models.Model):
     took_ms = models.PositiveIntegerField("took (ms)", help_text="the whole run")
     workload = models.CharField(max_length=40)
     state = models.CharField(max_length=8, choices=STATE_CHOICES)
-    words = models.TextField("verdict")
+    message = models.TextField("verdict", db_column="words")
     happened = models.PositiveIntegerField()
     did_not_happen = models.PositiveIntegerField()
     unknown = models.PositiveIntegerField()
@@ -126,3 +124,269 @@ class SelfCheck(models.Model):
 
     def __str__(self) -> str:
         return f"{self.workload} {self.state}"
+
+
+# -- alerts
+
+PENDING, FIRING, RESOLVED = "pending", "firing", "resolved"
+
+
+class AlertQuerySet(models.QuerySet):
+    def own(self) -> AlertQuerySet:
+        """Leaves out the alerts that Alertmanager has reported."""
+        return self.filter(fingerprint="")
+
+    def open(self) -> AlertQuerySet:
+        return self.filter(state__in=(PENDING, FIRING))
+
+
+class Alert(models.Model):
+    """One period in which a subject of a check was `warn` or `fail`.
+
+    Only an alert from Alertmanager has a `fingerprint`. `changed_at` is the time of the last change of state or
+    severity, or of Alertmanager's last report. `mailed` is the `status` that the last mail reported."""
+
+    check_name = models.CharField(max_length=80)
+    subject = models.CharField(max_length=80)
+    fingerprint = models.CharField(max_length=64, default="")
+    state = models.CharField(max_length=8, db_index=True)
+    severity = models.CharField(max_length=8)
+    message = models.TextField(db_column="words")
+    since = models.DateTimeField()
+    changed_at = models.DateTimeField(db_index=True)
+    fired_at = models.DateTimeField(null=True)
+    resolved_at = models.DateTimeField(null=True)
+    resolution = models.TextField(default="")
+    mailed = models.CharField(max_length=8, default="")
+    mailed_at = models.DateTimeField(null=True)
+    acknowledged_by = models.CharField(max_length=150, default="")
+    acknowledged_reason = models.TextField(default="")
+    acknowledged_until = models.DateTimeField(null=True)
+
+    objects = AlertQuerySet.as_manager()
+
+    class Meta:
+        default_permissions = ()
+        ordering = ["-id"]
+        constraints = [
+            models.UniqueConstraint(
+                fields=["check_name", "subject", "fingerprint"],
+                condition=~models.Q(state=RESOLVED),
+                name="one_open_alert_per_subject",
+            )
+        ]
+
+    def __str__(self) -> str:
+        title = ALERT_TITLES.get(self.check_name, self.check_name)
+        return title if self.subject == CLUSTER else f"{title}: {self.subject}"
+
+    @property
+    def status(self) -> str:
+        """Returns the severity while the alert fires, and its state otherwise."""
+        return self.severity if self.state == FIRING else self.state
+
+    @property
+    def advice(self) -> str:
+        return ADVICE.get(self.check_name, "")
+
+
+class Silence(models.Model):
+    """Nobody is notified of matching alerts until `until`. An empty check or subject matches every one."""
+
+    check_name = models.CharField(max_length=80)
+    subject = models.CharField(max_length=80)
+    reason = models.TextField()
+    by = models.CharField(max_length=150)
+    until = models.DateTimeField(db_index=True)
+
+    class Meta:
+        default_permissions = ()
+        ordering = ["until"]
+
+    def __str__(self) -> str:
+        return f"{TITLES.get(self.check_name, 'All checks')}: {self.subject or 'all subjects'}"
+
+
+class Receiver(models.Model):
+    """No process sends to this receiver before `due_at`. `failures` counts the failed deliveries in a row."""
+
+    name = models.CharField(max_length=20, primary_key=True)
+    due_at = models.DateTimeField()
+    failures = models.PositiveIntegerField(default=0)
+    error = models.TextField(default="")
+
+    class Meta:
+        default_permissions = ()
+
+
+# -- metric history; times that end with `_s` are seconds since 1970
+
+
+class Scrape(models.Model):
+    """Stores the cluster's samples at one moment (monitoring/scrapes.py). `steady_s` is monotonic time, so only
+    differences are meaningful."""
+
+    at = models.DateTimeField()
+    steady_s = models.FloatField()
+    data = models.BinaryField()
+
+
+class PeriodRow(models.Model):
+    """`data` is compressed MessagePack (history/store.py)."""
+
+    width_s = models.PositiveIntegerField()
+    start_s = models.BigIntegerField()
+    data = models.BinaryField()
+
+    class Meta:
+        abstract = True
+        default_permissions = ()
+        constraints = [models.UniqueConstraint(fields=["width_s", "start_s"], name="one_%(class)s_per_period")]
+
+
+class Rollup(PeriodRow):
+    """The values and usual ranges of all series in one period."""
+
+
+class ClusterSnapshot(PeriodRow):
+    """The cluster page at the worst moment of a period. `severity` is that of its health."""
+
+    severity = models.PositiveSmallIntegerField()
+
+    class Meta(PeriodRow.Meta):
+        db_table = "monitoring_picture"
+        constraints = [models.UniqueConstraint(fields=["width_s", "start_s"], name="one_picture_per_period")]
+
+
+class SeriesAnomaly(models.Model):
+    """A time in which a series was unusual, with its value and its usual range at the beginning."""
+
+    series = models.TextField()
+    since_s = models.BigIntegerField()
+    until_s = models.BigIntegerField(db_index=True)
+    value = models.FloatField()
+    low = models.FloatField()
+    high = models.FloatField()
+
+    class Meta:
+        db_table = "monitoring_anomaly"
+        default_permissions = ()
+
+
+# -- invariants; fields that end with `_ts` are timestamps of the store, or 0 for none
+
+EXPECTED_HELP = 'Write one value (100, true, null, "text") or a list of rows ([[1, "a"], [2, "b"]]; [] means no rows).'
+
+
+class Invariant(models.Model):
+    """A query with its expected result, and the outcome of its last check."""
+
+    name = models.SlugField(max_length=60, unique=True, help_text="Alerts show this name, such as total-balance.")
+    query = models.TextField(max_length=10_000, help_text="One SELECT, such as SELECT sum(balance) FROM accounts.")
+    expected = models.CharField("expected result", max_length=2_000, help_text=EXPECTED_HELP)
+    every_s = models.PositiveIntegerField(
+        "interval (seconds)",
+        default=15,
+        validators=[MinValueValidator(5), MaxValueValidator(86_400)],
+        help_text="The store keeps ten minutes of history by default. A longer interval may miss the transaction.",
+    )
+    enabled = models.BooleanField(default=True)
+    checked_at = models.DateTimeField(null=True, editable=False)
+    held_ts = models.BigIntegerField(default=0, editable=False)
+    result = models.TextField("last result", editable=False)
+    error = models.TextField("last error", editable=False)
+
+    class Meta:
+        ordering = ["name"]
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.name
+
+
+class Violation(models.Model):
+    """A period in which an invariant was broken. It keeps the query as it was declared at that time.
+
+    `conclusion` is empty until the search has ended. `breaks` then has the first and the last commit that broke the
+    invariant, each as {"ts", "transaction", "before", "after", "statements"}.
+    """
+
+    invariant = models.ForeignKey(Invariant, models.CASCADE, related_name="violations")
+    query = models.TextField()
+    expected = models.TextField()
+    result = models.TextField()
+    noticed_at = models.DateTimeField()
+    ended_at = models.DateTimeField(null=True)
+    held_ts = models.BigIntegerField()
+    broken_ts = models.BigIntegerField()
+    conclusion = models.TextField()
+    breaks = models.JSONField(default=list)
+
+    class Meta:
+        ordering = ["-id"]
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(fields=["invariant"], condition=models.Q(ended_at=None), name="one_open_violation")
+        ]
+
+    def __str__(self) -> str:
+        return f"Violation of {self.invariant}"
+
+
+# -- usage statistics by minute and hour, with the fields of txstore/protocol/workload.py
+
+MINUTE, HOUR = 60, 3_600
+USAGE_RETENTION = {MINUTE: timedelta(days=1), HOUR: timedelta(days=14)}
+
+
+class UsageRow(models.Model):
+    """A row covers `span_s` seconds from `at`. `KEY_FIELDS` lists the fields that say what it counts."""
+
+    KEY_FIELDS: tuple[str, ...]
+
+    span_s = models.PositiveIntegerField()
+    at = models.DateTimeField()
+
+    class Meta:
+        abstract = True
+        default_permissions = ()
+        indexes = [models.Index(fields=["span_s", "at"])]
+
+
+class StatementUsage(UsageRow):
+    KEY_FIELDS = ("text",)
+
+    text = models.TextField()
+    calls = models.BigIntegerField(default=0)
+    rows = models.BigIntegerField(default=0)
+    aborts = models.BigIntegerField(default=0)
+    total_s = models.FloatField(default=0)
+    longest_s = models.FloatField(default=0)
+    lock_wait_s = models.FloatField(default=0)
+
+
+class ShardUsage(UsageRow):
+    KEY_FIELDS = ("table", "shard")
+
+    table = models.TextField()
+    shard = models.TextField()
+    reads = models.BigIntegerField(default=0)
+    writes = models.BigIntegerField(default=0)
+
+
+class KeyUsage(UsageRow):
+    KEY_FIELDS = ("table", "key")
+
+    table = models.TextField()
+    key = models.TextField()
+    calls = models.BigIntegerField(default=0)
+
+
+class UsageCursor(models.Model):
+    """The only row maps each node to the last period that was copied from it. `version` counts its changes."""
+
+    periods = models.JSONField(default=dict)
+    version = models.BigIntegerField(default=0)
+
+    class Meta:
+        default_permissions = ()

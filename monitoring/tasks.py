@@ -15,28 +15,30 @@ from django.conf import settings
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from monitoring.alerts import dispatch, lifecycle, notify
-from monitoring.checks import collect, record, runs, signs
-from monitoring.checks.health import RUN_CHECK, SELFCHECK
+from monitoring import collect, scrapes
+from monitoring.alerts import dispatch, lifecycle, webhooks
+from monitoring.checks.schedule import CHECK_TASK, SELFCHECK_TASK
+from monitoring.export import collectors
+from monitoring.health import record, runs, watchdog
 from monitoring.history import rollup, store
 from monitoring.invariants import checking
-from monitoring.metrics import recent, scrape
-from monitoring.models import Flip
-from monitoring.selfcheck import verdict
-from monitoring.workload import record as usage
+from monitoring.models import HealthEvent
+from monitoring.pages import dashboard
+from monitoring.selfcheck import results
+from monitoring.workload import usage
 from txstore.errors import StoreError
 
 logger = logging.getLogger(__name__)
 _checking = threading.Lock()
 
-TELL_TRIES, TELL_PAUSE_S_MAX = 12, 600
-TOLD_AFTER_RESTART = timedelta(days=1)
+MAX_NOTIFY_RETRIES, MAX_NOTIFY_BACKOFF_S = 12, 600
+REDELIVERY_WINDOW = timedelta(days=1)
 
 
-@shared_task(name=RUN_CHECK, bind=True)
+@shared_task(name=CHECK_TASK, bind=True)
 def run_check(self: Task, name: str, **thresholds: Any) -> None:
-    """Runs a check and reports its flips."""
-    _tell_of(runs.run_check(self.request.id, name, thresholds))
+    """Runs a check and reports its events."""
+    _queue_notifications(runs.run_check(self.request.id, name, thresholds))
 
 
 @shared_task(name="monitoring.run_invariants")
@@ -48,8 +50,8 @@ def run_invariants() -> None:
 @shared_task(name="monitoring.scrape")
 def collect_metrics() -> None:
     """Stores the current samples of the cluster, and adds them to the history."""
-    kept = recent.keep(scrape.of_cluster())
-    rollup.add_scrape(int(kept.at.timestamp()))
+    kept = scrapes.save(collectors.cluster_samples())
+    rollup.add_scrape(int(kept.at.timestamp()), dashboard.cluster)
 
 
 @shared_task(name="monitoring.copy_statistics")
@@ -66,76 +68,78 @@ def send_alerts() -> None:
 
 
 @shared_task(name="monitoring.thin")
-def thin() -> None:
-    """Deletes expired records and thins out older ones."""
-    record.thin(timezone.now())
-    lifecycle.thin(timezone.now())
-    verdict.thin(timezone.now())
-    usage.thin(timezone.now())
-    store.thin()
+def prune() -> None:
+    """Deletes expired records and downsamples older ones."""
+    record.prune(timezone.now())
+    lifecycle.prune(timezone.now())
+    results.prune(timezone.now())
+    usage.prune(timezone.now())
+    store.prune()
 
 
-@shared_task(name=SELFCHECK, bind=True)
-def selfcheck(self: Task, **wishes: Any) -> None:
-    """Runs a self-check, stores its verdicts and reports its flips. Only one runs at a time, so that threads remain for
-    the checks."""
+@shared_task(name=SELFCHECK_TASK, bind=True)
+def selfcheck(self: Task, **options: Any) -> None:
+    """Runs a self-check, stores its verdicts and reports its events. Only one runs at a time, so that threads remain
+    for the checks."""
     if not _checking.acquire(blocking=False):
         logger.warning("a self-check was skipped, because another one is running")
         return
     try:
-        _tell_of(runs.run_selfcheck(self.request.id, wishes))
+        _queue_notifications(results.run_selfcheck(self.request.id, options))
     finally:
         _checking.release()
 
 
 @shared_task(
     name="monitoring.tell",
-    autoretry_for=(notify.NotTold,),
-    max_retries=TELL_TRIES,
+    autoretry_for=(webhooks.DeliveryError,),
+    max_retries=MAX_NOTIFY_RETRIES,
     retry_backoff=1,
-    retry_backoff_max=TELL_PAUSE_S_MAX,
+    retry_backoff_max=MAX_NOTIFY_BACKOFF_S,
     retry_jitter=True,
 )
-def tell(flip: int) -> None:
-    """Sends a flip to the webhook unless it was already sent. Celery retries with growing pauses."""
-    refuse_other_than_numbers(flip)
-    notify.tell(flip)
+def notify(event: int) -> None:
+    """Sends an event to the webhook unless it was already sent. Celery retries with growing pauses."""
+    validate_row_id(event)
+    webhooks.notify(event)
 
 
-def refuse_other_than_numbers(id: object) -> None:
+def validate_row_id(id: object) -> None:
     """Rejects ids like the decimal 1e9999999, whose lookup would keep the worker computing for hours."""
     if type(id) is not int:
         raise TypeError(f"a row's id must be an integer, not a {type(id).__name__}")
 
 
 @heartbeat_sent.connect
-def give_sign(**_: Any) -> None:
+def worker_heartbeat(**_: Any) -> None:
     """The worker's own loop calls this every two seconds, while it is connected to the broker."""
-    signs.give("worker")
+    watchdog.record_heartbeat("worker")
 
 
 @worker_ready.connect
-def tell_what_is_left(**_: Any) -> None:
-    """Sends the flips that a previous worker did not deliver."""
-    _tell_of(Flip.objects.filter(told_at=None, at__gt=timezone.now() - TOLD_AFTER_RESTART).order_by("id"))
+def notify_undelivered(**_: Any) -> None:
+    """Sends the events that a previous worker did not deliver."""
+    _queue_notifications(
+        HealthEvent.objects.filter(notified_at=None, at__gt=timezone.now() - REDELIVERY_WINDOW).order_by("id")
+    )
 
 
-def tell_by_worker(flips: Iterable[Flip]) -> bool:
+def notify_via_worker(events: Iterable[HealthEvent]) -> bool:
     """Queues notifications from a process that may not know the webhook's address. Returns False if the broker is
     unreachable; the next worker then sends them when it starts."""
     try:
-        for flip in filter(_is_news, flips):
-            tell.apply_async(args=[flip.pk], retry=False)
+        for event in filter(_should_notify, events):
+            notify.apply_async(args=[event.pk], retry=False)
     except (OperationalError, OSError):
         return False
     return True
 
 
-def _tell_of(flips: Iterable[Flip]) -> None:
+def _queue_notifications(events: Iterable[HealthEvent]) -> None:
     if settings.NOTIFY_URL:
-        for flip in filter(_is_news, flips):
-            tell.delay(flip.pk)
+        for event in filter(_should_notify, events):
+            notify.delay(event.pk)
 
 
-def _is_news(flip: Flip) -> bool:
-    return notify.is_news(flip.before, flip.after)
+def _should_notify(event: HealthEvent) -> bool:
+    return webhooks.should_notify(event.before, event.after)

@@ -5,18 +5,16 @@ from __future__ import annotations
 from django.urls import path
 from django.views.generic import RedirectView
 
-from monitoring import views
-from monitoring.history import views as history
-from monitoring.workload import views as workload
+from monitoring.pages import history, views, workload
 
 app_name = "monitoring"
 urlpatterns = [
     path("", RedirectView.as_view(pattern_name="monitoring:cluster")),
     path("cluster/", views.cluster, name="cluster"),
     path("cluster/live/", views.cluster_live, name="cluster-live"),
-    path("history/", history.history, name="history"),
+    path("history/", history.history_page, name="history"),
     path("history/live/", history.history_live, name="history-live"),
-    path("history/minute/", history.minute, name="minute"),
+    path("history/minute/", history.minute_page, name="minute"),
     path("running/", workload.running_page, name="running"),
     path("running/live/", workload.running_live, name="running-live"),
     path("statements/", workload.statements, name="statements"),

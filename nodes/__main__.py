@@ -1,7 +1,7 @@
 """`python -m nodes serve` runs one node until SIGTERM. `python -m nodes check` tests whether that node is serving.
 
 Both read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
-line. It exits with 0 if the node is part of a founded cluster, and with 1 otherwise.
+line. It exits with 0 if the node is part of a bootstrapped cluster, and with 1 otherwise.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m nodes", description="A node of txstore.")
     parser.add_argument("--version", action="version", version=f"txstore {VERSION}")
     commands = parser.add_subparsers(dest="command", required=True)
-    for name, words in (("serve", "run one node in the foreground"), ("check", "ask a running node whether it serves")):
-        command = commands.add_parser(name, help=words)
+    for name, summary in (
+        ("serve", "run one node in the foreground"),
+        ("check", "ask a running node whether it serves"),
+    ):
+        command = commands.add_parser(name, help=summary)
         command.add_argument("--config", type=Path, help="the node's config.toml (default: the environment)")
     commands.choices["serve"].add_argument("--pid-file", type=Path, help="write the process id to this file")
     arguments = parser.parse_args()
@@ -37,12 +40,12 @@ def main() -> int:
         return 2
     if arguments.command == "check":
         return check(config)
-    with named_in(arguments.pid_file) if arguments.pid_file else nullcontext():
+    with pid_file_written(arguments.pid_file) if arguments.pid_file else nullcontext():
         return serve(config)
 
 
 @contextmanager
-def named_in(pid_file: Path) -> Iterator[None]:
+def pid_file_written(pid_file: Path) -> Iterator[None]:
     """Writes the pid file, and removes it afterwards unless another process has overwritten it."""
     own = f"{os.getpid()}\n"
     pid_file.write_text(own)
@@ -57,14 +60,14 @@ def named_in(pid_file: Path) -> Iterator[None]:
 def serve(config: Config) -> int:
     """Runs the node and returns the exit status."""
     from nodes.network import listener
-    from nodes.runtime import process
+    from nodes.runtime import node
 
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
     code = "compiled" if compiled.is_running() else "interpreted"
     logging.info("n%d runs %s code of txstore %s", config.node, code, VERSION)
     _use_batch_scheduling()
-    listener.allow_most_descriptors()
-    return process.serve(config)
+    listener.raise_descriptor_limit()
+    return node.serve(config)
 
 
 def _use_batch_scheduling() -> None:

@@ -3,6 +3,9 @@
 mypyc cannot compile classes with keyword arguments, so their modules stay interpreted. These include the messages,
 which msgspec already handles in C. Copies from earlier versions are deleted.
 
+mypyc reads only the types of `txstore.protocol`. A process may have imported that package before this one, so it cannot
+be exchanged for a compiled copy.
+
 *Invariant*: no compiled coroutine is suspended within `except` or `finally` (tests/e2e/deployment/test_compiled.py).
 mypyc does not save the current exception, so a later `raise` would raise that of another coroutine, or crash the
 process.
@@ -25,82 +28,77 @@ from pathlib import Path
 
 from nodes import compiled
 
-BUSIEST = (
-    "ids.py",
-    "sql/binding.py",
-    "sql/keys.py",
-    "sql/prepare.py",
-    "core",
-    "gateway",
-    "network",
-    "replicas",
-    "reports",
-    "runtime",
+# Each folder here becomes one library, so that they compile in parallel. A module goes to the first one that has it.
+FOLDERS = (
+    "core/paxos", "core/raft", "core/txn", "core", "gateway", "network", "recorders", "replicas", "reports", "runtime",
     "storage",
-    "wire",
-)
+)  # fmt: skip
+SQL_MODULES = ("sql/binding.py", "sql/keys.py", "sql/prepare.py")
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
 # inlined, which gives 5 % more transfers.
 FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-semantic-interposition", "-fno-plt"]
 
 
 def main() -> int:
-    place = compiled.place()
-    if not place.is_dir():
-        if reason := _lacks():
+    output_dir = compiled.output_dir()
+    if not output_dir.is_dir():
+        if reason := _missing_tool():
             print(f"Nodes cannot be compiled here: {reason}. They run interpreted, only slower.", file=sys.stderr)
             print("On Debian or Ubuntu:  apt-get install gcc python3-dev", file=sys.stderr)
             return 2
         print("Compiling the nodes; this takes a few minutes", flush=True)
-        compiled.ROOM.mkdir(parents=True, exist_ok=True)
-        with Path(f"{compiled.ROOM}.lock").open("w") as lock:
+        compiled.BUILD_DIR.mkdir(parents=True, exist_ok=True)
+        with Path(f"{compiled.BUILD_DIR}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if not place.is_dir():  # another process may have just built it
-                _make(place)
-    print(f"Nodes that are started from now on run compiled, from {place}")
+            if not output_dir.is_dir():  # another process may have just built it
+                _make(output_dir)
+    print(f"Nodes that are started from now on run compiled, from {output_dir}")
     return 0
 
 
-def _make(place: Path) -> None:
-    for old in compiled.ROOM.iterdir():
+def _make(output_dir: Path) -> None:
+    for old in compiled.BUILD_DIR.iterdir():
         shutil.rmtree(old)
-    with tempfile.TemporaryDirectory(dir=compiled.ROOM) as room:
-        copy = Path(room, "nodes")
-        shutil.copytree(compiled.HERE, copy, ignore=shutil.ignore_patterns("__pycache__"))
+    with tempfile.TemporaryDirectory(dir=compiled.BUILD_DIR) as work_dir:
+        copy = Path(work_dir, "nodes")
+        shutil.copytree(compiled.SOURCE_DIR, copy, ignore=shutil.ignore_patterns("__pycache__"))
         for module in copy.rglob("*.py"):
             module.write_text(_with_constants(module.read_text()))
-        _compile(Path(room))
-        copy.rename(place)
+        for source in compiled.shared_sources():
+            target = Path(work_dir, source.relative_to(compiled.ROOT))
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(source, target)
+        Path(work_dir, "txstore", "__init__.py").touch()  # the real one would make mypy read the whole client
+        _compile(Path(work_dir))
+        copy.rename(output_dir)
 
 
-def _lacks() -> str | None:
+def _missing_tool() -> str | None:
     if not shutil.which("gcc"):
         return "there is no gcc"
     headers = sysconfig.get_path("include")
     return None if Path(headers, "Python.h").is_file() else f"there is no Python.h in {headers}"
 
 
-def _compile(room: Path) -> None:
+def _compile(work_dir: Path) -> None:
     """Builds the extension modules next to their sources."""
     from mypyc.build import mypycify
     from setuptools import setup
 
-    os.chdir(room)
-    modules = sorted(_modules(), key=lambda module: module.parent)
-    # Each directory becomes one library, so that they compile in parallel.
-    folders = groupby(modules, lambda module: module.parent)
+    os.chdir(work_dir)
+    modules = sorted(_modules(), key=_library_of)
     libraries: list[tuple[list[str], str | None]] = [
-        ([str(module) for module in group], f"nodes.{folder.name}") for folder, group in folders
+        ([str(module) for module in group], name) for name, group in groupby(modules, _library_of)
     ]
     options = ["--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
-    said = io.StringIO()
+    output = io.StringIO()
     try:
-        with redirect_stdout(said):  # the output is long, and matters only after a failure
+        with redirect_stdout(output):  # the output is long, and matters only after a failure
             extensions = mypycify(
                 [*options, *map(str, modules)], opt_level="1", debug_level="0", separate=libraries, target_dir="c"
             )
     except BaseException:
-        print(said.getvalue(), file=sys.stderr)
+        print(output.getvalue(), file=sys.stderr)
         raise
     for extension in extensions:
         extension.extra_compile_args += FLAGS
@@ -111,9 +109,14 @@ def _compile(room: Path) -> None:
 
 
 def _modules() -> list[Path]:
-    found = [Path("nodes", name) for name in BUSIEST]
-    files = [file for path in found for file in (path.rglob("*.py") if path.is_dir() else [path])]
-    return [file for file in files if file.name != "__init__.py" and not _has_keywords(file)]
+    files = {file for folder in FOLDERS for file in Path("nodes", folder).rglob("*.py")}
+    files.update(Path("nodes", name) for name in SQL_MODULES)
+    return [file for file in sorted(files) if file.name != "__init__.py" and not _has_keywords(file)]
+
+
+def _library_of(module: Path) -> str:
+    folder = next((folder for folder in FOLDERS if module.is_relative_to(Path("nodes", folder))), "sql")
+    return f"nodes.{folder.replace('/', '_')}"
 
 
 def _has_keywords(module: Path) -> bool:

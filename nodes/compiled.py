@@ -11,37 +11,43 @@ import os
 import sysconfig
 from pathlib import Path
 
-HERE = Path(__file__).parent
-ROOM = HERE.parent / "build" / "nodes"
+SOURCE_DIR = Path(__file__).parent
+ROOT = SOURCE_DIR.parent
+BUILD_DIR = ROOT / "build" / "nodes"
 INTERPRETED = "TXSTORE_INTERPRETED"
 
 
-def place() -> Path:
+def shared_sources() -> list[Path]:
+    """Returns the modules outside this package whose types are built into the compiled code."""
+    return [ROOT / "txstore" / "errors.py", *(ROOT / "txstore" / "protocol").rglob("*.py")]
+
+
+def output_dir() -> Path:
     """Returns the directory of the copy for these sources and this Python. It may not exist."""
-    made_from = hashlib.sha256(str(sysconfig.get_config_var("EXT_SUFFIX")).encode())
-    for source in sorted(HERE.rglob("*.py")):
-        made_from.update(f"\0{source.relative_to(HERE)}\0".encode())
-        made_from.update(source.read_bytes())
-    return ROOM / made_from.hexdigest()[:16]
+    digest = hashlib.sha256(str(sysconfig.get_config_var("EXT_SUFFIX")).encode())
+    for source in sorted([*SOURCE_DIR.rglob("*.py"), *shared_sources()]):
+        digest.update(f"\0{source.relative_to(ROOT)}\0".encode())
+        digest.update(source.read_bytes())
+    return BUILD_DIR / digest.hexdigest()[:16]
 
 
 def is_running() -> bool:
     """Returns whether this process runs the compiled copy."""
     import nodes
 
-    return list(nodes.__path__) != [str(HERE)]
+    return list(nodes.__path__) != [str(SOURCE_DIR)]
 
 
-def leave_aside() -> None:
+def use_sources() -> None:
     """Selects the sources, because compiled code ignores monkey patches. Call it before any other import of `nodes`."""
     import nodes
 
-    nodes.__path__ = [str(HERE)]
+    nodes.__path__ = [str(SOURCE_DIR)]
 
 
 def search_path(usual: list[str]) -> list[str]:
     """Returns the package's `__path__`."""
-    if os.environ.get(INTERPRETED) or not ROOM.is_dir():
+    if os.environ.get(INTERPRETED) or not BUILD_DIR.is_dir():
         return usual
-    copy = place()
+    copy = output_dir()
     return [str(copy)] if copy.is_dir() else usual

@@ -1,4 +1,4 @@
-"""Defines the limits and times that a configuration may set (docs/operations.md).
+"""Defines the limits and times that a configuration may set (docs/reference/configuration.md).
 
 State machines read them as `host.constants`. All nodes should use the same values. Different values are safe, but
 retention then depends on which node leads.
@@ -9,13 +9,14 @@ from __future__ import annotations
 import msgspec
 
 MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
+SYSTEM_SHARD = "s0"  # holds the catalog and the cluster's membership
 
 
 class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Times are in milliseconds of oracle time."""
 
     history_kept_ms: int = 600_000  # old row versions are kept this long, for reads of the past
-    outcomes_kept_ms: int = 3_600_000  # a home keeps outcomes and keys this long
+    outcomes_kept_ms: int = 3_600_000  # a commit group keeps outcomes and keys this long
     txn_age_max_ms: int = 300_000  # a shard remembers a transaction's id this long
     interactive_idle_ms: int = 30_000  # an interactive transaction is rolled back after this much idle time
     watermark_every_ms: int = 10_000  # a group advances its watermarks at most this often
@@ -30,7 +31,8 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def interactive_lives_ms(self) -> int:
-        """Limits the age of an interactive transaction, so that its home still remembers that period when it ends."""
+        """Limits the age of an interactive transaction, so that its commit group still remembers that period when it
+        ends."""
         return min(self.txn_age_max_ms, self.outcomes_kept_ms // 2)
 
     def __post_init__(self) -> None:

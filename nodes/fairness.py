@@ -1,19 +1,97 @@
-"""Shares time among debtors in equal parts, as in fair queueing (Demers, Keshav and Shenker, 1989)."""
+"""Shares time among users, as in fair queueing (Demers, Keshav and Shenker, 1989).
+
+Using time puts a user in debt, and all debtors share one rate of repayment in equal parts. So many heavy users get no
+more time than a single one. Nodes account for their worker processes in this way, and the web server for its threads
+(txstore/server/web/admission.py). The SQL server works on its event loop, so it gives each user a time slice instead.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from typing import TypeVar
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Hashable, Set
 
-Debtor = TypeVar("Debtor", bound=Hashable)
+WORKER_SHARE = 0.5  # all users of workers together repay this many seconds each second
+REPAY_INTERVAL_S = 0.05  # the least time between two repayments
+HEAVY_S = 0.25  # a user with more debt is heavy
+MAX_WORKER_DEBT_S = 2.5  # a lone heavy user who rests is light again within five seconds
+INTERACTIVE_TASKS, INTERACTIVE_S = 10, 0.03  # a user is interactive if none of so many last tasks took longer
+TIME_SLICE_S = 0.005
 
 
-def repaid(debts: dict[Debtor, float], seconds: float) -> dict[Debtor, float]:
-    """Returns what is left after `seconds` are shared equally. A small debtor leaves the rest of its part to others."""
+class UsageLedger:
+    """Keeps each user's debt in seconds, and forgives what exceeds `max_debt_s`."""
+
+    def __init__(self, max_debt_s: float) -> None:
+        self.debts: dict[Hashable, float] = {}
+        self._max_debt_s = max_debt_s
+
+    def debt(self, user: Hashable) -> float:
+        return self.debts.get(user, 0.0)
+
+    def add(self, user: Hashable, seconds: float) -> None:
+        self.debts[user] = min(self.debts.get(user, 0.0) + seconds, self._max_debt_s)
+
+    def repay(self, seconds: float, privileged: Set[Hashable] = frozenset()) -> None:
+        """Shares `seconds` among the `privileged` users, and as many again among all others."""
+        apart = {user: self.debts.pop(user) for user in self.debts.keys() & privileged}
+        self.debts = repaid(self.debts, seconds) | repaid(apart, seconds)
+
+
+def repaid(debts: dict[Hashable, float], seconds: float) -> dict[Hashable, float]:
+    """Returns what is left after `seconds` are shared with max-min fairness: a small debtor leaves more to others."""
     left = {}
-    for place, (debtor, debt) in enumerate(sorted(debts.items(), key=lambda item: item[1])):
-        part = min(debt, seconds / (len(debts) - place))
+    for index, (user, debt) in enumerate(sorted(debts.items(), key=lambda item: item[1])):
+        part = min(debt, seconds / (len(debts) - index))
         seconds -= part
         if debt > part:
-            left[debtor] = debt - part
+            left[user] = debt - part
     return left
+
+
+class WorkerUsage(UsageLedger):
+    """Classifies users by the time for which they have used a node's workers. The pool counts scans separately."""
+
+    def __init__(self, now: float) -> None:
+        super().__init__(MAX_WORKER_DEBT_S)
+        self._paid_at = now
+        self._short_in_a_row = Counter[Hashable]()
+
+    def is_heavy(self, user: Hashable) -> bool:
+        return self.debt(user) > HEAVY_S
+
+    def is_interactive(self, user: Hashable) -> bool:
+        return self._short_in_a_row[user] >= INTERACTIVE_TASKS and not self.is_heavy(user)
+
+    def charge(self, user: Hashable, seconds: float, now: float) -> None:
+        self.pay(now)
+        self.add(user, seconds)
+        self._short_in_a_row[user] = self._short_in_a_row[user] + 1 if seconds <= INTERACTIVE_S else 0
+
+    def pay(self, now: float) -> None:
+        """Pays for the time since the last payment."""
+        if now - self._paid_at >= REPAY_INTERVAL_S:
+            self.repay((now - self._paid_at) * WORKER_SHARE)
+            self._paid_at = now
+
+
+class TimeSlicer:
+    """Limits all tasks of one user to TIME_SLICE_S in each round of the event loop. Those that come later wait in a
+    queue, from which at most one goes on in each further round."""
+
+    def __init__(self) -> None:
+        self._ends = 0.0  # 0 until the user's first work in this round
+        self._queue = asyncio.Lock()
+
+    async def take(self) -> None:
+        """Call it before each piece of work."""
+        if 0 < self._ends < time.monotonic():
+            async with self._queue:
+                await asyncio.sleep(0)
+        if not self._ends:
+            self._ends = time.monotonic() + TIME_SLICE_S
+            asyncio.get_running_loop().call_soon(self._on_next_round)
+
+    def _on_next_round(self) -> None:
+        self._ends = 0.0

@@ -11,7 +11,7 @@ from nodes import compiled
 
 pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "postgres", "skips", "tiers")]
 
-compiled.leave_aside()  # subprocesses still run the compiled copy if there is one, as they do for a user
+compiled.use_sources()  # subprocesses still run the compiled copy if there is one, as they do for a user
 
 # A shell makes background jobs ignore these signals, and the programs that tests start would inherit that.
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

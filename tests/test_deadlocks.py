@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 import pytest
 
-from txstore.atomic.deadlocks import Wait, circle_of
+from txstore.atomic.deadlocks import LockWait, find_cycle
 
 OLD, YOUNG, YOUNGEST = "01-a", "02-b", "03-c"
 
 
-def waits(*found: tuple[str, str, str]) -> list[Wait]:
-    return [Wait(alias, number, "", waiter, blocker) for number, (alias, waiter, blocker) in enumerate(found)]
+def waits(*found: tuple[str, str, str]) -> list[LockWait]:
+    return [LockWait(alias, number, "", waiter, blocker) for number, (alias, waiter, blocker) in enumerate(found)]
 
 
 BY_WAY_OF_A_PLAIN_SESSION = ("left", OLD, "left 7"), ("left", "left 7", YOUNG), ("right", YOUNG, OLD)
@@ -35,7 +35,7 @@ ONE_ONLY_WAITS_FOR_IT = ("left", OLD, YOUNG), ("right", YOUNG, OLD), ("right", Y
 def test_the_youngest_transaction_in_a_cycle_across_databases_is_the_victim(
     found: Sequence[tuple[str, str, str]], victim: str
 ) -> None:
-    ended = [label for label in (OLD, YOUNG, YOUNGEST) if circle_of(label, waits(*found))]
+    ended = [label for label in (OLD, YOUNG, YOUNGEST) if find_cycle(label, waits(*found))]
     assert ended == ([victim] if victim else [])
     if victim:
-        assert circle_of(victim, waits(*found))[0].waiter == victim
+        assert find_cycle(victim, waits(*found))[0].waiter == victim

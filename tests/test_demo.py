@@ -13,71 +13,75 @@ import pytest
 from monitoring.selfcheck.bank import Transfer
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
-from txstore.server.config.home import Home, Shape
+from txstore.server.config.data_dir import DataDir, Topology
 from txstore.server.demo import victim
-from txstore.server.demo.accounts import START, windows
-from txstore.server.demo.gauge import Gauge
-from txstore.server.demo.proof import Books, Claim, judge
-from txstore.server.demo.traffic import Receipt
+from txstore.server.demo.accounts import INITIAL_BALANCE, id_ranges
+from txstore.server.demo.throughput import ThroughputMeter
+from txstore.server.demo.traffic import TransferResult
+from txstore.server.demo.verification import BankSnapshot, InvariantResult, check_invariants
 from txstore.server.demo.victim import NoVictim
 from txstore.server.launcher import up
 
 ACCOUNTS = 3
 MOVED = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
-BALANCES = {1: START - 5, 2: START + 4, 3: START + 1}
+BALANCES = {1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4, 3: INITIAL_BALANCE + 1}
 
 
-def told(transfer: Transfer, outcome: str = HAPPENED, code: str = "") -> Receipt:
-    return Receipt(transfer, outcome, "a key", 0.0, 1.0, code=code)
+def result_of(transfer: Transfer, outcome: str = HAPPENED, code: str = "") -> TransferResult:
+    return TransferResult(transfer, outcome, "a key", 0.0, 1.0, code=code)
 
 
-def broken(claims: list[Claim]) -> list[int]:
-    return [place for place, claim in enumerate(claims) if not claim.holds]
+def broken(invariants: list[InvariantResult]) -> list[int]:
+    return [index for index, invariant in enumerate(invariants) if not invariant.holds]
 
 
-def test_books_that_match_the_receipts_satisfy_every_claim() -> None:
-    assert broken(judge(Books(BALANCES, MOVED, 1), ACCOUNTS, [told(each) for each in MOVED], 0)) == []
+def test_a_snapshot_that_matches_the_results_satisfies_every_invariant() -> None:
+    assert (
+        broken(check_invariants(BankSnapshot(BALANCES, MOVED, 1), ACCOUNTS, [result_of(each) for each in MOVED], 0))
+        == []
+    )
 
 
 @pytest.mark.parametrize(
-    ("balances", "ledger", "answers", "claims"),
+    ("balances", "ledger", "answers", "invariants"),
     [
-        ({**BALANCES, 1: START}, MOVED, [told(each) for each in MOVED], [0, 1]),
-        ({1: START - 5, 2: START + 4}, MOVED, [told(each) for each in MOVED], [0, 1]),
-        ({**BALANCES, 1: START - 6, 3: START + 2}, MOVED, [told(each) for each in MOVED], [1]),
-        (BALANCES, MOVED, [*(told(each) for each in MOVED), told(Transfer(3, 1, 2, 1))], [2]),
-        ({**BALANCES, 2: START + 3, 3: START + 2}, [MOVED[0], Transfer(2, 2, 3, 2)], [told(e) for e in MOVED], [2, 4]),
-        (BALANCES, MOVED, [told(MOVED[0]), told(MOVED[1], DID_NOT_HAPPEN, code="conflict")], [3]),
-        (BALANCES, MOVED, [told(MOVED[0])], [4]),
-        (BALANCES, MOVED, [told(MOVED[0]), told(MOVED[1], UNKNOWN)], [5]),
+        ({**BALANCES, 1: INITIAL_BALANCE}, MOVED, [result_of(each) for each in MOVED], [0, 1]),
+        ({1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4}, MOVED, [result_of(each) for each in MOVED], [0, 1]),
+        ({**BALANCES, 1: INITIAL_BALANCE - 6, 3: INITIAL_BALANCE + 2}, MOVED, [result_of(each) for each in MOVED], [1]),
+        (BALANCES, MOVED, [*(result_of(each) for each in MOVED), result_of(Transfer(3, 1, 2, 1))], [2]),
+        ({**BALANCES, 2: INITIAL_BALANCE + 3, 3: INITIAL_BALANCE + 2}, [MOVED[0], Transfer(2, 2, 3, 2)],
+         [result_of(e) for e in MOVED], [2, 4]),
+        (BALANCES, MOVED, [result_of(MOVED[0]), result_of(MOVED[1], DID_NOT_HAPPEN, code="conflict")], [3]),
+        (BALANCES, MOVED, [result_of(MOVED[0])], [4]),
+        (BALANCES, MOVED, [result_of(MOVED[0]), result_of(MOVED[1], UNKNOWN)], [5]),
     ],
     ids=["money appears", "an account is gone", "balances disagree", "acknowledged and lost", "not as asked",
-         "refused and there", "nobody asked", "no fate"],
+         "refused and there", "nobody asked", "unknown outcome"],
 )  # fmt: skip
-def test_each_discrepancy_breaks_its_claim(
-    balances: dict[int, int], ledger: list[Transfer], answers: list[Receipt], claims: list[int]
+def test_each_discrepancy_breaks_its_invariant(
+    balances: dict[int, int], ledger: list[Transfer], answers: list[TransferResult], invariants: list[int]
 ) -> None:
-    assert broken(judge(Books(balances, ledger, 1), ACCOUNTS, answers, 0)) == claims
+    assert broken(check_invariants(BankSnapshot(balances, ledger, 1), ACCOUNTS, answers, 0)) == invariants
 
 
-def test_windows_cover_every_number_once() -> None:
-    assert list(windows(5, 2)) == [(1, 3), (3, 5), (5, 6)]
-    assert list(windows(0, 2)) == []
+def test_id_ranges_cover_every_number_once() -> None:
+    assert list(id_ranges(5, 2)) == [(1, 3), (3, 5), (5, 6)]
+    assert list(id_ranges(0, 2)) == []
 
 
-def run_of(rates: list[int]) -> Gauge:
+def run_of(rates: list[int]) -> ThroughputMeter:
     """Returns a gauge with `rates[i]` evenly spaced transfers in second 100 + i."""
-    gauge = Gauge(100.0)
+    meter = ThroughputMeter(100.0)
     for second, rate in enumerate(rates):
-        ends = [100.0 + second + place / rate for place in range(rate)]
-        gauge.add([Receipt(Transfer(1, 1, 2, 1), HAPPENED, "t", end - 0.01, end) for end in ends])
-    gauge.reach(100.0 + len(rates))
-    return gauge
+        ends = [100.0 + second + index / rate for index in range(rate)]
+        meter.add([TransferResult(Transfer(1, 1, 2, 1), HAPPENED, "t", end - 0.01, end) for end in ends])
+    meter.advance_to(100.0 + len(rates))
+    return meter
 
 
 def test_the_dip_after_a_kill_is_measured() -> None:
     dip = run_of([100] * 5 + [10, 0, 50, 90, 100]).dip(105.0, 110.0)
-    assert (dip.before, dip.slowest, dip.fell, dip.back_s) == (100, 0, True, 3)
+    assert (dip.before, dip.slowest, dip.fell, dip.recovery_s) == (100, 0, True, 3)
     assert 1.0 < dip.gap_s < 1.2
     assert "3 s after the kill it was back at 80%" in str(dip)
 
@@ -90,9 +94,9 @@ def test_the_report_covers_a_kill_without_a_dip_and_one_without_recovery() -> No
 
 
 def test_refused_and_unknown_transfers_are_counted_separately() -> None:
-    gauge = Gauge(0.0)
-    gauge.add([told(MOVED[0], DID_NOT_HAPPEN, code="conflict"), told(MOVED[0], UNKNOWN), told(MOVED[0])])
-    assert (gauge.committed, dict(gauge.refused), gauge.unknown) == (1, {"conflict": 1}, 1)
+    meter = ThroughputMeter(0.0)
+    meter.add([result_of(MOVED[0], DID_NOT_HAPPEN, code="conflict"), result_of(MOVED[0], UNKNOWN), result_of(MOVED[0])])
+    assert (meter.committed, dict(meter.refused), meter.unknown) == (1, {"conflict": 1}, 1)
 
 
 # -- the victim
@@ -104,9 +108,9 @@ STATUS = {
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Home:
-    made = Home(tmp_path / "home")
-    made.create(Shape(), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
+def data_dir(tmp_path: Path) -> DataDir:
+    made = DataDir(tmp_path / "home")
+    made.create(Topology(), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
     return made
 
 
@@ -126,51 +130,51 @@ def sleeper() -> Iterator[object]:
         each.wait()
 
 
-def write_pid(home: Home, node: int, pid: int) -> None:
-    (home.node_folder(node) / "pid").write_text(f"{pid}\n")
+def write_pid(data_dir: DataDir, node: int, pid: int) -> None:
+    (data_dir.node_folder(node) / "pid").write_text(f"{pid}\n")
 
 
-def test_the_victim_is_the_child_of_up_that_leads_the_most_groups(home: Home, sleeper) -> None:
-    with up.lock(home):
-        nodes = {node: sleeper("--config", str(home.node_config(node))) for node in (1, 2, 3)}
+def test_the_victim_is_the_child_of_up_that_leads_the_most_groups(data_dir: DataDir, sleeper) -> None:
+    with up.lock(data_dir):
+        nodes = {node: sleeper("--config", str(data_dir.node_config(node))) for node in (1, 2, 3)}
         for node, process in nodes.items():
-            write_pid(home, node, process.pid)
-        found = victim.find(home, STATUS)
+            write_pid(data_dir, node, process.pid)
+        found = victim.find(data_dir, STATUS)
         assert (found.node, found.pid, found.led) == (2, nodes[2].pid, 2)
         found.kill()
         assert nodes[2].wait(TIMEOUT_S) == -9
 
 
-def test_a_process_that_is_not_the_node_is_never_killed(home: Home, sleeper) -> None:
-    with up.lock(home):
-        write_pid(home, 1, sleeper("--config", "elsewhere").pid)
-        write_pid(home, 2, os.getppid())
-        write_pid(home, 3, 2**22 + 1)
+def test_a_process_that_is_not_the_node_is_never_killed(data_dir: DataDir, sleeper) -> None:
+    with up.lock(data_dir):
+        write_pid(data_dir, 1, sleeper("--config", "elsewhere").pid)
+        write_pid(data_dir, 2, os.getppid())
+        write_pid(data_dir, 3, 2**22 + 1)
         with pytest.raises(NoVictim, match="no node is a child of the `up`"):
-            victim.find(home, STATUS)
+            victim.find(data_dir, STATUS)
 
 
-def test_no_node_is_killed_unless_it_will_be_restarted(home: Home) -> None:
+def test_no_node_is_killed_unless_it_will_be_restarted(data_dir: DataDir) -> None:
     with pytest.raises(NoVictim, match="no `make up` runs"):
-        victim.find(home, STATUS)
-    program = "import sys; from txstore.server.launcher import up; lock = up.lock(up.Home(sys.argv[1]));"
+        victim.find(data_dir, STATUS)
+    program = "import sys; from txstore.server.launcher import up; lock = up.lock(up.DataDir(sys.argv[1]));"
     program += "print('locked', flush=True); sys.stdin.read()"
     pipe, environment = subprocess.PIPE, {**os.environ, "TXSTORE_RESTART_S": "never"}
-    command = [sys.executable, "-c", program, str(home.path)]
+    command = [sys.executable, "-c", program, str(data_dir.path)]
     root = Path(__file__).parents[1]
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, cwd=root, text=True) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "locked\n"
         with pytest.raises(NoVictim, match="TXSTORE_RESTART_S"):
-            victim.find(home, STATUS)
+            victim.find(data_dir, STATUS)
         holder.communicate()
 
 
-def test_no_node_is_killed_if_the_cluster_cannot_spare_it(tmp_path: Path, home: Home) -> None:
-    single = Home(tmp_path / "single")
-    single.create(Shape(replicas=1), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
+def test_no_node_is_killed_if_the_cluster_cannot_spare_it(tmp_path: Path, data_dir: DataDir) -> None:
+    single = DataDir(tmp_path / "single")
+    single.create(Topology(replicas=1), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
     with up.lock(single), pytest.raises(NoVictim, match="1 of the 3 replicas"):
         victim.find(single, STATUS)
     nodes = [{**STATUS["nodes"][0], "up": False}, *STATUS["nodes"][1:]]
-    with up.lock(home), pytest.raises(NoVictim, match="n1"):
-        victim.find(home, {**STATUS, "nodes": nodes})
+    with up.lock(data_dir), pytest.raises(NoVictim, match="n1"):
+        victim.find(data_dir, {**STATUS, "nodes": nodes})

@@ -1,49 +1,53 @@
-"""Tests how the environment configures the database, the broker and the webhook."""
+"""Tests how environment variables and secret files configure the database, the broker, alerts and the web server."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
+from tests.support.tidy import ROOT
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S
 from txstore.server.config import environment
-from txstore.server.config.home import PROJECT, Home
+from txstore.server.config.data_dir import PROJECT, DataDir
+from txstore.server.config.environment import SECRET_VARIABLES, WebLimits, web_limits, with_secret_files
 
 SECRET = "hush-hush"
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Home:
-    return Home(tmp_path / "home")
+def data_dir(tmp_path: Path) -> DataDir:
+    return DataDir(tmp_path / "home")
 
 
-def database(home: Home, url: str) -> dict[str, Any]:
-    return environment.database({"DATABASE_URL": url}, home)
+def database(data_dir: DataDir, url: str) -> dict[str, Any]:
+    return environment.database({"DATABASE_URL": url}, data_dir)
 
 
 @pytest.mark.parametrize("variables", [{}, {"DATABASE_URL": "", "TXSTORE_BROKER_URL": "", "TXSTORE_NOTIFY_URL": ""}])
-def test_the_database_and_the_broker_are_in_the_home_by_default(home, variables):
-    assert environment.database(variables, home)["NAME"] == home.database_file
-    broker = environment.broker(variables, home)
-    assert broker["transport_options"]["data_folder_in"] == str(home.broker / "queue")
+def test_the_database_and_the_broker_are_in_the_data_dir_by_default(data_dir, variables):
+    assert environment.database(variables, data_dir)["NAME"] == data_dir.database_file
+    broker = environment.broker(variables, data_dir)
+    assert broker["transport_options"]["data_folder_in"] == str(data_dir.broker / "queue")
     assert environment.notify_url(variables) == ""
 
 
-def test_several_processes_can_write_to_the_sqlite_file(home):
-    options = environment.database({}, home)["OPTIONS"]
+def test_several_processes_can_write_to_the_sqlite_file(data_dir):
+    options = environment.database({}, data_dir)["OPTIONS"]
     assert options["transaction_mode"] == "IMMEDIATE"
     assert options["timeout"] >= 20
 
 
-def test_a_database_url_is_parsed(home):
-    found = database(home, "postgres://django:p%40ss@db.example:5433/front?sslmode=require")
+def test_a_database_url_is_parsed(data_dir):
+    found = database(data_dir, "postgres://django:p%40ss@db.example:5433/front?sslmode=require")
     assert found["ENGINE"] == "django.db.backends.postgresql"
     assert [found[key] for key in ("USER", "PASSWORD", "HOST", "PORT", "NAME")] == [
         "django", "p@ss", "db.example", 5433, "front",
@@ -51,14 +55,14 @@ def test_a_database_url_is_parsed(home):
     assert found["OPTIONS"] == {"connect_timeout": 5, "sslmode": "require"}
 
 
-def test_the_pool_is_optional(home):
-    assert database(home, "postgresql://h/d?pool=true")["OPTIONS"]["pool"]["max_size"] == environment.POOL_SIZE_MAX
-    assert "pool" not in database(home, "postgresql://h/d?pool=false")["OPTIONS"]
-    assert database(home, "postgresql://h/d?conn_max_age=60")["CONN_MAX_AGE"] == 60
+def test_the_pool_is_optional(data_dir):
+    assert database(data_dir, "postgresql://h/d?pool=true")["OPTIONS"]["pool"]["max_size"] == environment.MAX_POOL_SIZE
+    assert "pool" not in database(data_dir, "postgresql://h/d?pool=false")["OPTIONS"]
+    assert database(data_dir, "postgresql://h/d?conn_max_age=60")["CONN_MAX_AGE"] == 60
 
 
 @pytest.mark.parametrize(
-    ("url", "words"),
+    ("url", "message"),
     [
         (f"mysql://django:{SECRET}@h/d", "must have the form postgres://"),
         (f"sqlite:///{SECRET}", "must have the form"),
@@ -72,20 +76,20 @@ def test_the_pool_is_optional(home):
         ("postgres://h/d?pool=true&conn_max_age=60", "pool and conn_max_age"),
     ],
 )
-def test_an_invalid_database_url_is_refused_without_showing_its_password(home, url, words):
-    with pytest.raises(ImproperlyConfigured, match=f"DATABASE_URL.*{words}|{words}") as refused:
-        database(home, url)
+def test_an_invalid_database_url_is_refused_without_showing_its_password(data_dir, url, message):
+    with pytest.raises(ImproperlyConfigured, match=f"DATABASE_URL.*{message}|{message}") as refused:
+        database(data_dir, url)
     assert SECRET not in str(refused.value)
 
 
-def test_one_variable_selects_redis_as_the_broker(home):
-    assert environment.broker({"TXSTORE_BROKER_URL": "redis://h:6379/1"}, home)["url"] == "redis://h:6379/1"
+def test_one_variable_selects_redis_as_the_broker(data_dir):
+    assert environment.broker({"TXSTORE_BROKER_URL": "redis://h:6379/1"}, data_dir)["url"] == "redis://h:6379/1"
 
 
 @pytest.mark.parametrize("url", ["amqp://h", "filesystem://", "redis://", "6379", "redis://h:x/0"])
-def test_a_broker_that_is_not_known_is_refused(home, url):
+def test_a_broker_that_is_not_known_is_refused(data_dir, url):
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_BROKER_URL"):
-        environment.broker({"TXSTORE_BROKER_URL": url}, home)
+        environment.broker({"TXSTORE_BROKER_URL": url}, data_dir)
 
 
 @pytest.mark.parametrize("url", ["file:///etc/passwd", "ftp://h/", "example.org/hook", "https://"])
@@ -106,23 +110,55 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
         {"TXSTORE_NOTIFY_URL": "mailto:somebody"},
     ],
 )
-def test_up_exits_with_2_and_one_message_and_changes_nothing(home, wrong):
+def test_up_exits_with_2_and_one_message_and_changes_nothing(data_dir, wrong):
     command = [sys.executable, str(PROJECT / "manage.py"), "up"]
-    variables = {**os.environ, "TXSTORE_HOME": str(home.path), **ports(), **wrong}
+    variables = {**os.environ, "TXSTORE_HOME": str(data_dir.path), **ports(), **wrong}
     ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert ended.returncode == 2, ended.stderr
     assert "Traceback" not in ended.stderr
     assert next(iter(wrong)) in ended.stderr
     assert SECRET not in ended.stderr
-    assert not home.path.exists()
+    assert not data_dir.path.exists()
 
 
 def test_addresses_of_nodes_are_names_or_numbers_with_a_port():
-    environment.refuse_addresses([])
-    environment.refuse_addresses(["n1:7101", "10.0.0.1:1", "[::1]:65535"])
+    environment.validate_addresses([])
+    environment.validate_addresses(["n1:7101", "10.0.0.1:1", "[::1]:65535"])
 
 
 @pytest.mark.parametrize("address", ["n1", ":7101", "n1:", "n1:port", "n1:0", "n1:65536"])
 def test_a_malformed_node_address_is_refused(address):
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_NODES_AT"):
-        environment.refuse_addresses(["n1:7101", address])
+        environment.validate_addresses(["n1:7101", address])
+
+
+def test_an_unset_limit_has_its_default() -> None:
+    assert web_limits({"TXSTORE_WEB_THREADS": "7", "TXSTORE_WEB_READ_S": ""}) == WebLimits(threads=7)
+
+
+@pytest.mark.parametrize("text", ["0", "-1", "1.5", "many", "1000001", "²"])
+def test_a_limit_must_be_a_positive_integer(text: str) -> None:
+    with pytest.raises(ImproperlyConfigured, match="TXSTORE_WEB_QUEUE_S is a whole number"):
+        web_limits({"TXSTORE_WEB_QUEUE_S": text})
+
+
+def test_each_limit_has_its_row_with_its_default() -> None:
+    rows = dict(
+        re.findall(r"^\| `(TXSTORE_WEB_\w+)` \| (\d+) \|", (ROOT / "docs/reference/limits.md").read_text(), re.M)
+    )
+    assert rows == {f"TXSTORE_WEB_{field.name.upper()}": str(field.default) for field in fields(WebLimits)}
+
+
+@pytest.mark.parametrize("name", SECRET_VARIABLES)
+def test_the_value_is_the_text_of_the_file(tmp_path, name):
+    (tmp_path / "value").write_text("redis://:password@redis/0\n")
+    assert with_secret_files({f"{name}_FILE": str(tmp_path / "value")})[name] == "redis://:password@redis/0"
+    assert with_secret_files({name: "as it is", f"{name}_FILE": ""})[name] == "as it is"
+
+
+def test_a_missing_file_and_conflicting_values_are_refused(tmp_path):
+    with pytest.raises(ImproperlyConfigured, match="DATABASE_URL_FILE cannot be read"):
+        with_secret_files({"DATABASE_URL_FILE": str(tmp_path / "nowhere")})
+    (tmp_path / "value").write_text("x")
+    with pytest.raises(ImproperlyConfigured, match="DATABASE_URL_FILE are both set"):
+        with_secret_files({"DATABASE_URL": "x", "DATABASE_URL_FILE": str(tmp_path / "value")})

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.broker import connection
 from tests.support.waiting import TIMEOUT_S
-from txstore.server.config.home import PROJECT
+from txstore.server.config.data_dir import PROJECT
 from txstore.server.worker import folder_broker
 
 WRITER = """
@@ -116,7 +116,7 @@ def test_a_message_is_synced_before_it_is_renamed(folder, monkeypatch):
 
 
 def test_the_oldest_messages_are_dropped_when_the_queue_is_full(folder, monkeypatch):
-    monkeypatch.setattr(folder_broker, "MESSAGES_MAX", 10)
+    monkeypatch.setattr(folder_broker, "MAX_MESSAGES", 10)
     with connection(folder) as broker, broker.SimpleQueue("bounded") as queue:
         (folder / "queue" / "000000000000001_left-over.bounded.msg.part").touch()
         for number in range(25):

@@ -1,4 +1,5 @@
-"""Tests a node that joins a home's cluster: its configuration, invalid input, and the addresses that clients dial."""
+"""Tests a node that joins a data directory's cluster: its configuration, invalid input, and the addresses that clients
+dial."""
 
 from __future__ import annotations
 
@@ -15,23 +16,23 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from nodes.__main__ import named_in
+from nodes.__main__ import pid_file_written
 from tests.support.cluster import free_ports
 from tests.support.fake_api import FakeCluster, changing
 from txstore.errors import Unavailable
 from txstore.server import store
-from txstore.server.config.home import PROJECT, Home, HomeError, Shape
+from txstore.server.config.data_dir import PROJECT, DataDir, DataDirError, Topology
 from txstore.server.launcher import up
 
-FOUNDERS = {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)}
+INITIAL_NODES = {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)}
 
 
 @pytest.fixture
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
+def data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DataDir:
     monkeypatch.setenv("TXSTORE_HOME", str(tmp_path / "home"))
-    made = Home(tmp_path / "home")
-    made.create(Shape(), FOUNDERS)
-    return made
+    created = DataDir(tmp_path / "home")
+    created.create(Topology(), INITIAL_NODES)
+    return created
 
 
 @pytest.fixture
@@ -50,10 +51,10 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def node(*arguments: str) -> str:
-    said, before = io.StringIO(), (_umask(), dict(os.environ))
-    call_command("node", *arguments, stdout=said)
+    output, before = io.StringIO(), (_umask(), dict(os.environ))
+    call_command("node", *arguments, stdout=output)
     assert (_umask(), dict(os.environ)) == before, "the command did not restore the umask and the environment"
-    return said.getvalue()
+    return output.getvalue()
 
 
 def _umask() -> int:
@@ -62,103 +63,107 @@ def _umask() -> int:
     return now
 
 
-def config(home: Home, number: int) -> dict[str, Any]:
-    return tomllib.loads(home.node_config(number).read_text())
+def config(data_dir: DataDir, number: int) -> dict[str, Any]:
+    return tomllib.loads(data_dir.node_config(number).read_text())
 
 
-def test_a_joining_node_knows_the_founders_and_earlier_joiners(home: Home) -> None:
-    home.create_joining(4, "127.0.0.1:7104")
-    home.create_joining(6, "127.0.0.1:7106")
-    written = config(home, 6)
-    assert written["nodes"] == {str(number): address for number, address in FOUNDERS.items()}
+def test_a_joining_node_knows_the_initial_nodes_and_earlier_joiners(data_dir: DataDir) -> None:
+    data_dir.create_joining(4, "127.0.0.1:7104")
+    data_dir.create_joining(6, "127.0.0.1:7106")
+    written = config(data_dir, 6)
+    assert written["nodes"] == {str(number): address for number, address in INITIAL_NODES.items()}
     assert (written["node"], written["listen"], written["joined"]) == (6, "127.0.0.1:7106", {"4": "127.0.0.1:7104"})
-    assert "joined" not in config(home, 1)
-    assert home.joining_nodes() == [4, 6]
-    moved = {number: f"127.0.0.1:{8100 + number}" for number in FOUNDERS}
-    home.create(Shape(), moved)  # `up` with other ports
-    assert config(home, 6) == {**written, "nodes": {str(number): address for number, address in moved.items()}}
+    assert "joined" not in config(data_dir, 1)
+    assert data_dir.joining_nodes() == [4, 6]
+    moved = {number: f"127.0.0.1:{8100 + number}" for number in INITIAL_NODES}
+    data_dir.create(Topology(), moved)  # `up` with other ports
+    assert config(data_dir, 6) == {**written, "nodes": {str(number): address for number, address in moved.items()}}
 
 
-def test_up_starts_joined_nodes_and_skips_removed_nodes(home: Home) -> None:
-    home.create_joining(4, "127.0.0.1:7104")
-    home.create_joining(5, "127.0.0.1:7105")
-    (home.node_folder(4) / "data" / "removed").touch()
-    (home.node_folder(2) / "data" / "removed").touch()
-    names = [program.name for program in up.programs(home, up.options_from({}, home))]
+def test_up_starts_joined_nodes_and_skips_removed_nodes(data_dir: DataDir) -> None:
+    data_dir.create_joining(4, "127.0.0.1:7104")
+    data_dir.create_joining(5, "127.0.0.1:7105")
+    (data_dir.node_folder(4) / "data" / "removed").touch()
+    (data_dir.node_folder(2) / "data" / "removed").touch()
+    names = [program.name for program in up.programs(data_dir, up.options_from({}, data_dir))]
     assert names == ["n1", "n3", "n5", "web", "sql", "worker", "beat"]
-    assert home.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7103", "127.0.0.1:7105"]
+    assert data_dir.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7103", "127.0.0.1:7105"]
 
 
-def test_the_folder_of_any_removed_node_may_be_deleted(home: Home) -> None:
-    home.create_joining(5, "127.0.0.1:7105")
+def test_the_folder_of_any_removed_node_may_be_deleted(data_dir: DataDir) -> None:
+    data_dir.create_joining(5, "127.0.0.1:7105")
     for removed in (1, 5):
-        (home.node_folder(removed) / "data" / "removed").touch()
-        home.remember_removed()  # as `up` does while it runs
-        shutil.rmtree(home.node_folder(removed))
-    assert home.node_addresses() == ["127.0.0.1:7102", "127.0.0.1:7103"]
-    example = runpy.run_path(str(PROJECT / "docs" / "examples" / "home.py"))
+        (data_dir.node_folder(removed) / "data" / "removed").touch()
+        data_dir.record_removals()  # as `up` does while it runs
+        shutil.rmtree(data_dir.node_folder(removed))
+    assert data_dir.node_addresses() == ["127.0.0.1:7102", "127.0.0.1:7103"]
+    example = runpy.run_path(str(PROJECT / "docs" / "examples" / "local_cluster.py"))
     assert example["addresses_and_secret"]()[0] == "127.0.0.1:7102,127.0.0.1:7103"
-    home.create(Shape(), FOUNDERS)
-    assert not home.node_folder(1).exists()
-    assert [program.name for program in up.programs(home, up.options_from({}, home))][:3] == ["n2", "n3", "web"]
-    with pytest.raises(HomeError, match="numbers are not reused"):
-        home.create_joining(5, "127.0.0.1:7105")
-    home.create_joining(6, "127.0.0.1:7106")
-    assert config(home, 6)["nodes"] == {str(number): address for number, address in FOUNDERS.items()}
+    data_dir.create(Topology(), INITIAL_NODES)
+    assert not data_dir.node_folder(1).exists()
+    assert [program.name for program in up.programs(data_dir, up.options_from({}, data_dir))][:3] == ["n2", "n3", "web"]
+    with pytest.raises(DataDirError, match="numbers are not reused"):
+        data_dir.create_joining(5, "127.0.0.1:7105")
+    data_dir.create_joining(6, "127.0.0.1:7106")
+    assert config(data_dir, 6)["nodes"] == {str(number): address for number, address in INITIAL_NODES.items()}
 
 
-def test_a_founder_that_lost_its_folder_is_still_started(home: Home) -> None:
-    shutil.rmtree(home.node_folder(1))
-    home.create(Shape(), FOUNDERS)
-    assert [program.name for program in up.programs(home, up.options_from({}, home))][:3] == ["n1", "n2", "n3"]
+def test_an_initial_node_that_lost_its_folder_is_still_started(data_dir: DataDir) -> None:
+    shutil.rmtree(data_dir.node_folder(1))
+    data_dir.create(Topology(), INITIAL_NODES)
+    assert [program.name for program in up.programs(data_dir, up.options_from({}, data_dir))][:3] == ["n1", "n2", "n3"]
 
 
-def test_founder_addresses_do_not_come_from_the_config_of_a_removed_node(home: Home) -> None:
-    (home.node_folder(1) / "data" / "removed").touch()
-    home.create(Shape(), {number: f"127.0.0.1:{8100 + number}" for number in FOUNDERS})  # `up` with other ports
-    assert home.node_addresses() == ["127.0.0.1:8102", "127.0.0.1:8103"]
+def test_initial_addresses_do_not_come_from_the_config_of_a_removed_node(data_dir: DataDir) -> None:
+    (data_dir.node_folder(1) / "data" / "removed").touch()
+    data_dir.create(
+        Topology(), {number: f"127.0.0.1:{8100 + number}" for number in INITIAL_NODES}
+    )  # `up` with other ports
+    assert data_dir.node_addresses() == ["127.0.0.1:8102", "127.0.0.1:8103"]
 
 
 @pytest.mark.parametrize(
-    ("number", "words"), [(3, "is a founding node"), (256, "a number from 4 to 255"), (5, "numbers are not reused")]
+    ("number", "message"), [(3, "is an initial node"), (256, "a number from 4 to 255"), (5, "numbers are not reused")]
 )
-def test_an_unavailable_node_number_is_refused(home: Home, number: int, words: str) -> None:
-    (home.node_folder(5) / "data").mkdir(parents=True)
-    (home.node_folder(5) / "data" / "removed").touch()
-    with pytest.raises(HomeError, match=words):
-        home.create_joining(number, "127.0.0.1:7109")
-    assert home.joining_nodes() == []
+def test_an_unavailable_node_number_is_refused(data_dir: DataDir, number: int, message: str) -> None:
+    (data_dir.node_folder(5) / "data").mkdir(parents=True)
+    (data_dir.node_folder(5) / "data" / "removed").touch()
+    with pytest.raises(DataDirError, match=message):
+        data_dir.create_joining(number, "127.0.0.1:7109")
+    assert data_dir.joining_nodes() == []
 
 
 def test_the_command_creates_and_runs_the_node_and_prints_the_next_step(
-    home: Home, cluster: FakeCluster, started: list[Any], monkeypatch: pytest.MonkeyPatch
+    data_dir: DataDir, cluster: FakeCluster, started: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (port,) = free_ports(1)
     monkeypatch.setenv("TXSTORE_NODE_PORT", str(port - 4))
-    said = node("n5")
-    assert f"n5 listens on 127.0.0.1:{port}" in said
-    assert "manage.py cluster add-node n5" in said
-    files = ["--config", str(home.node_config(5)), "--pid-file", str(home.node_pid_file(5))]
+    output = node("n5")
+    assert f"n5 listens on 127.0.0.1:{port}" in output
+    assert "manage.py cluster add-node n5" in output
+    files = ["--config", str(data_dir.node_config(5)), "--pid-file", str(data_dir.node_pid_file(5))]
     assert started == [(sys.executable, [sys.executable, "-m", "nodes", "serve", *files])]
-    assert config(home, 5)["listen"] == f"127.0.0.1:{port}"
+    assert config(data_dir, 5)["listen"] == f"127.0.0.1:{port}"
     monkeypatch.setenv("TXSTORE_NODE_PORT", "7101")
     assert f"127.0.0.1:{port}" in node("5")  # a restart keeps the port
 
 
-def test_a_member_is_recognized_and_must_keep_its_port(home: Home, cluster: FakeCluster, started: list[Any]) -> None:
+def test_a_member_is_recognized_and_must_keep_its_port(
+    data_dir: DataDir, cluster: FakeCluster, started: list[Any]
+) -> None:
     (port,) = free_ports(1)
-    cluster.answers["status"] = told = changing()
+    cluster.answers["status"] = reported = changing()
     with pytest.raises(CommandError, match=r"the others dial it at 127\.0\.0\.1:7104: leave --port out"):
         node("n4", "--port", str(port))
-    told["nodes"][2]["address"] = f"127.0.0.1:{port}"
+    reported["nodes"][2]["address"] = f"127.0.0.1:{port}"
     assert "is a member of the cluster" in node("n4", "--port", str(port))
     assert len(started) == 1
 
 
-def test_a_node_that_runs_is_not_started_again_and_its_process_is_named(home: Home, started: list[Any]) -> None:
-    home.create_joining(4, "127.0.0.1:7104")
-    home.node_pid_file(4).write_text("4711\n")
-    with home.node_lock_file(4).open("w") as held:
+def test_a_node_that_runs_is_not_started_again_and_its_process_is_named(data_dir: DataDir, started: list[Any]) -> None:
+    data_dir.create_joining(4, "127.0.0.1:7104")
+    data_dir.node_pid_file(4).write_text("4711\n")
+    with data_dir.node_lock_file(4).open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with pytest.raises(CommandError, match="n4 runs already, as process 4711"):
             node("n4", "--port", str(*free_ports(1)))
@@ -167,16 +172,16 @@ def test_a_node_that_runs_is_not_started_again_and_its_process_is_named(home: Ho
 
 def test_a_pid_file_is_removed_at_exit_unless_another_process_took_it_over(tmp_path: Path) -> None:
     file = tmp_path / "pid"
-    with named_in(file):
+    with pid_file_written(file):
         assert file.read_text() == f"{os.getpid()}\n"
     assert not file.exists()
-    with named_in(file):
+    with pid_file_written(file):
         file.write_text("4711\n")
     assert file.read_text() == "4711\n"
 
 
 def test_a_node_starts_even_if_the_cluster_does_not_answer(
-    home: Home, cluster: FakeCluster, started: list[Any]
+    data_dir: DataDir, cluster: FakeCluster, started: list[Any]
 ) -> None:
     cluster.answers["status"] = Unavailable("no node answers")
     assert "looks for the cluster, which does not answer now: no node answers" in node(
@@ -186,26 +191,26 @@ def test_a_node_starts_even_if_the_cluster_does_not_answer(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
-        (["n2"], "is a founding node"),
+        (["n2"], "is an initial node"),
         (["four"], "is not a node"),
         (["n4", "--port", "0"], "a port is a number"),
         (["n6"], "n6 was removed from this cluster"),
     ],
 )
 def test_invalid_arguments_are_refused_with_a_reason(
-    home: Home, cluster: FakeCluster, started: list[Any], arguments: list[str], words: str
+    data_dir: DataDir, cluster: FakeCluster, started: list[Any], arguments: list[str], message: str
 ) -> None:
     cluster.answers["status"] = changing(gone=[3, 6])
-    with pytest.raises(CommandError, match=words):
+    with pytest.raises(CommandError, match=message):
         node(*arguments)
     assert started == []
-    assert home.joining_nodes() == []
+    assert data_dir.joining_nodes() == []
 
 
-def test_without_a_home_or_with_nodes_elsewhere_nothing_is_started(
-    tmp_path: Path, home: Home, started: list[Any], monkeypatch: pytest.MonkeyPatch
+def test_without_a_data_dir_or_with_nodes_elsewhere_nothing_is_started(
+    tmp_path: Path, data_dir: DataDir, started: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TXSTORE_NODES_AT", "db1:7101")
     with pytest.raises(CommandError, match="TXSTORE_NODES_AT is set"):
@@ -218,12 +223,12 @@ def test_without_a_home_or_with_nodes_elsewhere_nothing_is_started(
 
 
 def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
-    home: Home, settings: Any, monkeypatch: pytest.MonkeyPatch
+    data_dir: DataDir, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings.HOME = home
-    for name, begin in (("_cluster", None), ("_former", None), ("_addresses", []), ("LOOK_EVERY_S", 0.0)):
+    settings.DATA_DIR = data_dir
+    for name, begin in (("_cluster", None), ("_previous", None), ("_addresses", []), ("REFRESH_INTERVAL_S", 0.0)):
         monkeypatch.setattr(store, name, begin)
-    monkeypatch.setattr(store, "_look_again_at", 0.0)
+    monkeypatch.setattr(store, "_refresh_at", 0.0)
     dialled: list[str] = []
 
     class Client:
@@ -239,11 +244,11 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     monkeypatch.setattr(store.Cluster, "connect", connect)
     first: Any = store.cluster()
     assert store.cluster() is first
-    home.create_joining(4, "127.0.0.1:7104")
+    data_dir.create_joining(4, "127.0.0.1:7104")
     second: Any = store.cluster()
     assert store.cluster() is second
     assert not first.is_closed  # somebody may be using it
-    (home.node_folder(1) / "data" / "removed").touch()
+    (data_dir.node_folder(1) / "data" / "removed").touch()
     third: Any = store.cluster()
     assert (first.is_closed, second.is_closed, third.is_closed) == (True, False, False)
     assert dialled == [
@@ -251,5 +256,5 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
         "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103,127.0.0.1:7104",
         "127.0.0.1:7102,127.0.0.1:7103,127.0.0.1:7104",
     ]
-    home.shape_file.write_text("what no up wrote")
+    data_dir.topology_file.write_text("what no up wrote")
     assert store.cluster() is third

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import tomllib
+from pathlib import Path
 from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
 
+from tests.support.foreign_project import run_in_project
 from tests.support.tidy import ROOT
 from txstore.apps import check_settings
-from txstore.client.django_settings import cluster
+from txstore.conf import get_cluster
 
 
 def test_each_pin_of_the_product_fits_its_range_and_no_range_lacks_a_pin() -> None:
@@ -35,11 +37,11 @@ def foreign(settings: Any) -> Any:
 
 
 def test_a_project_has_one_client_until_its_settings_change(foreign: Any) -> None:
-    first = cluster()
-    assert first is cluster()
+    first = get_cluster()
+    assert first is get_cluster()
     assert check_settings() == []
     foreign.TXSTORE_NODES_AT = "127.0.0.1:3"
-    assert first is not cluster()
+    assert first is not get_cluster()
 
 
 @pytest.mark.parametrize("name", ["TXSTORE_NODES_AT", "TXSTORE_SECRET"])
@@ -53,3 +55,28 @@ def test_a_malformed_address_is_named(foreign: Any) -> None:
     foreign.TXSTORE_NODES_AT = "127.0.0.1"
     (error,) = check_settings()
     assert "'127.0.0.1' is not host:port" in error.msg
+
+
+IMPORTS_THE_LIBRARY = """
+import importlib, pathlib, sys
+from txstore import AsyncCluster, Cluster, StoreError
+print("django" in sys.modules)
+
+import django, txstore
+from django.core.management import call_command
+django.setup()
+call_command("check")
+for names in txstore._EXPORTS.values():
+    assert all(callable(getattr(txstore, name)) for name in names)
+package = pathlib.Path(txstore.__file__).parent
+for file in package.rglob("[a-z]*.py"):
+    parts = file.relative_to(package).with_suffix("").parts
+    if parts[0] not in ("server", "settings", "celery"):
+        importlib.import_module(".".join(("txstore", *parts)))
+print(txstore.problem_response(txstore.Conflict("wounded").info).status_code, "txstore.server" in sys.modules)
+"""
+
+
+def test_the_library_loads_in_a_project_with_its_own_monitoring_and_nodes(tmp_path: Path) -> None:
+    output = run_in_project(tmp_path, IMPORTS_THE_LIBRARY)
+    assert output == ["False", "System check identified no issues (0 silenced).", "409 False"]

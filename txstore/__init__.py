@@ -1,1 +1,73 @@
-"""This package holds txstore's Django project, its REST API, and the code that starts a cluster on one machine."""
+"""Applications import everything from here, as in `from txstore import Cluster`. The servers are in `txstore.server`.
+
+Nodes import this package too, and must not load Django. So each name except the errors is imported at its first use.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from txstore.errors import AuthenticationFailed as AuthenticationFailed
+from txstore.errors import BadRequest as BadRequest
+from txstore.errors import Conflict as Conflict
+from txstore.errors import ConstraintViolation as ConstraintViolation
+from txstore.errors import ExpectationFailed as ExpectationFailed
+from txstore.errors import Forbidden as Forbidden
+from txstore.errors import KeyReused as KeyReused
+from txstore.errors import LockLost as LockLost
+from txstore.errors import LockNotAvailable as LockNotAvailable
+from txstore.errors import NotFound as NotFound
+from txstore.errors import NotSupported as NotSupported
+from txstore.errors import OutcomeUnknown as OutcomeUnknown
+from txstore.errors import ResultsLost as ResultsLost
+from txstore.errors import SnapshotTooOld as SnapshotTooOld
+from txstore.errors import StoreError as StoreError
+from txstore.errors import TooLarge as TooLarge
+from txstore.errors import TooManyRequests as TooManyRequests
+from txstore.errors import TransactionAborted as TransactionAborted
+from txstore.errors import Unavailable as Unavailable
+
+_EXPORTS = {
+    "atomic": ["distributed_atomic", "distributed_snapshot"],
+    "client": ["Cluster", "Lock", "Rows", "Transaction"],
+    "client.aio": ["AsyncCluster"],
+    "client.cancellation": ["Cancelled", "CancelScope"],
+    "client.locks": ["AsyncLock"],
+    "client.transaction": ["AsyncTransaction"],
+    "conf": ["get_cluster"],
+    "drf": ["exception_handler"],
+    "locks": ["locked"],
+    "mapreduce.jobs": ["JobFailed", "map_reduce"],
+    "problems": ["problem_response"],
+    "transactions": ["current_transaction", "on_commit", "transactional"],
+}
+
+if TYPE_CHECKING:
+    from txstore.atomic import distributed_atomic as distributed_atomic
+    from txstore.atomic import distributed_snapshot as distributed_snapshot
+    from txstore.client import Cluster as Cluster
+    from txstore.client import Lock as Lock
+    from txstore.client import Rows as Rows
+    from txstore.client import Transaction as Transaction
+    from txstore.client.aio import AsyncCluster as AsyncCluster
+    from txstore.client.cancellation import Cancelled as Cancelled
+    from txstore.client.cancellation import CancelScope as CancelScope
+    from txstore.client.locks import AsyncLock as AsyncLock
+    from txstore.client.transaction import AsyncTransaction as AsyncTransaction
+    from txstore.conf import get_cluster as get_cluster
+    from txstore.drf import exception_handler as exception_handler
+    from txstore.locks import locked as locked
+    from txstore.mapreduce.jobs import JobFailed as JobFailed
+    from txstore.mapreduce.jobs import map_reduce as map_reduce
+    from txstore.problems import problem_response as problem_response
+    from txstore.transactions import current_transaction as current_transaction
+    from txstore.transactions import on_commit as on_commit
+    from txstore.transactions import transactional as transactional
+else:
+
+    def __getattr__(name: str) -> object:
+        for module, names in _EXPORTS.items():
+            if name in names:
+                return getattr(import_module(f"{__name__}.{module}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -11,7 +11,7 @@ import sys
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 
-from txstore.server.config.home import HomeError
+from txstore.server.config.data_dir import DataDirError
 from txstore.version import VERSION
 
 OWN = ("nodes", "txstore", "monitoring")
@@ -29,7 +29,7 @@ def run() -> None:
         return
     try:
         execute_from_command_line(sys.argv)
-    except (ImproperlyConfigured, HomeError) as error:
+    except (ImproperlyConfigured, DataDirError) as error:
         _refuse(str(error))
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] in OWN:
@@ -37,8 +37,8 @@ def run() -> None:
         _refuse(f"The module {error.name} is missing. The server's packages come with: pip install 'txstore[server]'")
 
 
-def _refuse(words: str) -> None:
-    sys.stderr.write(f"{words}\n")
+def _refuse(message: str) -> None:
+    sys.stderr.write(f"{message}\n")
     sys.exit(2)
 
 

@@ -12,7 +12,7 @@ from django.apps import AppConfig
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from txstore.client.django_settings import cluster
+from txstore.conf import get_cluster
 
 
 class ClientConfig(AppConfig):
@@ -37,7 +37,7 @@ class ServerConfig(AppConfig):
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
     """Checks the settings for `manage.py check`. It contacts no node, because the cluster may simply be down."""
     try:
-        cluster()
+        get_cluster()
     except (ImproperlyConfigured, ImportError) as error:
         return [checks.Error(str(error), id="txstore.E001")]
     return []

@@ -6,16 +6,15 @@ The worker and beat wait until Django's database is migrated, so the programs ca
 from __future__ import annotations
 
 import os
-from typing import Any
 
 from celery import Celery
-from celery.signals import worker_init
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
 # Django's checks would load every view and form, which wastes memory here. `manage.py` runs them.
 os.environ.setdefault("CELERY_SKIP_CHECKS", "1")
 
-app = Celery("txstore")
+app = Celery("txstore", include=["txstore.server.worker.consumer"])
+app.set_default()  # shared tasks use it in every thread
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.autodiscover_tasks(
     [
@@ -26,11 +25,3 @@ app.autodiscover_tasks(
         "txstore.mapreduce",
     ]
 )
-
-
-@worker_init.connect
-def wait_for_database(**_: Any) -> None:
-    """Waits for the migrations. The import is local because it needs Django to be set up."""
-    from txstore.server.launcher.database import wait_until_migrated
-
-    wait_until_migrated()

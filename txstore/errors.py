@@ -9,7 +9,7 @@
     ├── Forbidden         403  it belongs to another user, or needs a permission; nothing happened
     ├── NotFound          404  no such transaction
     ├── TooLarge          413  a size limit was exceeded
-    ├── KeyReused         422  the client key belongs to another request
+    ├── KeyReused         422  the idempotency key belongs to another request
     ├── TooManyRequests   429  the user has reached a limit on concurrent work; nothing happened
     ├── Unavailable       503  no quorum, overloaded; certainly did not happen; retryable
     ├── OutcomeUnknown    504  it may have happened: ask by `transaction`
@@ -35,14 +35,14 @@ UNKNOWN = "unknown"
 
 MAX_CHARACTERS = 1_000  # longer error messages are shortened
 
-PASSING = (
+TRANSIENT_ERRNOS = (
     errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EPERM, errno.EACCES,
     errno.EMFILE, errno.ENFILE, errno.ENOMEM,
 )  # fmt: skip
 """These errors mean a full or unwritable disk, or a lack of descriptors or memory. The same call succeeds once the
 cause is fixed, so the process can keep running."""
 UNDEFINED_TABLE = "42P01"  # a sqlstate
-TIME_UP = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
+LOCK_TIMED_OUT = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
 
 
 class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
@@ -72,7 +72,7 @@ class ErrorInfo(msgspec.Struct, array_like=True):
     detail: dict[str, Any] = {}
 
 
-def shortened(message: str) -> str:
+def truncate_message(message: str) -> str:
     """Cuts the middle out of a long message. A message may quote a huge value, and several nodes keep a copy."""
     left_out = len(message) - MAX_CHARACTERS
     return message if left_out <= 0 else f"{message[: MAX_CHARACTERS - 200]} … {left_out} more … {message[-200:]}"
@@ -88,7 +88,7 @@ class StoreError(Exception):
     sqlstate: ClassVar[str] = ""
 
     def __init__(self, message: str, **fields: Any) -> None:
-        message = shortened(message)
+        message = truncate_message(message)
         super().__init__(message)
         defaults = {"code": self.code, "sqlstate": self.sqlstate, "outcome": self.outcome, "retryable": self.retryable}
         self.info = ErrorInfo(message=message, **{**defaults, **fields})
@@ -114,11 +114,6 @@ class NotSupported(BadRequest):
     code, sqlstate = "not_supported", "0A000"
 
 
-def not_upgraded(what: str) -> NotSupported:
-    """Returns the error for a feature that writes a new format while `is_upgraded` is false."""
-    return NotSupported(f"{what} needs the new version of txstore on every node: finish the upgrade first")
-
-
 class Conflict(StoreError):
     """The transaction was wounded by another, or timed out waiting for its lock. A retry can help."""
 
@@ -142,7 +137,7 @@ class ExpectationFailed(StoreError):
 
 
 class TransactionAborted(StoreError):
-    """The transaction was aborted. A fence is final, but an abort by its home while in doubt is `retryable`."""
+    """The transaction was aborted. A fence is final, but an abort by its commit group while in doubt is `retryable`."""
 
     status, code, sqlstate = 409, "aborted", "40000"
 
@@ -161,12 +156,12 @@ class LockLost(StoreError):
     status, code, sqlstate = 409, "lock_lost", "55000"
 
     @classmethod
-    def if_missed(cls, error: StoreError, lock: str) -> StoreError:
+    def from_lease_check(cls, error: StoreError, lock: str) -> StoreError:
         """Takes the error of a statement that expects a lease of this lock. Returns LockLost if it found none."""
         if not isinstance(error, ExpectationFailed) and error.info.sqlstate != UNDEFINED_TABLE:
             return error
-        words = f"the lease of the lock {lock!r} has expired or was released, so nothing happened"
-        return cls(f"{words}: take the lock again, and read your data again")
+        message = f"the lease of the lock {lock!r} has expired or was released, so nothing happened"
+        return cls(f"{message}: take the lock again, and read your data again")
 
 
 class SnapshotTooOld(StoreError):
@@ -188,13 +183,13 @@ class NotFound(StoreError):
 
 
 class TooLarge(StoreError):
-    """The request is larger than a limit allows (docs/operations.md); nothing happened."""
+    """The request is larger than a limit allows (docs/reference/limits.md); nothing happened."""
 
     status, code, sqlstate = 413, "too_large", "54000"
 
 
 class KeyReused(StoreError):
-    """The client key (`Idempotency-Key`) belongs to another request. Nothing happened; use a new key."""
+    """The idempotency key (`Idempotency-Key`) belongs to another request. Nothing happened; use a new key."""
 
     status, code, sqlstate = 422, "key_reused", "22023"
 
@@ -216,7 +211,7 @@ class Unavailable(StoreError):
 
 
 class OutcomeUnknown(StoreError):
-    """The answer was lost, and the transaction may have committed. Ask for the fate of `info.transaction`."""
+    """The answer was lost, and the transaction may have committed. Ask for the status of `info.transaction`."""
 
     status, code, sqlstate, outcome = 504, "outcome_unknown", "08007", UNKNOWN
 
@@ -237,14 +232,14 @@ class Corrupt(Exception):
     """Durable data is not what was written; the process must stop and say so."""
 
 
-def fault(error: Exception) -> StoreError:
+def internal_error(error: Exception) -> StoreError:
     """Logs a bug that a statement triggered, and returns the client's error. The node must survive, because clients
     would send the same statement to the next node and crash them all."""
-    if isinstance(error, MemoryError):  # a helper process has a limit
+    if isinstance(error, MemoryError):  # a worker process has a limit
         return TooLarge("the statement needs too much memory; nothing happened", sqlstate="53200")
     _log.error("a statement triggered a bug: %r", error, exc_info=error)
-    words = f"this statement triggers a bug in the store ({type(error).__name__}), which the node's log describes"
-    return StoreError(f"{words}; nothing happened", sqlstate="XX000")
+    message = f"this statement triggers a bug in the store ({type(error).__name__}), which the node's log describes"
+    return StoreError(f"{message}; nothing happened", sqlstate="XX000")
 
 
 class SyncFailed(OSError):

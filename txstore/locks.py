@@ -1,4 +1,4 @@
-"""Runs a view or a Celery task under a named lock (docs/locks.md).
+"""Runs a view or a Celery task under a named lock (docs/how-to/locks.md).
 
     @locked("order-{order_id}", timeout=5)      # the name may use the function's arguments
     @transactional
@@ -19,11 +19,11 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from django.http import HttpRequest, JsonResponse
 
-from txstore import transactional
+from txstore import transactions
 from txstore.client import Lock
-from txstore.client.blocks import refuse_late
-from txstore.client.django_settings import cluster
+from txstore.conf import get_cluster
 from txstore.errors import LockLost, LockNotAvailable
+from txstore.transactions import require_plain_function
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,16 +37,16 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
     would commit after the release."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
-        refuse_late(function)
+        require_plain_function(function)
         signature = inspect.signature(function)
 
         @wraps(function)
-        def within(*args: P.args, **kwargs: P.kwargs) -> T:
-            if transactional.is_within():
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+            if transactions.in_transaction():
                 raise RuntimeError("take the lock before the transaction begins: put @locked above @transactional")
             given = signature.bind(*args, **kwargs)
             given.apply_defaults()
-            lock = cluster().lock(full_name := name.format_map({**kwargs, **given.arguments}), ttl, **options)
+            lock = get_cluster().lock(full_name := name.format_map({**kwargs, **given.arguments}), ttl, **options)
             if lock.acquire():
                 with _held(lock):
                     return function(*args, **kwargs)
@@ -55,7 +55,7 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
                 raise error
             return cast(T, JsonResponse({"code": error.code, "detail": str(error)}, status=error.status))
 
-        return within
+        return wrapper
 
     return decorate
 
@@ -63,11 +63,11 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
 @contextmanager
 def _held(lock: Lock) -> Iterator[None]:
     """A loss must not turn a function whose transaction has committed into a failure."""
-    token = transactional.fences.set((*transactional.fences.get(), lock))
+    token = transactions.fences.set((*transactions.fences.get(), lock))
     try:
         yield
     finally:
-        transactional.fences.reset(token)
+        transactions.fences.reset(token)
         try:
             lock.release()
         except LockLost as error:

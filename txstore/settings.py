@@ -1,4 +1,5 @@
-"""Django's settings. Machine-specific values come from the home (`txstore/server/config/home.py`) and the environment.
+"""Django's settings. Machine-specific values come from the data directory (`txstore/server/config/data_dir.py`) and the
+environment.
 
 Django's database holds only users, sessions and monitoring data. The store is reached through `txstore.client`.
 """
@@ -8,21 +9,20 @@ from __future__ import annotations
 import os
 
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.server.config import environment, headers
+from txstore.server.config import environment, http
 from txstore.server.config.api_settings import CACHES as CACHES
 from txstore.server.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
 from txstore.server.config.api_settings import REST_KNOX as REST_KNOX
 from txstore.server.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
-from txstore.server.config.home import PROJECT, TEMPLATES, Home
-from txstore.server.config.secret_files import with_files
+from txstore.server.config.data_dir import PROJECT, TEMPLATES, DataDir
+from txstore.server.config.environment import web_limits, with_secret_files
 from txstore.server.config.theme import UNFOLD as UNFOLD
-from txstore.server.web.limits import limits_from
 
-HOME = Home.from_env()
-environment.refuse_addresses(HOME.nodes_at)
-ENVIRONMENT = with_files(os.environ)
+DATA_DIR = DataDir.from_env()
+environment.validate_addresses(DATA_DIR.nodes_at)
+ENVIRONMENT = with_secret_files(os.environ)
 
-SECRET_KEY = HOME.django_secret_key()
+SECRET_KEY = DATA_DIR.django_secret_key()
 DEBUG = False
 PROXIES = environment.proxies(os.environ)
 PUBLIC_URL = environment.public_url(ENVIRONMENT)
@@ -50,16 +50,16 @@ INSTALLED_APPS = [
 ]
 
 MIDDLEWARE = [
-    "txstore.server.tracing.switch.middleware",
+    "txstore.server.tracing.middleware.middleware",
     "django.middleware.security.SecurityMiddleware",
-    "txstore.server.web.middleware.Policies",
+    "txstore.server.web.middleware.SecurityHeaders",
     "whitenoise.middleware.WhiteNoiseMiddleware",
     "txstore.server.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
     "txstore.server.web.middleware.Csrf",
-    "txstore.server.web.middleware.Users",
+    "txstore.server.web.middleware.Authentication",
     "txstore.server.web.middleware.Messages",
-    "txstore.server.web.middleware.BadQueries",
+    "txstore.server.web.middleware.BadQueryHandler",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
 ]
 
@@ -81,7 +81,7 @@ TEMPLATES = [
     },
 ]
 
-DATABASES = {"default": environment.database(ENVIRONMENT, HOME)}
+DATABASES = {"default": environment.database(ENVIRONMENT, DATA_DIR)}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 PASSWORD_HASHERS = ["txstore.server.accounts.hashing.Hasher"]
@@ -100,20 +100,20 @@ STATIC_URL = "static/"
 WHITENOISE_USE_FINDERS = True
 STATICFILES_DIRS = [PROJECT / "txstore" / "server" / "vendor"]  # overrides files of the same name in packages
 
-CONTENT_SECURITY_POLICY = headers.POLICY
+CONTENT_SECURITY_POLICY = http.POLICY
 
-# This limits the size of a request's body (docs/operations.md).
+# This limits the size of a request's body (docs/reference/limits.md).
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 DATA_UPLOAD_MAX_MEMORY_SIZE = 4 << 20  # of a form
 
-WEB_LIMITS = limits_from(os.environ)
+WEB_LIMITS = web_limits(os.environ)
 BACKUPS = environment.backups(os.environ)
 
 # The monitoring app reaches the cluster, the registered databases, the backups, the servers and the receivers of
 # alerts through these settings.
 STORE_CLIENT = "txstore.server.store.cluster"
-DATABASE_CONDITIONS = "txstore.server.databases.condition.conditions"
-BACKUP_CONDITION = "txstore.server.backups.schedule.condition"
+DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
+BACKUP_CONDITION = "txstore.server.backups.schedule.backup_status"
 SERVER_PROBES = "txstore.server.worker.probes.probe_servers"
 SERVERS = environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
@@ -122,7 +122,7 @@ ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)
 globals().update(environment.mail(ENVIRONMENT))
 
 # Tasks store no results, and the admin sets their intervals.
-_broker = environment.broker(ENVIRONMENT, HOME)
+_broker = environment.broker(ENVIRONMENT, DATA_DIR)
 CELERY_BROKER_URL = _broker["url"]
 CELERY_BROKER_TRANSPORT = _broker.get("transport")
 CELERY_BROKER_TRANSPORT_OPTIONS = _broker["transport_options"]
@@ -146,7 +146,7 @@ LOGGING = {
     "handlers": {"console": {"class": "logging.StreamHandler", "formatter": "line"}},
     "loggers": {
         "django.request": {"filters": ["has_trace"], "level": "ERROR"},
-        "django.security": {"level": "CRITICAL"},  # Django would log a traceback for a stranger's bad request
+        "django.security": {"level": "CRITICAL"},  # Django would log a traceback for any client's bad request
         "django.security.csrf": {"level": "WARNING"},
     },
     "root": {"handlers": ["console"], "level": "WARNING"},

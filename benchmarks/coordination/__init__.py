@@ -1,1 +1,1 @@
-"""Measures locks and notifications beside etcd and ZooKeeper (`make coordination`, docs/benchmarks.md)."""
+"""Measures locks and notifications beside etcd and ZooKeeper (`make coordination`, docs/explanation/benchmarks.md)."""

@@ -19,12 +19,12 @@ from queue import SimpleQueue
 from typing import Any
 
 from benchmarks.coordination import systems
-from benchmarks.coordination.systems import KEYS, WRITERS, Client
+from benchmarks.coordination.systems import KEYS, WRITERS, CoordinationClient
 from tests.support.cluster import ROOT
-from tests.support.sql_server import SqlServer, site
+from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import TIMEOUT_S
 
-BAR = 2.0  # times etcd's
+MAX_RATIO = 2.0  # times etcd's
 PAUSE_S = 0.01  # between two notifications
 LISTENERS = 1_000
 
@@ -37,7 +37,7 @@ def main() -> int:
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=ROOT / "build")))  # /tmp may not be a disk
-        server = stack.enter_context(site(directory / "home", shards=3))
+        server = stack.enter_context(serve_sql(directory / "home", shards=3))
         with server.connect() as connection:
             connection.execute("CREATE TABLE counters (id INT PRIMARY KEY, n INT)")
             connection.execute("INSERT INTO counters SELECT generate_series(1, %s::int), 0", [KEYS])
@@ -52,19 +52,19 @@ def main() -> int:
     return int(not is_met)
 
 
-def compare(connect: dict[str, Callable[[], Client]], rounds: int, count: int) -> bool:
-    """Prints the figures, and returns whether the bars are met."""
-    clients, heard = {name: each() for name, each in connect.items()}, SimpleQueue[tuple[str, float]]()
+def compare(connect: dict[str, Callable[[], CoordinationClient]], rounds: int, count: int) -> bool:
+    """Prints the figures, and returns whether the targets are met."""
+    clients, received = {name: each() for name, each in connect.items()}, SimpleQueue[tuple[str, float]]()
     locks, notifications = ({name: list[float]() for name in connect} for _ in range(2))
     numbers = map(str, itertools.count())
     for client in clients.values():
-        client.listen(lambda text: heard.put((text, time.perf_counter())))
+        client.listen(lambda text: received.put((text, time.perf_counter())))
 
-    def notified(client: Client) -> float:
+    def notified(client: CoordinationClient) -> float:
         time.sleep(PAUSE_S)
         text, begun = next(numbers), time.perf_counter()
         client.notify(text)
-        while (arrival := heard.get(timeout=TIMEOUT_S))[0] != text:
+        while (arrival := received.get(timeout=TIMEOUT_S))[0] != text:
             pass
         return arrival[1] - begun
 
@@ -81,8 +81,8 @@ def compare(connect: dict[str, Callable[[], Client]], rounds: int, count: int) -
         client.close()
     _show("p50 of a notification", notifications, 50)
     ratios = [_show("p50 of lock and release", locks, 50), _show("p99 of a notification", notifications, 99)]
-    print("met" if max(ratios) <= BAR else "MISSED", f"the last two are at most {BAR} x etcd's")
-    return max(ratios) <= BAR
+    print("met" if max(ratios) <= MAX_RATIO else "MISSED", f"the last two are at most {MAX_RATIO} x etcd's")
+    return max(ratios) <= MAX_RATIO
 
 
 def _timed(work: Callable[[], object]) -> float:
@@ -98,7 +98,7 @@ def _show(title: str, seconds: dict[str, list[float]], percentile: int) -> float
     return ratio
 
 
-def _load(connect: Callable[[], Client]) -> ExitStack:
+def _load(connect: Callable[[], CoordinationClient]) -> ExitStack:
     """Starts processes that write at a fixed rate until the block ends."""
     stack, processes = ExitStack(), multiprocessing.get_context("spawn")
     ready = processes.Barrier(WRITERS + 1)

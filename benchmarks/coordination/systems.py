@@ -19,23 +19,23 @@ import psycopg
 from kazoo.client import KazooClient
 
 from tests.support.cluster import HOST, free_ports
-from tests.support.processes import tied_to_us
+from tests.support.processes import die_with_parent
 from txstore.client import Cluster
 
 START_S = 60.0
 WRITERS, WRITES_A_SECOND, KEYS = 4, 200, 100
 ZOOKEEPER = ["java", "-Xmx256m", "-cp", "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-nop.jar"]
 
-Heard = Callable[[str], None]
+Listener = Callable[[str], None]
 
 
-class Client(Protocol):
+class CoordinationClient(Protocol):
     def lock_and_release(self) -> None: ...
     def write(self, key: int) -> None: ...
     def notify(self, text: str) -> None: ...
     def close(self) -> None: ...
-    def listen(self, heard: Heard) -> None:
-        """Calls `heard` from another thread."""
+    def listen(self, callback: Listener) -> None:
+        """Calls `callback` from another thread."""
 
 
 class Txstore:
@@ -53,10 +53,10 @@ class Txstore:
     def notify(self, text: str) -> None:
         self._sender.execute("SELECT pg_notify('measured', %s)", [text])
 
-    def listen(self, heard: Heard) -> None:
+    def listen(self, callback: Listener) -> None:
         listener = psycopg.connect(**self._sql, autocommit=True)
         listener.execute("LISTEN measured")
-        _in_background(lambda: [heard(each.payload) for each in listener.notifies()], psycopg.OperationalError)
+        _in_background(lambda: [callback(each.payload) for each in listener.notifies()], psycopg.OperationalError)
 
     def close(self) -> None:
         self._cluster.close()
@@ -90,12 +90,12 @@ class Etcd:
     def notify(self, text: str) -> None:
         self._put(_field(1, b"measured") + _field(2, f"<<{text}>>".encode()))
 
-    def listen(self, heard: Heard) -> None:
+    def listen(self, callback: Listener) -> None:
         self._requests.put(_field(1, _field(1, b"measured")))
         answers = self._channel.stream_stream("/etcdserverpb.Watch/Watch")(iter(self._requests.get, None))
         next(answers)
         texts = (text.decode() for answer in answers for text in re.findall(rb"<<(\d+)>>", answer))
-        _in_background(lambda: [heard(text) for text in texts], grpc.RpcError)
+        _in_background(lambda: [callback(text) for text in texts], grpc.RpcError)
 
     def close(self) -> None:
         self._requests.put(None)
@@ -120,14 +120,14 @@ class ZooKeeper:
     def notify(self, text: str) -> None:
         self._client.set("/measured", text.encode())
 
-    def listen(self, heard: Heard) -> None:
-        self._client.DataWatch("/measured", lambda data, _: heard(data.decode()))
+    def listen(self, callback: Listener) -> None:
+        self._client.DataWatch("/measured", lambda data, _: callback(data.decode()))
 
     def close(self) -> None:
         self._client.stop()
 
 
-def write_steadily(connect: Callable[[], Client], ready: Any) -> None:
+def write_steadily(connect: Callable[[], CoordinationClient], ready: Any) -> None:
     """Runs one of the WRITERS for ever, once all have passed the barrier `ready`."""
     client = connect()
     ready.wait(START_S)
@@ -136,9 +136,9 @@ def write_steadily(connect: Callable[[], Client], ready: Any) -> None:
         client.write(random.randint(1, KEYS))
 
 
-def _in_background(work: Callable[[], object], at_the_end: type[Exception]) -> None:
+def _in_background(work: Callable[[], object], closed_error: type[Exception]) -> None:
     def run() -> None:
-        with suppress(at_the_end):
+        with suppress(closed_error):
             work()
 
     threading.Thread(target=run, daemon=True).start()
@@ -148,7 +148,9 @@ def _in_background(work: Callable[[], object], at_the_end: type[Exception]) -> N
 def _running(commands: list[list[str]]) -> Iterator[None]:
     with ExitStack() as stack:
         for command in commands:
-            process = subprocess.Popen([*tied_to_us(), *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            process = subprocess.Popen(
+                [*die_with_parent(), *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            )
             stack.callback(stack.enter_context(process).kill)
         yield
 

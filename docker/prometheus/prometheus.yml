@@ -1,4 +1,4 @@
-# Prometheus for the services of compose.yaml. docs/metrics.md explains the two jobs.
+# Prometheus for the services of compose.yaml. docs/reference/metrics.md explains the two jobs.
 global:
   scrape_interval: 5s
   external_labels:

@@ -14,45 +14,45 @@ from django.conf import settings
 from django.db import transaction
 from msgspec import Meta, Struct
 
-from monitoring.alerts import lifecycle, notify
+from monitoring.alerts import lifecycle, webhooks
 from monitoring.alerts.catalog import SEVERITIES, alert_name, links
-from monitoring.alerts.models import FIRING, RESOLVED, Alert
-from monitoring.alerts.muting import Muting
+from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import CLUSTER
-from monitoring.checks.verdicts import FAIL, WARN
+from monitoring.checks.states import FAIL, WARN
+from monitoring.models import FIRING, RESOLVED, Alert
 
 ORIGIN = "txstore"
-VALID = timedelta(minutes=2)  # Alertmanager resolves an alert that is not sent again within this time.
-UNCONFIRMED = timedelta(hours=13)  # Its webhook repeats a firing alert every four hours by default.
+ALERT_TTL = timedelta(minutes=2)  # Alertmanager resolves an alert that is not sent again within this time.
+RESOLVE_TIMEOUT = timedelta(hours=13)  # Its webhook repeats a firing alert every four hours by default.
 MAX_RECEIVED = 1_000
 
 
-def due(muting: Muting, now: datetime) -> list[Alert]:
+def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts that fire or have just been resolved. Alertmanager expects them again and again."""
     alerts = Alert.objects.own()
-    found = alerts.filter(state=FIRING) | alerts.filter(state=RESOLVED, changed_at__range=(now - VALID, now))
+    found = alerts.filter(state=FIRING) | alerts.filter(state=RESOLVED, changed_at__range=(now - ALERT_TTL, now))
     newest = {(each.check_name, each.subject): each for each in found.order_by("id")}
-    return [each for each in newest.values() if not muting.of(each)]
+    return [each for each in newest.values() if not muter.of(each)]
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
-    """Raises NotTold if Alertmanager does not accept the alerts."""
-    notify.post(f"{settings.ALERTMANAGER_URL}/api/v2/alerts", [_message(each, now) for each in alerts])
+    """Raises DeliveryError if Alertmanager does not accept the alerts."""
+    webhooks.post(f"{settings.ALERTMANAGER_URL}/api/v2/alerts", [_payload(each, now) for each in alerts])
 
 
-def _message(alert: Alert, now: datetime) -> dict[str, Any]:
-    check, ends_at = alert.check_name, alert.resolved_at or now + VALID
+def _payload(alert: Alert, now: datetime) -> dict[str, Any]:
+    check, ends_at = alert.check_name, alert.resolved_at or now + ALERT_TTL
     labels = {"alertname": alert_name(check), "check": check, "subject": alert.subject}
     return {
         "labels": labels | {"severity": SEVERITIES[alert.severity], "origin": ORIGIN},
-        "annotations": {"summary": alert.words, "description": alert.advice, **links(check, settings.PUBLIC_URL)},
+        "annotations": {"summary": alert.message, "description": alert.advice, **links(check, settings.PUBLIC_URL)},
         "startsAt": min(alert.since, ends_at),
         "endsAt": ends_at,
         "generatorURL": f"{settings.PUBLIC_URL}/admin/alerts/{alert.pk}/",
     }
 
 
-class Reported(Struct, rename="camel"):
+class WebhookAlert(Struct, rename="camel"):
     """One alert in the body of Alertmanager's webhook, version 4."""
 
     status: Literal["firing", "resolved"]
@@ -62,11 +62,11 @@ class Reported(Struct, rename="camel"):
     annotations: dict[str, str] = {}
 
 
-class Report(Struct):
-    alerts: list[Reported]
+class WebhookPayload(Struct):
+    alerts: list[WebhookAlert]
 
 
-def receive(report: Report, now: datetime) -> None:
+def receive(report: WebhookPayload, now: datetime) -> None:
     """Stores a report; a repeated one changes nothing. Only the MAX_RECEIVED newest alerts are kept."""
     with transaction.atomic():
         for each in report.alerts:
@@ -76,21 +76,21 @@ def receive(report: Report, now: datetime) -> None:
         Alert.objects.filter(pk__in=list(surplus.values_list("pk", flat=True))).delete()
 
 
-def _store(reported: Reported, now: datetime) -> None:
+def _store(reported: WebhookAlert, now: datetime) -> None:
     known, labels = Alert.objects.open().filter(fingerprint=reported.fingerprint), reported.labels
-    words = _text(reported.annotations.get("summary") or reported.annotations.get("description", ""), 1_000)
+    message = _text(reported.annotations.get("summary") or reported.annotations.get("description", ""), 1_000)
     if reported.status == RESOLVED:
         for alert in known:
             lifecycle.resolve(alert, "Alertmanager has reported its end", now)
-    elif not known.update(words=words, changed_at=now):
+    elif not known.update(message=message, changed_at=now):
         alert = Alert(
             check_name=_text(labels.get("check") or labels.get("alertname") or "unnamed", 80),
             subject=_text(labels.get("subject") or labels.get("instance") or CLUSTER, 80),
             fingerprint=reported.fingerprint,
             state=FIRING,
             severity=FAIL if labels.get("severity") == SEVERITIES[FAIL] else WARN,
-            words=words,
-            since=min(now, max(reported.starts_at, now - lifecycle.KEPT)),
+            message=message,
+            since=min(now, max(reported.starts_at, now - lifecycle.RETENTION)),
             fired_at=now,
             changed_at=now,
         )
@@ -103,5 +103,5 @@ def _text(text: str, length: int) -> str:
 
 def resolve_unconfirmed(now: datetime) -> None:
     """Resolves the alerts that Alertmanager has stopped repeating, because the report of their end may be lost."""
-    for alert in Alert.objects.open().exclude(fingerprint="").filter(changed_at__lt=now - UNCONFIRMED):
+    for alert in Alert.objects.open().exclude(fingerprint="").filter(changed_at__lt=now - RESOLVE_TIMEOUT):
         lifecycle.resolve(alert, "Alertmanager has stopped reporting it", now)

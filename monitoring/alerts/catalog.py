@@ -7,18 +7,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from monitoring.checks.rules import TITLES
-from monitoring.checks.verdicts import FAIL, WARN
+from monitoring.checks.rules import ALERT_TITLES
+from monitoring.checks.states import FAIL, WARN
 
 SEVERITIES = {WARN: "warning", FAIL: "critical"}
-# An alert is named after the problem, where the title of its check describes the healthy state.
-PROBLEMS = TITLES | {
-    "node_answers": "Node down",
-    "server_answers": "Server down",
-    "group_leader": "Group without leader",
-    "in_doubt_age": "Transaction in doubt",
-    "watch": "Health checks stopped",
-}
 EVIDENCE = {
     "in_doubt_age": "/admin/in-doubt/",
     "databases": "/admin/in-doubt/",
@@ -56,7 +48,7 @@ INHIBITIONS = (
 
 def alert_name(check: str) -> str:
     """Returns the name in Prometheus' style: the alerts of `node_answers` are `TxstoreNodeDown`."""
-    return "Txstore" + "".join(filter(str.isalpha, PROBLEMS[check].title()))
+    return "Txstore" + "".join(filter(str.isalpha, ALERT_TITLES[check].title()))
 
 
 def links(check: str, base_url: str = "") -> dict[str, str]:

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 
-from monitoring.alerts import alertmanager, lifecycle, mail, notify
-from monitoring.alerts.models import Receiver
-from monitoring.alerts.muting import Muting
-from monitoring.checks import health
-from monitoring.checks.rules import WATCH
+from monitoring.alerts import alertmanager, lifecycle, mail, webhooks
+from monitoring.alerts.muting import Muter
+from monitoring.checks.rules import WATCHDOG
+from monitoring.checks.schedule import schedules
+from monitoring.models import Receiver
 
 LEASE = timedelta(minutes=1)
 RETRY_S, RETRY_MAX_S = 5, 60
@@ -29,15 +29,15 @@ class Channel(NamedTuple):
     """The channel is used if Django's `setting` is not empty. `pause` lies between two deliveries."""
 
     setting: str
-    due: Callable[[Muting, datetime], Sequence[Any]]
+    due: Callable[[Muter, datetime], Sequence[Any]]
     send: Callable[[Sequence[Any], datetime], None]
     pause: timedelta = timedelta()
 
 
 CHANNELS = {
     "Alertmanager": Channel("ALERTMANAGER_URL", alertmanager.due, alertmanager.send),
-    "mail": Channel("MAIL_TO", mail.due, mail.send, mail.PAUSE),
-    "webhook": Channel("NOTIFY_URL", notify.released, notify.send),
+    "mail": Channel("MAIL_TO", mail.due, mail.send, mail.GROUP_INTERVAL),
+    "webhook": Channel("NOTIFY_URL", webhooks.due, webhooks.send),
 }
 
 
@@ -48,11 +48,11 @@ def configured() -> dict[str, Channel]:
 
 def run(now: datetime) -> None:
     """Resolves the alerts that nothing confirms any more, and sends what is due."""
-    lifecycle.resolve_disabled({*health.schedules(), WATCH}, now)
+    lifecycle.resolve_disabled({*schedules(), WATCHDOG}, now)
     alertmanager.resolve_unconfirmed(now)
     for name, channel in configured().items():
         receiver, _ = Receiver.objects.get_or_create(name=name, defaults={"due_at": now})
-        due = channel.due(Muting(now), now)
+        due = channel.due(Muter(now), now)
         if due and _take_lease(receiver, now):
             _deliver(receiver, channel, due, now)
 
@@ -67,7 +67,7 @@ def _take_lease(receiver: Receiver, now: datetime) -> bool:
 def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Any], now: datetime) -> None:
     try:
         channel.send(due, now)
-    except notify.NotTold as error:
+    except webhooks.DeliveryError as error:
         logger.warning("alerts were not delivered, and will be sent again: %s", error)
         receiver.failures, receiver.error = receiver.failures + 1, str(error)
         receiver.due_at = now + timedelta(seconds=min(RETRY_MAX_S, RETRY_S * receiver.failures))

@@ -1,6 +1,6 @@
-"""Opens, fires and resolves alerts. It judges nothing: an alert follows the state that its check has recorded.
+"""Opens, fires and resolves alerts. It evaluates nothing: an alert follows the state that its check has recorded.
 
-    pending    the last sample was bad, and the check's patience is not used up
+    pending    the last sample was bad, and more bad samples must confirm it
     firing     the subject is `warn` or `fail`, or has been `unknown` since
     resolved   the subject is `ok` again, or is not checked any more
 
@@ -12,33 +12,37 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
-from monitoring.alerts.models import FIRING, PENDING, RESOLVED, Alert, Silence
-from monitoring.checks.diagnosis import is_anomaly
-from monitoring.checks.verdicts import FAIL, OK, Standing, is_bad
+from monitoring.checks.rules import is_anomaly
+from monitoring.checks.states import FAIL, OK, SubjectState, is_bad
+from monitoring.models import FIRING, PENDING, RESOLVED, Alert, Silence
 
-KEPT = timedelta(days=365)
+RETENTION = timedelta(days=365)
 
 
-def follow(check: str, standings: Mapping[str, Standing], at: datetime) -> None:
-    """Updates the alerts of a check, in the transaction that has recorded its `standings`."""
+def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime) -> None:
+    """Updates the alerts of a check, in the transaction that has recorded its `subject_states`."""
     alerts = {each.subject: each for each in Alert.objects.own().open().filter(check_name=check)}
-    for subject, standing in standings.items():
-        alert, latest = alerts.pop(subject, None), standing.recent[-1]
-        if is_bad(standing.state):
-            _raise(alert, check, subject, standing, FIRING, at)
-        elif alert and alert.state == FIRING and standing.state != OK:
+    for subject, subject_state in subject_states.items():
+        alert, latest = alerts.pop(subject, None), subject_state.recent[-1]
+        if is_bad(subject_state.state):
+            _upsert(alert, check, subject, subject_state, FIRING, at)
+        elif alert and alert.state == FIRING and subject_state.state != OK:
             continue
         elif is_bad(latest):
-            _raise(alert, check, subject, standing, PENDING, at)
+            _upsert(alert, check, subject, subject_state, PENDING, at)
         elif alert:
-            resolve(alert, standing.words, at)
+            resolve(alert, subject_state.message, at)
     for alert in alerts.values():
         resolve(alert, f"{alert.subject} is not checked any more", at)
 
 
-def _raise(alert: Alert | None, check: str, subject: str, standing: Standing, state: str, at: datetime) -> None:
-    severity = standing.state if state == FIRING else standing.recent[-1]
-    fields: dict[str, object] = {"words": standing.words} if alert is None or is_bad(standing.recent[-1]) else {}
+def _upsert(
+    alert: Alert | None, check: str, subject: str, subject_state: SubjectState, state: str, at: datetime
+) -> None:
+    severity = subject_state.state if state == FIRING else subject_state.recent[-1]
+    fields: dict[str, object] = (
+        {"message": subject_state.message} if alert is None or is_bad(subject_state.recent[-1]) else {}
+    )
     if alert is None or (alert.state, alert.severity) != (state, severity):
         fields |= {"state": state, "severity": severity, "changed_at": at}
     if state == FIRING and (alert is None or alert.fired_at is None):
@@ -67,7 +71,7 @@ def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
             resolve(alert, "its check is switched off", now)
 
 
-def thin(now: datetime) -> None:
+def prune(now: datetime) -> None:
     """Deletes the alerts and silences that ended more than a year ago."""
-    Alert.objects.filter(state=RESOLVED, changed_at__lt=now - KEPT).delete()
-    Silence.objects.filter(until__lt=now - KEPT).delete()
+    Alert.objects.filter(state=RESOLVED, changed_at__lt=now - RETENTION).delete()
+    Silence.objects.filter(until__lt=now - RETENTION).delete()

@@ -1,6 +1,6 @@
 """Groups all alerts that have changed into one mail.
 
-A firing alert is repeated after REMINDER unless somebody has acknowledged it.
+A firing alert is repeated after REPEAT_INTERVAL unless somebody has acknowledged it.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from django.conf import settings
 from django.core.mail import send_mail
 
 from monitoring.alerts.catalog import links
-from monitoring.alerts.models import FIRING, RESOLVED, Alert
-from monitoring.alerts.muting import Muting
-from monitoring.alerts.notify import NotTold
-from monitoring.checks.verdicts import FAIL
+from monitoring.alerts.muting import Muter
+from monitoring.alerts.webhooks import DeliveryError
+from monitoring.checks.states import FAIL
+from monitoring.models import FIRING, RESOLVED, Alert
 
 GROUP_WAIT = timedelta(seconds=10)  # so that the alerts of one fault share a mail
-PAUSE = timedelta(minutes=1)
-REMINDER = timedelta(hours=4)
-TOO_OLD = timedelta(days=1)
+GROUP_INTERVAL = timedelta(minutes=1)
+REPEAT_INTERVAL = timedelta(hours=4)
+MAX_AGE = timedelta(days=1)
 MAX_LISTED = 50
 
 
-def due(muting: Muting, now: datetime) -> list[Alert]:
+def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts for the next mail, the worst first, or [] if it is not time for one."""
     alerts = Alert.objects.own()
-    found = [each for each in alerts.filter(state=FIRING) if _is_news(each, now) and not muting.of(each)]
-    for alert in alerts.filter(state=RESOLVED, changed_at__gt=now - TOO_OLD).exclude(mailed=RESOLVED):
-        if alert.mailed or not muting.of(alert):
+    found = [each for each in alerts.filter(state=FIRING) if _needs_mail(each, now) and not muter.of(each)]
+    for alert in alerts.filter(state=RESOLVED, changed_at__gt=now - MAX_AGE).exclude(mailed=RESOLVED):
+        if alert.mailed or not muter.of(alert):
             found.append(alert)
         else:  # Nobody has heard of its beginning.
             alerts.filter(pk=alert.pk).update(mailed=RESOLVED)
@@ -38,23 +38,23 @@ def due(muting: Muting, now: datetime) -> list[Alert]:
     return sorted(found, key=lambda each: (each.state == RESOLVED, each.severity != FAIL, each.pk))
 
 
-def _is_news(alert: Alert, now: datetime) -> bool:
+def _needs_mail(alert: Alert, now: datetime) -> bool:
     if alert.mailed != alert.severity:
         return True
     if alert.acknowledged_until and alert.acknowledged_until > alert.mailed_at:
         return now >= alert.acknowledged_until
-    return abs(now - alert.mailed_at) >= REMINDER
+    return abs(now - alert.mailed_at) >= REPEAT_INTERVAL
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
-    """Sends one mail about the alerts. Raises NotTold if the mail server does not accept it."""
+    """Sends one mail about the alerts. Raises DeliveryError if the mail server does not accept it."""
     more = f" (and {len(alerts) - 1} more)" if len(alerts) > 1 else ""
     subject = " ".join(f"[txstore] {alerts[0].status.upper()} {alerts[0]}{more}".split())
     body = "\n\n".join([*map(_paragraph, alerts[:MAX_LISTED]), f"All alerts: {settings.PUBLIC_URL}/admin/alerts/\n"])
     try:
         send_mail(subject, body, None, settings.MAIL_TO)
     except OSError as error:  # The errors of smtplib are among them.
-        raise NotTold(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
+        raise DeliveryError(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
     for status in {each.status for each in alerts}:
         Alert.objects.filter(pk__in=[each.pk for each in alerts if each.status == status]).update(
             mailed=status, mailed_at=now
@@ -62,7 +62,7 @@ def send(alerts: Sequence[Alert], now: datetime) -> None:
 
 
 def _paragraph(alert: Alert) -> str:
-    lines = [f"{alert.status.upper()} {alert}", f"Since {alert.since:%Y-%m-%d %H:%M:%S} UTC: {alert.words}"]
+    lines = [f"{alert.status.upper()} {alert}", f"Since {alert.since:%Y-%m-%d %H:%M:%S} UTC: {alert.message}"]
     if alert.state == RESOLVED:
         lines.append(f"Resolved at {alert.resolved_at:%H:%M:%S} UTC: {alert.resolution}")
     else:

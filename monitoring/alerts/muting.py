@@ -5,21 +5,21 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from monitoring.alerts.catalog import INHIBITIONS
-from monitoring.alerts.models import Alert, Silence
+from monitoring.models import Alert, Silence
 
-AFTERMATH = timedelta(seconds=20)
+GRACE_PERIOD = timedelta(seconds=20)
 
 
-class Muting:
+class Muter:
     """Reads the silences and the possible causes once.
 
     A symptom may be confirmed before its cause, and may end after it. So a cause inhibits while it is pending, and for
-    AFTERMATH after it was resolved."""
+    GRACE_PERIOD after it was resolved."""
 
     def __init__(self, now: datetime) -> None:
         alerts = Alert.objects.own()
         self.silences = list(Silence.objects.filter(until__gt=now))
-        self._causes = list(alerts.open() | alerts.filter(changed_at__range=(now - AFTERMATH, now)))
+        self._causes = list(alerts.open() | alerts.filter(changed_at__range=(now - GRACE_PERIOD, now)))
 
     def reason(self, check: str, subject: str) -> str:
         """Returns why nobody is notified of this subject, or "" if people are notified."""

@@ -1,1 +1,1 @@
-"""Health checks: the rules, their runs and results, and the one verdict that follows from them."""
+"""Defines the health checks: their rules, states and schedule."""

@@ -7,24 +7,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
-from monitoring.checks.verdicts import OK, UNKNOWN, Sample, Standing
+from monitoring.checks.states import OK, UNKNOWN, CheckSample, SubjectState
 from txstore.protocol.ids import node_name
 
 CLUSTER = "cluster"
 MIB = 1 << 20
-PATIENCE_MAX = 100
+MAX_CONSECUTIVE = 100
 
-Known = Mapping[str, Standing]
+SubjectStates = Mapping[str, SubjectState]
 Status = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Sight:
-    """Holds the cluster's status (nodes/reports/status.py), or `why` there is none. `silent_s` is the time since this
+class StatusPoll:
+    """Holds the cluster's status (nodes/reports/status.py), or `error` there is none. `silent_s` is the time since this
     process last got an answer, and `last` is that answer."""
 
     status: Status | None
-    why: str = ""
+    error: str = ""
     silent_s: float = 0.0
     last: Status | None = None
 
@@ -33,7 +33,8 @@ class Sight:
 class Check:
     """The fields of a check are its thresholds. `patience` is the number of samples in a row that change a state.
 
-    `every_s` is the interval in a new home. `label` is the label that names the subject in the results of `promql`."""
+    `every_s` is the interval in a new cluster. `label` is the label that names the subject in the results of
+    `promql`."""
 
     name: ClassVar[str]
     title: ClassVar[str]
@@ -45,8 +46,8 @@ class Check:
     patience: int = 2
 
     def __post_init__(self) -> None:
-        if type(self.patience) is not int or not 1 <= self.patience <= PATIENCE_MAX:
-            raise ValueError(f"patience must be a whole number from 1 to {PATIENCE_MAX}, not {self.patience!r}")
+        if type(self.patience) is not int or not 1 <= self.patience <= MAX_CONSECUTIVE:
+            raise ValueError(f"patience must be a whole number from 1 to {MAX_CONSECUTIVE}, not {self.patience!r}")
         for name, value in self.thresholds().items():
             if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:
                 raise ValueError(f"{name} must be a number that is not negative, not {value!r}")
@@ -58,24 +59,26 @@ class Check:
         """Returns the condition for `warn`, for `fail`, or both. It is empty if only txstore can run the check."""
         return {}
 
-    def judge(self, facts: Any, known: Known) -> list[Sample]:
+    def evaluate(self, facts: Any, previous: SubjectStates) -> list[CheckSample]:
         """Returns one sample per subject."""
         raise NotImplementedError
 
 
-def unjudged(known: Known, state: str, why: str) -> list[Sample]:
+def uniform_samples(previous: SubjectStates, state: str, error: str) -> list[CheckSample]:
     """Gives all known subjects the same state, or the cluster if there are none."""
-    values = {subject: standing.value for subject, standing in known.items()} or {CLUSTER: None}
-    return [Sample(subject, state, why, value) for subject, value in values.items()]
+    values = {subject: subject_state.value for subject, subject_state in previous.items()} or {CLUSTER: None}
+    return [CheckSample(subject, state, error, value) for subject, value in values.items()]
 
 
-def unseen(node: dict[str, Any]) -> Sample:
+def missing_node_sample(node: dict[str, Any]) -> CheckSample:
     """Returns the sample of a node whose facts are missing."""
-    why = f"{node['name']} {node['error']}" if not node["up"] else f"{node['name']} did not say"
-    return Sample(node["name"], UNKNOWN, why)
+    error = f"{node['name']} {node['error']}" if not node["up"] else f"{node['name']} did not say"
+    return CheckSample(node["name"], UNKNOWN, error)
 
 
-def parted(status: Status, known: Known) -> list[Sample]:
+def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckSample]:
     """Returns an `ok` sample for each removed node that still has another state."""
-    words, gone = "{} was removed from the cluster", map(node_name, status["gone"])
-    return [Sample(name, OK, words.format(name)) for name in gone if name in known and known[name].state != OK]
+    message, gone = "{} was removed from the cluster", map(node_name, status["gone"])
+    return [
+        CheckSample(name, OK, message.format(name)) for name in gone if name in previous and previous[name].state != OK
+    ]

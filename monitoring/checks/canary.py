@@ -1,11 +1,11 @@
 """Runs the canary: a real transaction over two shards, followed by a snapshot of its table.
 
-The table has exactly ROWS rows. Each trial adds one to a row and subtracts one from a row on another shard, so a
+The table has exactly ROWS rows. Each probe adds one to a row and subtracts one from a row on another shard, so a
 snapshot whose sum is not zero has seen half a transaction. Replies reveal each row's shard. With a single user shard,
 both rows are on it.
 
-*Invariants*: a trial is retried only once, and only if the table or its rows were missing. A transaction with an
-unknown outcome is fenced, and the fence gives the result. A trial ends within BUDGET_S, unless it creates the table.
+*Invariants*: a probe is retried only once, and only if the table or its rows were missing. A transaction with an
+unknown outcome is fenced, and the fence gives the result. A probe ends within BUDGET_S, unless it creates the table.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from monitoring.checks.rules import Trial
-from monitoring.checks.verdicts import FAIL, OK
+from monitoring.checks.rules import CanaryResult
+from monitoring.checks.states import FAIL, OK
 from txstore.client import Cluster
 from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
-from txstore.protocol.workload import CANARY_TABLE, MAKE_CANARY
+from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 
 TABLE = CANARY_TABLE
 ROWS = 8
 BUDGET_S, STEP_S = 8.0, 3.0
 TABLE_EXISTS = "42P07"
 
-FILL = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"({id}, 0)" for id in range(1, ROWS + 1))
-MOVE = f"UPDATE {TABLE} SET turns = turns + $1 WHERE id = $2"
-LOOK = f"SELECT turns FROM {TABLE} WHERE id = $1"
+INSERT_ROWS = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"({id}, 0)" for id in range(1, ROWS + 1))
+UPDATE_ROW = f"UPDATE {TABLE} SET turns = turns + $1 WHERE id = $2"
+SELECT_ROW = f"SELECT turns FROM {TABLE} WHERE id = $1"
 SUM = f"SELECT sum(turns) FROM {TABLE}"
 
 
@@ -40,8 +40,8 @@ class Canary:
         self._cluster = cluster
         self._ends_at = time.monotonic() + BUDGET_S
 
-    def run(self) -> Trial:
-        """Runs one trial. Raises StoreError if the transaction did not happen or its outcome stays unknown."""
+    def run(self) -> CanaryResult:
+        """Runs one probe. Raises StoreError if the transaction did not happen or its outcome stays unknown."""
         try:
             return self._try_once()
         except StoreError as error:
@@ -50,31 +50,31 @@ class Canary:
             self._create_table()
             return self._try_once()
 
-    def _try_once(self) -> Trial:
+    def _try_once(self) -> CanaryResult:
         first, second = self.pair = self.pair or self._find_pair()
         began = time.monotonic()
         try:
-            reply = self._submit([(MOVE, [1, first], 1), (MOVE, [-1, second], 1)])
-            words = f"committed on {' and '.join(reply.shards)}" if reply.shards else "committed, its answer was lost"
+            reply = self._submit([(UPDATE_ROW, [1, first], 1), (UPDATE_ROW, [-1, second], 1)])
+            message = f"committed on {' and '.join(reply.shards)}" if reply.shards else "committed, its answer was lost"
             if len(reply.shards) == 1:
                 self.pair = None  # the rows have moved, or there is one shard only: look again next time
         except OutcomeUnknown as error:
-            words = self._resolve(error)
+            message = self._resolve(error)
         took_ms = round((time.monotonic() - began) * 1000, 1)
         total = int(self._submit([(SUM, [], 1)]).results[0].rows[0][0])
         if total != 0:
-            return Trial(FAIL, f"a snapshot of {TABLE} adds up to {total} instead of zero", took_ms)
-        return Trial(OK, f"{words}, in {took_ms:.0f} ms", took_ms)
+            return CanaryResult(FAIL, f"a snapshot of {TABLE} adds up to {total} instead of zero", took_ms)
+        return CanaryResult(OK, f"{message}, in {took_ms:.0f} ms", took_ms)
 
     def _resolve(self, error: OutcomeUnknown) -> str:
         """Fences the transaction. Returns a message if it committed, and raises otherwise."""
         if not error.info.transaction:
             raise error
-        fate = self._cluster.fence(error.info.transaction, timeout=self._step_s())
-        if fate.state == COMMITTED:
-            return "committed, as its fate says"
-        if fate.state == ABORTED:
-            raise StoreError(f"{error}; fenced: it did not happen", transaction=fate.id) from error
+        status = self._cluster.fence(error.info.transaction, timeout=self._step_s())
+        if status.state == COMMITTED:
+            return "committed, as its status says"
+        if status.state == ABORTED:
+            raise StoreError(f"{error}; fenced: it did not happen", transaction=status.id) from error
         raise error
 
     def _find_pair(self) -> tuple[int, int]:
@@ -86,13 +86,13 @@ class Canary:
         return 1, 2
 
     def _shards_of(self, row: int) -> list[str]:
-        return self._submit([(LOOK, [row], 1)]).shards
+        return self._submit([(SELECT_ROW, [row], 1)]).shards
 
     def _create_table(self) -> None:
         """Creates the table and its rows, unless another canary already has."""
         for sql, error_kind, sqlstate in (
-            (MAKE_CANARY, StoreError, TABLE_EXISTS),
-            (FILL, ConstraintViolation, "23505"),
+            (CREATE_CANARY, StoreError, TABLE_EXISTS),
+            (INSERT_ROWS, ConstraintViolation, "23505"),
         ):
             self._ends_at = time.monotonic() + BUDGET_S
             try:

@@ -1,28 +1,37 @@
-"""Defines the checks that judge metrics. Each has one condition, which Celery evaluates and Prometheus gets as PromQL.
+"""Defines the checks on metrics. Each has one condition, which Celery evaluates and Prometheus gets as PromQL.
 
 Most conditions look only at the time since the previous scrape. Their samples are then independent of each other, so
-one outlier cannot use up a check's patience.
+one outlier cannot change a check's state.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, parted, unjudged, unseen
-from monitoring.checks.verdicts import OK, UNKNOWN, WARN, Sample
-from monitoring.metrics.expressions import LATEST, Expression, Windows, gauge, increase, quantile, rate
+from monitoring.checks.base import (
+    CLUSTER,
+    MIB,
+    Check,
+    StatusPoll,
+    SubjectStates,
+    missing_node_sample,
+    removed_node_samples,
+    uniform_samples,
+)
+from monitoring.checks.states import OK, UNKNOWN, WARN, CheckSample
+from monitoring.promql import LATEST, Expression, Windows, gauge, increase, quantile, rate
 
 RECOVERY = 0.8  # A subject that is `warn` stays so until its value is below this share of the threshold.
 SCRAPE_AGE_MAX_S = 60
-ELECTIONS_S, USUAL_ABORTS_S = 300, 600
+ELECTIONS_S, ABORT_BASELINE_S = 300, 600
 FINISHED, ABORTS = "txstore_transactions_total", "txstore_aborts_total"
 
 
 @dataclass(frozen=True)
-class Readings:
+class MetricFacts:
     """The status of the cluster and its metrics, both collected just now."""
 
-    sight: Sight
+    poll: StatusPoll
     windows: Windows
 
 
@@ -44,27 +53,28 @@ class MetricCheck(Check):
     def promql(self) -> dict[str, str]:
         return {WARN: self.condition(1).promql[1:-1]}
 
-    def judge(self, facts: Readings, known: Known) -> list[Sample]:
-        status, windows = facts.sight.status, facts.windows
+    def evaluate(self, facts: MetricFacts, previous: SubjectStates) -> list[CheckSample]:
+        status, windows = facts.poll.status, facts.windows
         measured = gauge("txstore_node_ready", "node").evaluate(windows)
         if status is None or not measured:
-            return unjudged(known, UNKNOWN, facts.sight.why or "no node has sent its metrics")
+            return uniform_samples(previous, UNKNOWN, facts.poll.error or "no node has sent its metrics")
         if windows(LATEST).seconds > SCRAPE_AGE_MAX_S:
-            return unjudged(known, UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute')
+            return uniform_samples(previous, UNKNOWN, 'the periodic task "Collect metrics" has not run for a minute')
         if not self.label:
-            return [self._sample(CLUSTER, windows, known)]
+            return [self._sample(CLUSTER, windows, previous)]
         nodes = status["nodes"]
         found = [
-            self._sample(each["name"], windows, known) if each["name"] in measured else unseen(each) for each in nodes
+            self._sample(each["name"], windows, previous) if each["name"] in measured else missing_node_sample(each)
+            for each in nodes
         ]
-        return [*found, *parted(status, known)]
+        return [*found, *removed_node_samples(status, previous)]
 
-    def _sample(self, subject: str, windows: Windows, known: Known) -> Sample:
-        scale = RECOVERY if subject in known and known[subject].state == WARN else 1
+    def _sample(self, subject: str, windows: Windows, previous: SubjectStates) -> CheckSample:
+        scale = RECOVERY if subject in previous and previous[subject].state == WARN else 1
         value = self.condition(scale).evaluate(windows).get(subject if self.label else "")
         if value is None:
-            return Sample(subject, OK, self.healthy)
-        return Sample(subject, WARN, self.describe(subject, value, windows), value)
+            return CheckSample(subject, OK, self.healthy)
+        return CheckSample(subject, WARN, self.describe(subject, value, windows), value)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,13 +132,13 @@ class Aborts(MetricCheck):
     jump_per_s: float = 15
 
     def condition(self, scale: float) -> Expression:
-        share, usual, aborts = _abort_share(LATEST), _abort_share(USUAL_ABORTS_S), rate(ABORTS, cause="!rolled_back")
+        share, usual, aborts = _abort_share(LATEST), _abort_share(ABORT_BASELINE_S), rate(ABORTS, cause="!rolled_back")
         is_high = (share >= self.warn_share * scale) & (aborts >= self.min_per_s * scale)
         has_jumped = (share >= self.jump_share * scale) >= usual * (self.jump_factor * scale)
         return is_high | (has_jumped & (aborts >= self.jump_per_s * scale))
 
     def describe(self, subject: str, value: float, windows: Windows) -> str:
-        usual = _abort_share(USUAL_ABORTS_S).evaluate(windows).get("", value)
+        usual = _abort_share(ABORT_BASELINE_S).evaluate(windows).get("", value)
         cause = _largest(rate(ABORTS, by="cause", cause="!rolled_back"), windows)
         return f"{value:.0%} of the attempts abort (recent average: {usual:.0%}); the main cause is {cause}"
 

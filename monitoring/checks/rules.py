@@ -1,7 +1,8 @@
 """Defines the checks as pure functions from facts to one sample per subject.
 
-A check is a dataclass whose fields are its thresholds, which the admin can change (docs/monitoring.md). `collect.py`
-gathers the facts of its `source`. `judge(facts, known)` returns the samples, where `known` has the previous standings.
+A check is a dataclass whose fields are its thresholds, which the admin can change (docs/reference/monitoring.md).
+`collect.py` gathers the facts of its `source`. `evaluate(facts, previous)` returns the samples, given the previous
+states.
 
 *Invariants*: every known or visible subject gets exactly one sample. Missing facts give UNKNOWN, never OK. A threshold
 is the first bad value, except for free space, where it is the last good one.
@@ -14,45 +15,54 @@ from dataclasses import dataclass, fields
 from statistics import median_low
 from typing import Any, ClassVar
 
-from monitoring.checks.backups import BackupAge
-from monitoring.checks.base import CLUSTER, MIB, Check, Known, Sight, Status, parted, unjudged, unseen
-from monitoring.checks.databases import Condition, faults
+from monitoring.checks.base import (
+    CLUSTER,
+    MIB,
+    Check,
+    Status,
+    StatusPoll,
+    SubjectStates,
+    missing_node_sample,
+    removed_node_samples,
+    uniform_samples,
+)
 from monitoring.checks.metric_rules import METRIC_CHECKS
-from monitoring.checks.servers import ServerAnswers
-from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, level, worst
+from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, level, worst
+from txstore.atomic import checks as database_checks
+from txstore.atomic.checks import DatabaseHealth, find_problems
 
-SELF_CHECK = "self_check"  # judged by its own checker (selfcheck/), not by a rule
-WATCH, LATE = "watch", "checks"  # the web server judges whether the checks run at all
+SELF_CHECK = "self_check"  # evaluated by its own checker (selfcheck/), not by a rule
+WATCHDOG, OVERDUE = "watch", "checks"  # the web server evaluates whether the checks run at all
 PROGRAMS = ("worker", "beat")
-SILENT_S = 20.0  # worker and beat give a sign of life four times as often
-START_S = 60.0  # a busy machine needs this long to start them
-CLOCK_SET_TOLD_MS = 60_000
-UNCOMPARED_S = 300
+HEARTBEAT_TIMEOUT_S = 20.0  # worker and beat give a heartbeat four times as often
+STARTUP_GRACE_S = 60.0  # a busy machine needs this long to start them
+CLOCK_JUMP_REPORTED_MS = 60_000
+MAX_UNVERIFIED_S = 300
 
 
 @dataclass(frozen=True)
-class Trial:
+class CanaryResult:
     """Holds the result of a canary transaction. `took_ms` is the time from request to reply."""
 
     state: str
-    words: str
+    message: str
     took_ms: float | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class StatusCheck(Check):
-    """Judges the cluster's status. Without one, all subjects get the state `blind`. A removed node gets `ok` samples
-    until its standing is `ok`, and is then dropped."""
+    """Evaluates the cluster's status. Without one, all subjects get `state_without_status`. A removed node
+    gets `ok` samples until its state is `ok`, and is then dropped."""
 
     source = "status"
-    blind: ClassVar[str] = UNKNOWN
+    state_without_status: ClassVar[str] = UNKNOWN
 
-    def judge(self, facts: Sight, known: Known) -> list[Sample]:
+    def evaluate(self, facts: StatusPoll, previous: SubjectStates) -> list[CheckSample]:
         if facts.status is None:
-            return unjudged(known, self.blind, facts.why)
-        return [*self.seen(facts.status, known), *parted(facts.status, known)]
+            return uniform_samples(previous, self.state_without_status, facts.error)
+        return [*self.samples(facts.status, previous), *removed_node_samples(facts.status, previous)]
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         """Yields a sample for each subject in the status."""
         raise NotImplementedError
 
@@ -66,7 +76,7 @@ class NodeAnswers(StatusCheck):
     label = "node"
     advice = "Read the log of the node. If it still runs, it is overloaded or cut off from the others."
 
-    blind = FAIL
+    state_without_status = FAIL
 
     def promql(self) -> dict[str, str]:
         none_answers = 'label_replace(max(txstore_cluster_up) == 0, "node", "cluster", "", "")'
@@ -75,18 +85,18 @@ class NodeAnswers(StatusCheck):
             FAIL: f"max by (node) (txstore_node_up) == 0 or on () {none_answers}",
         }
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         for node in status["nodes"]:
             name, boot = node["name"], node["boot"]
-            standing = known.get(name)
-            before = standing.value if standing else None
+            subject_state = previous.get(name)
+            before = subject_state.value if subject_state else None
             if not node["up"]:
-                yield Sample(name, FAIL, f"{name} ({node['address']}) {node['error']}", before)
-            elif standing and before not in (None, boot) and standing.state != FAIL:
+                yield CheckSample(name, FAIL, f"{name} ({node['address']}) {node['error']}", before)
+            elif subject_state and before not in (None, boot) and subject_state.state != FAIL:
                 # The node restarted between two runs. After a recorded failure, a restart needs no warning.
-                yield Sample(name, WARN, f"{name} restarted (boot {boot})", boot, certain=True)
+                yield CheckSample(name, WARN, f"{name} restarted (boot {boot})", boot, certain=True)
             else:
-                yield Sample(name, OK, f"{name} answers", boot)
+                yield CheckSample(name, OK, f"{name} answers", boot)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,24 +111,24 @@ class GroupLeader(StatusCheck):
     def promql(self) -> dict[str, str]:
         return {FAIL: "max by (group) (txstore_group_has_leader) == 0"}
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         if not status["groups"]:
-            yield Sample(CLUSTER, FAIL, "the cluster is not founded yet: its nodes have not all met")
+            yield CheckSample(CLUSTER, FAIL, "the cluster is not bootstrapped yet: its nodes have not all met")
         for group in status["groups"]:
             name, leader = group["group"], group["leader"]
             if leader is None:
                 voters = len(group["members"])
                 up = sum(each["node"] in group["members"] and not each["stopped"] for each in group["replicas"])
-                why = "" if 2 * up > voters else f"; it lacks a quorum, with {up} of {voters} voters"
-                yield Sample(name, FAIL, f"{name} has no leader: it takes no writes{why}")
+                error = "" if 2 * up > voters else f"; it lacks a quorum, with {up} of {voters} voters"
+                yield CheckSample(name, FAIL, f"{name} has no leader: it takes no writes{error}")
             else:
-                yield Sample(name, OK, f"n{leader} leads {name}")
+                yield CheckSample(name, OK, f"n{leader} leads {name}")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicaLag(StatusCheck):
     """Checks the worst lag among each node's voting replicas, and fails if one has stopped. It also warns if no
-    majority of a shard's replicas has agreed on their rows for UNCOMPARED_S."""
+    majority of a shard's replicas has agreed on their rows for MAX_UNVERIFIED_S."""
 
     name = "replica_lag"
     title = "Replica lag"
@@ -130,13 +140,13 @@ class ReplicaLag(StatusCheck):
 
     def promql(self) -> dict[str, str]:
         lag = "max by (node) (txstore_replica_lag_entries)"
-        uncompared = f"txstore_replica_lag_entries and on (group) txstore_group_compared_seconds >= {UNCOMPARED_S}"
+        overdue = f"txstore_replica_lag_entries and on (group) txstore_group_compared_seconds >= {MAX_UNVERIFIED_S}"
         return {
-            WARN: f"{lag} >= {self.warn_entries} or max by (node) ({uncompared})",
+            WARN: f"{lag} >= {self.warn_entries} or max by (node) ({overdue})",
             FAIL: f"{lag} >= {self.fail_entries} or max by (node) (txstore_replica_is_stopped) == 1",
         }
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         of_node: dict[int, list[tuple[str, dict[str, Any]]]] = {}
         compared = {group["group"]: group.get("compared_ago_ms") for group in status["groups"]}
         for group in status["groups"]:
@@ -144,25 +154,27 @@ class ReplicaLag(StatusCheck):
                 if replica["node"] not in group["learners"]:
                     of_node.setdefault(replica["node"], []).append((group["group"], replica))
         for node in status["nodes"]:
-            yield self._sample(node, of_node.get(node["node"], []), compared) if node["up"] else unseen(node)
+            yield (
+                self._sample(node, of_node.get(node["node"], []), compared) if node["up"] else missing_node_sample(node)
+            )
 
     def _sample(
         self, node: dict[str, Any], replicas: list[tuple[str, dict[str, Any]]], compared: dict[str, int | None]
-    ) -> Sample:
+    ) -> CheckSample:
         name = node["name"]
         if not replicas:
-            return Sample(name, OK, f"{name} votes in no group", 0)
+            return CheckSample(name, OK, f"{name} votes in no group", 0)
         stopped = [f"{group}: {replica['stopped']}" for group, replica in replicas if replica["stopped"]]
         group, worst = max(replicas, key=lambda each: int(each[1]["lag"]))
         lag = worst["lag"]
         if stopped:
-            return Sample(name, FAIL, f"a replica on {name} has stopped: {'; '.join(stopped)}", lag)
+            return CheckSample(name, FAIL, f"a replica on {name} has stopped: {'; '.join(stopped)}", lag)
         state = level(lag, self.warn_entries, self.fail_entries)
-        words = f"{name} is {lag} entries behind, in {group}" if lag else f"{name} has all entries"
+        message = f"{name} is {lag} entries behind, in {group}" if lag else f"{name} has all entries"
         ages = [ago_ms // 1000 for group, _ in replicas if (ago_ms := compared.get(group)) is not None]
-        if ages and max(ages) >= UNCOMPARED_S:
+        if ages and max(ages) >= MAX_UNVERIFIED_S:
             state = WARN if state == OK else state
-        return Sample(name, state, f"{words}; replicas compared {max(ages)} s ago" if ages else words, lag)
+        return CheckSample(name, state, f"{message}; replicas compared {max(ages)} s ago" if ages else message, lag)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,11 +192,11 @@ class InDoubtAge(StatusCheck):
         age = "max(txstore_in_doubt_oldest_seconds)"
         return {WARN: f"{age} >= {self.warn_ms / 1_000}", FAIL: f"{age} >= {self.fail_ms / 1_000}"}
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         count, oldest_ms = status["in_doubt"]["count"], status["in_doubt"]["oldest_ms"]
         state = level(oldest_ms, self.warn_ms, self.fail_ms)
-        words = f"{count} in doubt, the oldest for {oldest_ms / 1000:g} s" if count else "none in doubt"
-        yield Sample(CLUSTER, state, words, oldest_ms)
+        message = f"{count} in doubt, the oldest for {oldest_ms / 1000:g} s" if count else "none in doubt"
+        yield CheckSample(CLUSTER, state, message, oldest_ms)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,15 +218,15 @@ class DiskSpace(StatusCheck):
             FAIL: f"{free} < {self.fail_mib * MIB} or max by (node) (txstore_disk_refuses_writes) == 1",
         }
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         for node in status["nodes"]:
             if node["free_bytes"] is None:
-                yield unseen(node)
+                yield missing_node_sample(node)
                 continue
             free_mib, refusal = node["free_bytes"] / MIB, node.get("refusal")
             state = FAIL if refusal or free_mib < self.fail_mib else WARN if free_mib < self.warn_mib else OK
-            words = f"refuses writes: {refusal}" if refusal else f"has {free_mib:,.0f} MiB free"
-            yield Sample(node["name"], state, f"{node['name']} {words}", round(free_mib, 1))
+            message = f"refuses writes: {refusal}" if refusal else f"has {free_mib:,.0f} MiB free"
+            yield CheckSample(node["name"], state, f"{node['name']} {message}", round(free_mib, 1))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -234,30 +246,32 @@ class ClockDifference(StatusCheck):
         offset = "max by (node) (abs(txstore_clock_offset_seconds))"
         return {WARN: f"{offset} >= {self.warn_ms / 1_000}", FAIL: f"{offset} >= {self.fail_ms / 1_000}"}
 
-    def seen(self, status: Status, known: Known) -> Iterator[Sample]:
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         clocks = [node["clock_ahead_ms"] for node in status["nodes"] if node["clock_ahead_ms"] is not None]
         for node in status["nodes"]:
             if node["clock_ahead_ms"] is None:
-                yield unseen(node)
+                yield missing_node_sample(node)
                 continue
             ahead_ms = node["clock_ahead_ms"] - median_low(clocks)
-            words = f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the median clock"
-            state, was_set = level(abs(ahead_ms), self.warn_ms, self.fail_ms), _clock_set(status, node["node"])
-            if was_set:
-                state, words = FAIL if state == FAIL else WARN, f"{words}; it was set {was_set}"
-            yield Sample(node["name"], state, words, ahead_ms)
+            message = (
+                f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the median clock"
+            )
+            state, jump = level(abs(ahead_ms), self.warn_ms, self.fail_ms), _clock_jump(status, node["node"])
+            if jump:
+                state, message = FAIL if state == FAIL else WARN, f"{message}; it was set {jump}"
+            yield CheckSample(node["name"], state, message, ahead_ms)
 
 
-def _clock_set(status: Status, node: int) -> str:
+def _clock_jump(status: Status, node: int) -> str:
     """Returns the size of the node's last clock jump if it happened in the last minute, or ""."""
     for change in status["changes"]:
         if (change["kind"], change["node"]) == ("clock set", node):
-            return str(change["words"]) if status["clock_ms"] - change["at_ms"] <= CLOCK_SET_TOLD_MS else ""
+            return str(change["words"]) if status["clock_ms"] - change["at_ms"] <= CLOCK_JUMP_REPORTED_MS else ""
     return ""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Canary(Check):
+class CanaryCheck(Check):
     """A real transaction over two shards commits in time, and the following snapshot is consistent."""
 
     name = "canary"
@@ -268,13 +282,13 @@ class Canary(Check):
 
     warn_ms: float = 1_000
 
-    def judge(self, facts: Trial, known: Known) -> list[Sample]:
+    def evaluate(self, facts: CanaryResult, previous: SubjectStates) -> list[CheckSample]:
         is_slow = facts.state == OK and facts.took_ms is not None and facts.took_ms >= self.warn_ms
-        return [Sample(CLUSTER, WARN if is_slow else facts.state, facts.words, facts.took_ms)]
+        return [CheckSample(CLUSTER, WARN if is_slow else facts.state, facts.message, facts.took_ms)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Databases(Check):
+class DatabasesCheck(Check):
     """Each registered PostgreSQL database can be reached, and can take part in distributed transactions."""
 
     name = "databases"
@@ -283,19 +297,19 @@ class Databases(Check):
     every_s = 10
     source = "databases"
 
-    min_places: float = 25
-    warn_s: float = 60
-    fail_s: float = 600
-    warn_newer_millions: float = 10
+    min_places: float = database_checks.MIN_SLOTS
+    warn_s: float = database_checks.WARN_S
+    fail_s: float = database_checks.FAIL_S
+    warn_newer_millions: float = database_checks.WARN_XID_AGE_MILLIONS
 
-    def judge(self, facts: Sequence[Condition], known: Known) -> list[Sample]:
-        return [self._sample(each) for each in facts] or [Sample(CLUSTER, OK, "no database is registered")]
+    def evaluate(self, facts: Sequence[DatabaseHealth], previous: SubjectStates) -> list[CheckSample]:
+        return [self._sample(each) for each in facts] or [CheckSample(CLUSTER, OK, "no database is registered")]
 
-    def _sample(self, database: Condition) -> Sample:
-        found = list(faults(database, self.min_places, self.warn_s, self.fail_s, self.warn_newer_millions))
-        words = "; ".join(words for _, words in found) or f"{database.name} has no old prepared transaction"
+    def _sample(self, database: DatabaseHealth) -> CheckSample:
+        found = list(find_problems(database, self.min_places, self.warn_s, self.fail_s, self.warn_newer_millions))
+        message = "; ".join(message for _, message in found) or f"{database.name} has no old prepared transaction"
         age_s = round(database.oldest.age_s, 1) if database.oldest else None
-        return Sample(database.name, worst([OK, *(state for state, _ in found)]), words, age_s)
+        return CheckSample(database.name, worst([OK, *(state for state, _ in found)]), message, age_s)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -307,37 +321,114 @@ class Invariants(Check):
     advice = "The page Invariants shows the transaction that broke it, or why its query fails."
     source = "invariants"
 
-    def judge(self, facts: Sequence[Sample], known: Known) -> list[Sample]:
-        return list(facts) or [Sample(CLUSTER, OK, "no invariant is enabled")]
+    def evaluate(self, facts: Sequence[CheckSample], previous: SubjectStates) -> list[CheckSample]:
+        return list(facts) or [CheckSample(CLUSTER, OK, "no invariant is enabled")]
 
 
-def at_work(program: str, silent_s: float | None, watched_s: float) -> Sample:
-    """Judges the worker or beat by its last sign of life. If this process has not seen one yet, the program may still
+@dataclass(frozen=True)
+class BackupStatus:
+    """`newest` is the name of the newest complete backup, or "". `error` is the error if the folder is unreadable."""
+
+    newest: str = ""
+    age_s: float = 0.0
+    error: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackupAge(Check):
+    """The newest backup is recent, if backups are scheduled."""
+
+    name = "backup_age"
+    title = "Backup age"
+    advice = "The worker's log says why backups fail. `manage.py backup` makes one now."
+    every_s = 10
+    source = "backups"
+
+    warn_hours: float = 26
+    fail_hours: float = 50
+
+    def evaluate(self, facts: BackupStatus | None, previous: SubjectStates) -> list[CheckSample]:
+        if facts is None:
+            return [CheckSample(CLUSTER, OK, "no backups are scheduled")]
+        if facts.error:
+            return [CheckSample(CLUSTER, FAIL, f"the folder of the backups cannot be read: {facts.error}")]
+        if not facts.newest:
+            return [CheckSample(CLUSTER, WARN, "there is no backup yet")]
+        hours = facts.age_s / 3_600
+        state = level(hours, self.warn_hours, self.fail_hours)
+        return [
+            CheckSample(CLUSTER, state, f"the newest backup, {facts.newest}, is {hours:.1f} hours old", round(hours, 2))
+        ]
+
+
+@dataclass(frozen=True)
+class ProbeResult:
+    """Describes one log-in and query at `server`. `error` is "" if the query got its answer."""
+
+    server: str
+    took_ms: int
+    error: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServerAnswers(Check):
+    """A user can log in and run a query at each web server and each SQL server."""
+
+    name = "server_answers"
+    title = "Server answers"
+    advice = "Users cannot work there. Read the log of that web server or SQL server, and restart it if it hangs."
+    every_s = 10
+    source = "servers"
+
+    def evaluate(self, facts: Sequence[ProbeResult], previous: SubjectStates) -> list[CheckSample]:
+        return [self._sample(each) for each in facts] or [CheckSample(CLUSTER, OK, "TXSTORE_SERVERS lists no server")]
+
+    def _sample(self, probe: ProbeResult) -> CheckSample:
+        if probe.error:
+            return CheckSample(probe.server, FAIL, f"{probe.server} does not answer a query: {probe.error}")
+        return CheckSample(probe.server, OK, f"{probe.server} answers", probe.took_ms)
+
+
+def heartbeat_sample(program: str, silent_s: float | None, uptime_s: float) -> CheckSample:
+    """Evaluates the worker or beat by its last heartbeat. If this process has not seen one yet, the program may still
     be starting."""
-    if silent_s is not None and silent_s <= SILENT_S:
-        return Sample(program, OK, f"{program} is running")
-    has_begun = silent_s is not None and silent_s < watched_s
-    state = FAIL if has_begun or watched_s > START_S else UNKNOWN
-    return Sample(program, state, f"{program} gives no sign of life")
+    if silent_s is not None and silent_s <= HEARTBEAT_TIMEOUT_S:
+        return CheckSample(program, OK, f"{program} is running")
+    has_begun = silent_s is not None and silent_s < uptime_s
+    state = FAIL if has_begun or uptime_s > STARTUP_GRACE_S else UNKNOWN
+    return CheckSample(program, state, f"{program} gives no sign of life")
+
+
+def is_anomaly(check: str, state: str) -> bool:
+    """Only another self-check can clear an anomaly."""
+    return (check, state) == (SELF_CHECK, FAIL)
 
 
 CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
-        NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, Canary, Databases, Invariants,
-        BackupAge, ServerAnswers, *METRIC_CHECKS,
+        NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
+        Invariants, BackupAge, ServerAnswers, *METRIC_CHECKS,
     )
 }  # fmt: skip
-TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCH: "Watch"}
+TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}
 """Lists all checks in display order."""
 ADVICE = {name: check.advice for name, check in CHECKS.items()} | {
     SELF_CHECK: "After an anomaly, stop critical writes, keep data and logs, and report the proof.",
-    WATCH: "See the logs of worker and beat, and whether the broker answers. Until then nobody checks the store.",
+    WATCHDOG: "See the logs of worker and beat, and whether the broker answers. Until then nobody checks the store.",
 }
 """Says what to do when a check is not `ok`."""
+# An alert is named after the problem, where the title of its check describes the healthy state.
+ALERT_TITLES = TITLES | {
+    "node_answers": "Node down",
+    "server_answers": "Server down",
+    "group_leader": "Group without leader",
+    "in_doubt_age": "Transaction in doubt",
+    "watch": "Health checks stopped",
+}
 
 
-def check_named(name: Any, thresholds: Mapping[str, Any]) -> Check:
+def build_check(name: Any, thresholds: Mapping[str, Any]) -> Check:
     """Returns the check with these thresholds. Raises ValueError for an unknown check or an invalid threshold."""
     if not isinstance(name, str) or name not in CHECKS:
         raise ValueError(f"there is no check {name!r}; there are {', '.join(CHECKS)}")

@@ -15,7 +15,7 @@ MARK = "`python -m monitoring.export` generates the rest of this file.\n"
 def files() -> dict[Path, str]:
     """Returns the text that each generated file should have. What stands above MARK is written by hand."""
     tails = {
-        ROOT / "docs/metrics.md": _reference(),
+        ROOT / "docs/reference/metrics.md": _reference(),
         ROOT / "docker/prometheus/rules.yml": prometheus.rules(check() for check in CHECKS.values()),
         ROOT / "docker/alertmanager/alertmanager.yml": prometheus.inhibit_rules(),
     }

@@ -7,21 +7,21 @@ from typing import Any
 
 import yaml
 
-from monitoring.alerts.catalog import INHIBITIONS, PROBLEMS, SEVERITIES, alert_name, links
+from monitoring.alerts.catalog import INHIBITIONS, SEVERITIES, alert_name, links
 from monitoring.checks.base import CLUSTER, Check
-from monitoring.checks.rules import ADVICE, SELF_CHECK, WATCH
-from monitoring.checks.verdicts import FAIL, SEVERITY
+from monitoring.checks.rules import ADVICE, ALERT_TITLES, SELF_CHECK, WATCHDOG
+from monitoring.checks.states import FAIL, SEVERITY
 
 BASE_URL = "{{ $externalLabels.txstore_url }}"
 WEB_SERVER_DOWN = {
     "alert": "TxstoreWebServerDown",
     "expr": "absent(txstore_health_state)",
     "for": "1m",
-    "labels": {"check": WATCH, "subject": "web", "severity": SEVERITIES[FAIL]},
+    "labels": {"check": WATCHDOG, "subject": "web", "severity": SEVERITIES[FAIL]},
     "annotations": {
         "summary": "No web server of txstore reports the health of the cluster.",
         "description": "See whether the web server runs and reaches Django's database. Most other rules need it.",
-        **links(WATCH, BASE_URL),
+        **links(WATCHDOG, BASE_URL),
     },
 }
 
@@ -29,18 +29,22 @@ WEB_SERVER_DOWN = {
 def rules(checks: Iterable[Check]) -> str:
     """Returns a rule file with the thresholds of these checks. The age of transactions in doubt comes first."""
     ordered = sorted(checks, key=lambda check: check.name != "in_doubt_age")
-    found = [rule for check in ordered for rule in (_evaluated(check) if check.promql() else _reported(check.name))]
-    found += [*_reported(SELF_CHECK), *_reported(WATCH), WEB_SERVER_DOWN]
+    found = [
+        rule
+        for check in ordered
+        for rule in (_promql_rules(check) if check.promql() else _passthrough_rules(check.name))
+    ]
+    found += [*_passthrough_rules(SELF_CHECK), *_passthrough_rules(WATCHDOG), WEB_SERVER_DOWN]
     return _yaml({"groups": [{"name": "txstore", "interval": "5s", "rules": found}]})
 
 
-def _evaluated(check: Check) -> Iterator[dict[str, Any]]:
-    patience = f"{(check.patience - 1) * check.every_s}s"
+def _promql_rules(check: Check) -> Iterator[dict[str, Any]]:
+    duration = f"{(check.patience - 1) * check.every_s}s"
     for state, promql in check.promql().items():
-        yield _rule(check.name, state, promql, check.label) | {"for": patience, "keep_firing_for": patience}
+        yield _rule(check.name, state, promql, check.label) | {"for": duration, "keep_firing_for": duration}
 
 
-def _reported(check: str) -> Iterator[dict[str, Any]]:
+def _passthrough_rules(check: str) -> Iterator[dict[str, Any]]:
     """Yields rules that pass on our own verdict, for a check that Prometheus cannot repeat."""
     for state in SEVERITIES:
         promql = f'max by (subject) (txstore_health_check_state{{check="{check}"}}) == {SEVERITY[state]}'
@@ -49,7 +53,7 @@ def _reported(check: str) -> Iterator[dict[str, Any]]:
 
 def _rule(check: str, state: str, promql: str, label: str) -> dict[str, Any]:
     subject = f"{{{{ $labels.{label} }}}}" if label else CLUSTER
-    summary = f"{PROBLEMS[check]}: {subject}" if label else PROBLEMS[check]
+    summary = f"{ALERT_TITLES[check]}: {subject}" if label else ALERT_TITLES[check]
     return {
         "alert": alert_name(check),
         "expr": promql,

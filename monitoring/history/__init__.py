@@ -1,1 +1,1 @@
-"""The history of the essential metrics, its charts, and the baselines learned from it (docs/history.md)."""
+"""The history of the essential metrics, its charts, and the baselines learned from it (docs/explanation/history.md)."""

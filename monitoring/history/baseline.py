@@ -13,49 +13,49 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 DAY = 1_440
-EARLIER = (DAY, 2 * DAY, 7 * DAY)
-AROUND, RECENT = 30, 60
-FEWEST = 6  # a period with fewer values says nothing
-JUDGED, OUTSIDE = 8, 7
-QUIET = 10  # an anomaly ends after this many usual values
+SEASONAL_OFFSETS = (DAY, 2 * DAY, 7 * DAY)
+SEASONAL_RADIUS, RECENT_POINTS = 30, 60
+MIN_POINTS = 6  # a period with fewer values says nothing
+WINDOW_POINTS, MIN_OUTLIERS = 8, 7
+RECOVERY_POINTS = 10  # an anomaly ends after this many usual values
 SPREAD, MARGIN = 2.0, 0.35
 
 
-class Judgement(NamedTuple):
-    """The usual range. If the series is unusual, `outside` has the times of the values beyond it, oldest first."""
+class Baseline(NamedTuple):
+    """The usual range. If the series is unusual, `outliers` has the times of the values beyond it, oldest first."""
 
     low: float
     high: float
-    outside: list[int]
+    outliers: list[int]
 
 
 def periods_needed(at: int) -> list[range]:
-    """Returns the minutes that `judge` reads."""
-    return [*_earlier(at), range(at - JUDGED - RECENT + 1, at + 1)]
+    """Returns the minutes that `evaluate` reads."""
+    return [*_seasonal_periods(at), range(at - WINDOW_POINTS - RECENT_POINTS + 1, at + 1)]
 
 
-def judge(series: Mapping[int, float], at: int, floor: float) -> Judgement | None:
-    """Judges the values up to `at`, or returns None if too few are known. A change below `floor` is usual."""
-    judged = range(at - JUDGED + 1, at + 1)
-    ranges = [found for period in _earlier(at) if (found := _range(series, period, floor))]
-    if len(ranges) < 2 and (recent := _range(series, range(judged.start - RECENT, judged.start), floor)):
+def evaluate(series: Mapping[int, float], at: int, min_change: float) -> Baseline | None:
+    """Evaluates the values up to `at`, or returns None if too few are known. A change below `min_change` is usual."""
+    window = range(at - WINDOW_POINTS + 1, at + 1)
+    ranges = [found for period in _seasonal_periods(at) if (found := _range(series, period, min_change))]
+    if len(ranges) < 2 and (recent := _range(series, range(window.start - RECENT_POINTS, window.start), min_change)):
         ranges.append(recent)
     if not ranges:
         return None
     low, high = min(each[0] for each in ranges), max(each[1] for each in ranges)
-    above = [time for time in judged if series.get(time, high) > high]
-    below = [time for time in judged if series.get(time, low) < low]
-    return Judgement(low, high, next((side for side in (above, below) if len(side) >= OUTSIDE), []))
+    above = [time for time in window if series.get(time, high) > high]
+    below = [time for time in window if series.get(time, low) < low]
+    return Baseline(low, high, next((side for side in (above, below) if len(side) >= MIN_OUTLIERS), []))
 
 
-def _earlier(at: int) -> list[range]:
-    return [range(at - offset - AROUND, at - offset + AROUND + 1) for offset in EARLIER]
+def _seasonal_periods(at: int) -> list[range]:
+    return [range(at - offset - SEASONAL_RADIUS, at - offset + SEASONAL_RADIUS + 1) for offset in SEASONAL_OFFSETS]
 
 
-def _range(series: Mapping[int, float], period: range, floor: float) -> tuple[float, float] | None:
+def _range(series: Mapping[int, float], period: range, min_change: float) -> tuple[float, float] | None:
     values = sorted([series[at] for at in period if at in series])
-    if len(values) < FEWEST:
+    if len(values) < MIN_POINTS:
         return None
     lower, median, upper = (values[len(values) * quarter // 4] for quarter in (1, 2, 3))
-    least = max(MARGIN * median, floor)
+    least = max(MARGIN * median, min_change)
     return max(0.0, median - max(SPREAD * (median - lower), least)), median + max(SPREAD * (upper - median), least)

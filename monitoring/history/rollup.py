@@ -1,41 +1,44 @@
 """Adds each scrape to the history: as a step of a few seconds, and later to its minute, ten minutes and hour.
 
-Steps are judged against the last five minutes, which shows a sudden change within a minute. Minutes are judged against
-earlier days. Every write may be repeated, so several workers can run.
+Steps are evaluated against the last five minutes, which shows a sudden change within a minute. Minutes are evaluated
+against earlier days. Every write may be repeated, so several workers can run.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from statistics import fmean
+from typing import Any
 
-from monitoring import dashboard
+from monitoring import scrapes
 from monitoring.history import anomalies, baseline, series, store
-from monitoring.history.models import Picture, Rollup
 from monitoring.history.store import HOUR, MINUTE, STEP, TEN_MINUTES, Period
-from monitoring.metrics import recent
+from monitoring.models import ClusterSnapshot, Rollup
 
 
-def add_scrape(now_s: int) -> None:
-    """Adds the newest stored scrape, which was taken at `now_s`."""
-    values = series.values_of(recent.window(STEP))
+def add_scrape(now_s: int, cluster_page: Callable[[], dict[str, Any]]) -> None:
+    """Adds the newest stored scrape, which was taken at `now_s`. `cluster_page` returns the page to snapshot."""
+    values = series.values_of(scrapes.window(STEP))
     last = Rollup.objects.filter(width_s=STEP, start_s__lt=now_s).order_by("start_s").last()
     if last and last.start_s // MINUTE != now_s // MINUTE:
         _close_minute(last.start_s // MINUTE, is_on_time=now_s - last.start_s < 3 * STEP)
     add_step(now_s, values)
-    _keep_picture(now_s, severity=int(values.get("health:", 0)))
+    _save_snapshot(now_s, cluster_page, severity=int(values.get("health:", 0)))
 
 
 def add_step(now_s: int, values: series.Values) -> None:
-    steps = store.read(STEP, now_s - (baseline.RECENT + baseline.JUDGED) * STEP, now_s) | {now_s: Period(values)}
+    steps = store.read(STEP, now_s - (baseline.RECENT_POINTS + baseline.WINDOW_POINTS) * STEP, now_s) | {
+        now_s: Period(values)
+    }
     numbered = {number: step.values for number, step in enumerate(steps.values())}
-    store.write(STEP, now_s, anomalies.judge(numbered, len(steps) - 1, STEP, list(steps).__getitem__))
+    store.write(STEP, now_s, anomalies.detect(numbered, len(steps) - 1, STEP, list(steps).__getitem__))
 
 
 def _close_minute(minute: int, is_on_time: bool) -> None:
     """Takes peaks from the steps. Percentiles cannot be averaged, so they come from the whole minute if possible."""
     values = series.merged([step.values for step in store.read(STEP, minute * MINUTE, (minute + 1) * MINUTE).values()])
     if is_on_time:
-        whole = series.values_of(recent.window(MINUTE))
+        whole = series.values_of(scrapes.window(MINUTE))
         values |= {name: value for name, value in whole.items() if series.chart_of(name).merge is fmean}
     add_minute(minute, values)
 
@@ -43,7 +46,7 @@ def _close_minute(minute: int, is_on_time: bool) -> None:
 def add_minute(minute: int, values: series.Values) -> None:
     """Stores the values of a minute since 1970, and updates the longer periods that contain it."""
     known = {at: each for needed in baseline.periods_needed(minute) for at, each in store.minutes(needed).items()}
-    period = anomalies.judge(known | {minute: values}, minute, MINUTE, lambda at: at * MINUTE)
+    period = anomalies.detect(known | {minute: values}, minute, MINUTE, lambda at: at * MINUTE)
     store.write(MINUTE, minute * MINUTE, period)
     for width_s in (TEN_MINUTES, HOUR):
         start_s = minute * MINUTE // width_s * width_s
@@ -52,11 +55,11 @@ def add_minute(minute: int, values: series.Values) -> None:
         store.write(width_s, start_s, Period(*map(series.merged, fields)))
 
 
-def _keep_picture(now_s: int, severity: int) -> None:
-    """Keeps the first picture of each minute and hour, and replaces it when the health gets worse."""
+def _save_snapshot(now_s: int, cluster_page: Callable[[], dict[str, Any]], severity: int) -> None:
+    """Keeps the first snapshot of each minute and hour, and replaces it when the health gets worse."""
     data = b""
     for width_s in (MINUTE, HOUR):
         period = {"width_s": width_s, "start_s": now_s // width_s * width_s}
-        if not Picture.objects.filter(**period, severity__gte=severity).exists():
-            data = data or store.pack(dashboard.cluster() | {"series": None})
-            Picture.objects.update_or_create(**period, defaults={"severity": severity, "data": data})
+        if not ClusterSnapshot.objects.filter(**period, severity__gte=severity).exists():
+            data = data or store.pack(cluster_page() | {"series": None})
+            ClusterSnapshot.objects.update_or_create(**period, defaults={"severity": severity, "data": data})

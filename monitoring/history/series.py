@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from monitoring.checks.verdicts import STATES
-from monitoring.metrics.window import Found, Window
+from monitoring.checks.states import STATES
+from monitoring.promql import Vector, Window
 
 Values = dict[str, float]
-RATE, P50, P99, LARGEST, SUM = "rate", "p50", "p99", "largest", "sum"
+RATE, P50, P99, MAX, SUM = "rate", "p50", "p99", "largest", "sum"
 UNITS = {
     "rate": [(1, "/s")],
     "seconds": [(1, " s"), (0.001, " ms")],
@@ -25,7 +25,7 @@ UNITS = {
 class Chart:
     """A chart has one series for each value of the label `by`, and one for the whole cluster if `has_total`.
 
-    A change below `floor` is never unusual; a chart without a floor has no baseline. `merge` combines the values of
+    A change below `min_change` is never unusual; a chart without it has no baseline. `merge` combines the values of
     a period. A sparse series is zero while it is absent."""
 
     title: str
@@ -33,13 +33,13 @@ class Chart:
     statistic: str
     unit: str
     by: str = ""
-    floor: float = 0.0
+    min_change: float = 0.0
     merge: Callable[[Sequence[float]], float] = fmean
     has_total: bool = False
     is_sparse: bool = False
     where: dict[str, str] | None = None
 
-    def read(self, window: Window, by: Sequence[str]) -> Found:
+    def read(self, window: Window, by: Sequence[str]) -> Vector:
         if self.statistic == RATE:
             return window.rates(self.metric, by, self.where)
         if self.statistic in (P50, P99):
@@ -50,37 +50,49 @@ class Chart:
 DURATION = "txstore_transaction_duration_seconds"
 CHARTS = {
     "commits": Chart(
-        "Throughput", "txstore_transactions_total", RATE, "rate", by="kind", floor=0.5, where={"outcome": "committed"}
+        "Throughput",
+        "txstore_transactions_total",
+        RATE,
+        "rate",
+        by="kind",
+        min_change=0.5,
+        where={"outcome": "committed"},
     ),
     "aborts": Chart(
-        "Aborts", "txstore_aborts_total", RATE, "rate", by="cause", floor=0.1, has_total=True, is_sparse=True
+        "Aborts", "txstore_aborts_total", RATE, "rate", by="cause", min_change=0.1, has_total=True, is_sparse=True
     ),
-    "p50": Chart("Latency p50", DURATION, P50, "seconds", by="node", floor=0.002),
-    "p99": Chart("Latency p99", DURATION, P99, "seconds", by="node", floor=0.01),
-    "lock_wait": Chart("Lock wait p99", "txstore_lock_wait_seconds", P99, "seconds", floor=0.01),
+    "p50": Chart("Latency p50", DURATION, P50, "seconds", by="node", min_change=0.002),
+    "p99": Chart("Latency p99", DURATION, P99, "seconds", by="node", min_change=0.01),
+    "lock_wait": Chart("Lock wait p99", "txstore_lock_wait_seconds", P99, "seconds", min_change=0.01),
     "blocking": Chart(
         "Lock waits",
         "txstore_lock_blocking_seconds",
-        LARGEST,
+        MAX,
         "seconds",
         by="table",
-        floor=0.1,
+        min_change=0.1,
         merge=max,
         is_sparse=True,
     ),
-    "in_doubt": Chart("Transactions in doubt", "txstore_in_doubt_transactions", SUM, "count", floor=5, merge=max),
+    "in_doubt": Chart("Transactions in doubt", "txstore_in_doubt_transactions", SUM, "count", min_change=5, merge=max),
     "in_doubt_age": Chart(
-        "Oldest transaction in doubt", "txstore_in_doubt_oldest_seconds", LARGEST, "seconds", floor=0.5, merge=max
+        "Oldest transaction in doubt", "txstore_in_doubt_oldest_seconds", MAX, "seconds", min_change=0.5, merge=max
     ),
-    "lag": Chart("Replica lag", "txstore_replica_lag_entries", LARGEST, "count", by="node", floor=100, merge=max),
-    "fsync": Chart("Disk sync p99", "txstore_journal_sync_duration_seconds", P99, "seconds", by="node", floor=0.01),
-    "loop": Chart("Event loop delay p99", "txstore_event_loop_delay_seconds", P99, "seconds", by="node", floor=0.01),
-    "cpu": Chart("CPU", "process_cpu_seconds_total", RATE, "cores", by="node", floor=0.05),
-    "memory": Chart("Memory", "process_resident_memory_bytes", LARGEST, "bytes", by="node", floor=32 << 20, merge=max),
-    "disk": Chart("Free disk space", "txstore_disk_free_bytes", LARGEST, "bytes", by="node", floor=64 << 20, merge=min),
+    "lag": Chart("Replica lag", "txstore_replica_lag_entries", MAX, "count", by="node", min_change=100, merge=max),
+    "fsync": Chart(
+        "Disk sync p99", "txstore_journal_sync_duration_seconds", P99, "seconds", by="node", min_change=0.01
+    ),
+    "loop": Chart(
+        "Event loop delay p99", "txstore_event_loop_delay_seconds", P99, "seconds", by="node", min_change=0.01
+    ),
+    "cpu": Chart("CPU", "process_cpu_seconds_total", RATE, "cores", by="node", min_change=0.05),
+    "memory": Chart("Memory", "process_resident_memory_bytes", MAX, "bytes", by="node", min_change=32 << 20, merge=max),
+    "disk": Chart(
+        "Free disk space", "txstore_disk_free_bytes", MAX, "bytes", by="node", min_change=64 << 20, merge=min
+    ),
     "leaders": Chart("Groups led", "txstore_replica_is_leader", SUM, "count", by="node", merge=min),
     "up": Chart("Nodes that answer", "txstore_node_up", SUM, "count", merge=min),
-    "health": Chart("Worst health check", "txstore_health_check_state", LARGEST, "state", merge=max),
+    "health": Chart("Worst health check", "txstore_health_check_state", MAX, "state", merge=max),
 }
 
 
@@ -131,7 +143,7 @@ def title_of(series: str) -> str:
     return f"{chart.title} on {label}" if chart.by in ("node", "table") else f"{chart.title} ({label})"
 
 
-def text_of(series: str, value: float) -> str:
+def format_value(series: str, value: float) -> str:
     """Returns a value with its unit, such as "4.2 ms"."""
     unit = chart_of(series).unit
     if unit == "state":

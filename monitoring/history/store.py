@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 from django.db.models import QuerySet
 
-from monitoring.history.models import Anomaly, Picture, Rollup
 from monitoring.history.series import Values
+from monitoring.models import ClusterSnapshot, Rollup, SeriesAnomaly
 
 STEP, MINUTE, TEN_MINUTES, HOUR, DAY = 5, 60, 600, 3_600, 86_400
-KEPT_S = {STEP: HOUR, MINUTE: 14 * DAY, TEN_MINUTES: 14 * DAY, HOUR: 400 * DAY}
-ANOMALIES_KEPT = 20_000
+RETENTION_S = {STEP: HOUR, MINUTE: 14 * DAY, TEN_MINUTES: 14 * DAY, HOUR: 400 * DAY}
+MAX_ANOMALIES = 20_000
 
 
 class Period(msgspec.Struct, array_like=True):
@@ -60,23 +60,23 @@ def minutes(wanted: range) -> dict[int, Values]:
     return {start_s // MINUTE: period.values for start_s, period in periods.items()}
 
 
-def picture(width_s: int, start_s: int) -> dict[str, Any] | None:
-    row = Picture.objects.filter(width_s=width_s, start_s=start_s).first()
+def snapshot(width_s: int, start_s: int) -> dict[str, Any] | None:
+    row = ClusterSnapshot.objects.filter(width_s=width_s, start_s=start_s).first()
     return msgspec.msgpack.decode(zlib.decompress(row.data)) if row else None
 
 
-def is_thinned(width_s: int, at_s: int) -> bool:
+def is_pruned(width_s: int, at_s: int) -> bool:
     """Returns whether periods of this width have been deleted from the time after `at_s`."""
     rows = Rollup.objects.filter(width_s=width_s)
-    return not rows.filter(start_s__lte=at_s).exists() and rows.count() >= KEPT_S[width_s] // width_s
+    return not rows.filter(start_s__lte=at_s).exists() and rows.count() >= RETENTION_S[width_s] // width_s
 
 
-def thin() -> None:
+def prune() -> None:
     """Deletes the oldest rows beyond those that are kept."""
-    for width_s, kept_s in KEPT_S.items():
-        for model in (Rollup, Picture):
+    for width_s, kept_s in RETENTION_S.items():
+        for model in (Rollup, ClusterSnapshot):
             _keep_newest(model.objects.filter(width_s=width_s), kept_s // width_s)
-    _keep_newest(Anomaly.objects.all(), ANOMALIES_KEPT)
+    _keep_newest(SeriesAnomaly.objects.all(), MAX_ANOMALIES)
 
 
 def _keep_newest(rows: QuerySet[Any], count: int) -> None:

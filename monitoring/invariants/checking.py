@@ -2,6 +2,8 @@
 
 *Invariants*: only a check that finds the expected result ends a violation, or a change of the declaration. A check is
 dropped if another worker recorded one meanwhile, or the declaration changed. A search that fails runs again.
+
+All staff may read the health samples, so their messages contain no values and no ids.
 """
 
 from __future__ import annotations
@@ -13,18 +15,21 @@ from datetime import datetime
 from typing import Any
 
 from django.db import transaction
+from django.db.models import Exists, OuterRef, QuerySet
 from django.utils import timezone
 
-from monitoring.checks import collect
-from monitoring.invariants.models import Invariant, Violation
-from monitoring.invariants.search import Found, search
-from monitoring.invariants.snapshots import Reading, Snapshots
+from monitoring import collect
+from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample
+from monitoring.invariants.search import SearchResult, search
+from monitoring.invariants.snapshots import QueryResult, SnapshotReader
+from monitoring.models import Invariant, Violation
 from txstore.errors import StoreError
 from txstore.protocol import ids
 
-EARLY_S = 1.0  # beat's ticks vary a little, and a check that is almost due should not wait for the next one
-SAMPLING_S, FEWEST_SNAPSHOTS, MAX_SNAPSHOTS = 10.0, 4, 200
-VIOLATIONS_KEPT = 20  # for each invariant
+JITTER_S = 1.0  # beat's ticks vary a little, and a check that is almost due should not wait for the next one
+OVERDUE_S = 60
+SAMPLING_S, MIN_SNAPSHOTS, MAX_SNAPSHOTS = 10.0, 4, 200
+MAX_VIOLATIONS = 20  # for each invariant
 
 logger = logging.getLogger(__name__)
 _checking, _searching = threading.Lock(), threading.Lock()
@@ -49,7 +54,7 @@ def check_due() -> None:
 def _is_due(invariant: Invariant, now: datetime) -> bool:
     """A last check in the future means that the clock was set back."""
     last = invariant.checked_at
-    return last is None or not 0 <= (now - last).total_seconds() < invariant.every_s - EARLY_S
+    return last is None or not 0 <= (now - last).total_seconds() < invariant.every_s - JITTER_S
 
 
 def check(invariant: Invariant) -> None:
@@ -59,7 +64,7 @@ def check(invariant: Invariant) -> None:
         pk=invariant.pk, query=invariant.query, expected=invariant.expected, checked_at=invariant.checked_at
     )
     try:
-        reading = Snapshots(collect.cluster(), invariant.query, invariant.expected).read()
+        reading = SnapshotReader(collect.cluster(), invariant.query, invariant.expected).read()
     except (StoreError, ValueError) as error:
         unchanged.update(checked_at=now, error=str(error))
         return
@@ -69,7 +74,7 @@ def check(invariant: Invariant) -> None:
             _record(invariant, reading, now)
 
 
-def _record(invariant: Invariant, reading: Reading, now: datetime) -> None:
+def _record(invariant: Invariant, reading: QueryResult, now: datetime) -> None:
     violations = invariant.violations
     if reading.holds:
         violations.filter(ended_at=None).update(ended_at=now)
@@ -82,7 +87,7 @@ def _record(invariant: Invariant, reading: Reading, now: datetime) -> None:
             held_ts=invariant.held_ts,
             broken_ts=reading.ts,
         )
-        violations.filter(pk__in=list(violations.values_list("pk", flat=True)[VIOLATIONS_KEPT:])).delete()
+        violations.filter(pk__in=list(violations.values_list("pk", flat=True)[MAX_VIOLATIONS:])).delete()
 
 
 def search_causes() -> None:
@@ -95,40 +100,69 @@ def search_causes() -> None:
 
 
 def _search(violation: Violation) -> dict[str, Any]:
-    past = Snapshots(collect.cluster(), violation.query, violation.expected)
+    snapshots = SnapshotReader(collect.cluster(), violation.query, violation.expected)
     began = time.monotonic()
-    past.at(violation.broken_ts)
+    snapshots.at(violation.broken_ts)
     affordable = int(SAMPLING_S / max(time.monotonic() - began, SAMPLING_S / MAX_SNAPSHOTS))
-    found = search(past, violation.held_ts, violation.broken_ts, most=max(FEWEST_SNAPSHOTS, affordable))
-    return {"conclusion": conclusion(found, violation.held_ts), "breaks": [_evidence(past, ts) for ts in found.breaks]}
+    found = search(snapshots, violation.held_ts, violation.broken_ts, limit=max(MIN_SNAPSHOTS, affordable))
+    return {
+        "conclusion": conclusion(found, violation.held_ts),
+        "breaks": [_evidence(snapshots, ts) for ts in found.breaks],
+    }
 
 
-def _evidence(past: Snapshots, ts: int) -> dict[str, Any]:
+def _evidence(snapshots: SnapshotReader, ts: int) -> dict[str, Any]:
     """Copies the statements, because the gateway keeps them in memory only."""
-    id = past.transaction_at(ts)
+    id = snapshots.transaction_at(ts)
     known = collect.cluster().trace(id).transaction if id else None
     return {
         "ts": ts,
         "transaction": id,
-        "before": past.at(ts - 1).result,
-        "after": past.at(ts).result,
+        "before": snapshots.at(ts - 1).result,
+        "after": snapshots.at(ts).result,
         "statements": [each.sql for each in known.statements] if known else [],
     }
 
 
-def conclusion(found: Found, held_ts: int) -> str:
-    """Returns what the search proves and what it leaves open, in words."""
+def conclusion(found: SearchResult, held_ts: int) -> str:
+    """Returns what the search proves and what it leaves open."""
     if not found.snapshots:
         return "No transaction can be named: the store no longer had the history of that time when the search ran."
-    said = [] if found.breaks else ["No transaction can be named."]
+    sentences = [] if found.breaks else ["No transaction can be named."]
     if found.since_ts != held_ts:
         why = "The last good check is older" if held_ts else "No check has seen the invariant hold"
         since = f"{ids.time_at(found.since_ts):%Y-%m-%d %H:%M:%S} UTC"
-        said.append(f"The table's history reached back only to {since}. {why}, so it may have broken before that.")
+        sentences.append(f"The table's history reached back only to {since}. {why}, so it may have broken before that.")
     if len(found.breaks) > 1:
-        said.append("The invariant broke, healed and broke again.")
+        sentences.append("The invariant broke, healed and broke again.")
     if found.is_exhaustive:
-        said.append("The search checked every commit since the last good check, so no earlier one broke it.")
+        sentences.append("The search checked every commit since the last good check, so no earlier one broke it.")
     else:
-        said.append(f"The search read {found.snapshots} snapshots. It misses a break that healed between two of them.")
-    return " ".join(said)
+        sentences.append(
+            f"The search read {found.snapshots} snapshots. It misses a break that healed between two of them."
+        )
+    return " ".join(sentences)
+
+
+def invariants() -> QuerySet[Invariant]:
+    """Returns all invariants, each with the attribute `is_broken`."""
+    violated = Violation.objects.filter(invariant=OuterRef("pk"), ended_at=None)
+    return Invariant.objects.annotate(is_broken=Exists(violated))
+
+
+def samples() -> list[CheckSample]:
+    return [sample(each) for each in invariants().filter(enabled=True)]
+
+
+def sample(invariant: Invariant) -> CheckSample:
+    """Evaluates one of `invariants()`. A violation counts even while the query cannot run."""
+    name = invariant.name
+    if invariant.is_broken:
+        return CheckSample(name, FAIL, "its query does not return the expected result", certain=True)
+    if invariant.checked_at is None:
+        return CheckSample(name, UNKNOWN, f"{name} has not been checked yet")
+    if invariant.error:
+        return CheckSample(name, WARN, f"the query of {name} failed; its page has the error")
+    if (timezone.now() - invariant.checked_at).total_seconds() > 2 * invariant.every_s + OVERDUE_S:
+        return CheckSample(name, WARN, f'{name} is overdue; see whether the periodic task "Run invariants" is enabled')
+    return CheckSample(name, OK, f"{name} holds")

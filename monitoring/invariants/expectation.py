@@ -6,21 +6,22 @@ import json
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
+from monitoring.models import EXPECTED_HELP
+
 Rows = list[list[Any]]
 
-FORMS = 'Write one value (100, true, null, "text") or a list of rows ([[1, "a"], [2, "b"]]; [] means no rows).'
 ROWS_SHOWN, CHARACTERS_SHOWN = 20, 1_000
 
 
 def parse(text: str) -> Rows:
-    """Returns the rows that the text describes. Raises ValueError if it has none of the FORMS."""
+    """Returns the rows that the text describes. Raises ValueError if it has no form that EXPECTED_HELP lists."""
     try:
         value = json.loads(text, parse_float=Decimal, parse_int=Decimal, parse_constant=str)
     except (ValueError, RecursionError, InvalidOperation) as error:
-        raise ValueError(FORMS) from error
+        raise ValueError(EXPECTED_HELP) from error
     rows = value if isinstance(value, list) else [[value]]
     if not all(isinstance(row, list) and not any(isinstance(each, list | dict) for each in row) for row in rows):
-        raise ValueError(FORMS)
+        raise ValueError(EXPECTED_HELP)
     return rows
 
 

@@ -10,15 +10,15 @@ from monitoring.invariants import expectation
 from txstore.client import Cluster
 from txstore.errors import BadRequest, SnapshotTooOld, TooLarge
 from txstore.protocol.json_values import result_to_json
-from txstore.protocol.requests import Commits, Request, Statement
+from txstore.protocol.requests import CommitsPage, Request, Statement
 
-QUERY_MS = 10_000
-PAGES_LISTED = 1_000  # half a million outcomes; a search that would need more reads evenly spaced snapshots instead
-QUERY_FAULTS = (BadRequest, TooLarge)
+QUERY_TIMEOUT_MS = 10_000
+MAX_PAGES = 1_000  # half a million outcomes; a search that would need more reads evenly spaced snapshots instead
+QUERY_ERRORS = (BadRequest, TooLarge)
 """These errors are caused by the query or its rows, so trying again does not help."""
 
 
-class Reading(NamedTuple):
+class QueryResult(NamedTuple):
     """The result of the query on the snapshot at `ts`. `holds` is None if the query failed there."""
 
     ts: int
@@ -26,49 +26,49 @@ class Reading(NamedTuple):
     result: str
 
 
-class Snapshots:
-    """The `Past` of one invariant in a cluster. All methods raise StoreError if the cluster does not answer."""
+class SnapshotReader:
+    """Reads one invariant from a cluster. All methods raise StoreError if the cluster does not answer."""
 
     def __init__(self, cluster: Cluster, query: str, expected: str) -> None:
         self._cluster, self._query, self._expected = cluster, query, expectation.parse(expected)
-        self._readings: dict[int, Reading] = {}
+        self._readings: dict[int, QueryResult] = {}
 
-    def read(self, as_of: str = "", timeout_ms: int = QUERY_MS) -> Reading:
+    def read(self, as_of: str = "", timeout_ms: int = QUERY_TIMEOUT_MS) -> QueryResult:
         """Runs the query on one snapshot, by default the current one. The cluster refuses a query that writes."""
         reply = self._cluster.submit(Request([Statement(self._query)], timeout_ms, read_only=True, as_of=as_of))
         rows = result_to_json(reply.results[0])["rows"]
-        return Reading(reply.ts, expectation.matches(self._expected, rows), expectation.describe(rows))
+        return QueryResult(reply.ts, expectation.matches(self._expected, rows), expectation.describe(rows))
 
-    def at(self, ts: int) -> Reading:
+    def at(self, ts: int) -> QueryResult:
         """Returns the result at a timestamp. Each snapshot is read once."""
         if ts not in self._readings:
             try:
                 self._readings[ts] = self.read(as_of=str(ts))
-            except (SnapshotTooOld, *QUERY_FAULTS) as error:
-                self._readings[ts] = Reading(ts, None, str(error))
+            except (SnapshotTooOld, *QUERY_ERRORS) as error:
+                self._readings[ts] = QueryResult(ts, None, str(error))
         return self._readings[ts]
 
     def holds(self, ts: int) -> bool | None:
         return self.at(ts).holds
 
-    def commits(self, first_ts: int, last_ts: int, most: int) -> list[int] | None:
+    def commits(self, first_ts: int, last_ts: int, limit: int) -> list[int] | None:
         found: list[int] = []
         for count, page in enumerate(self._pages(first_ts, last_ts)):
             found += page.ids
-            if len(found) > most or count >= PAGES_LISTED or page.known_since >= first_ts:
+            if len(found) > limit or count >= MAX_PAGES or page.known_since >= first_ts:
                 return None
         return found
 
     def transaction_at(self, ts: int) -> str:
-        """Returns the id of the transaction with this commit timestamp, or "" if no home has one."""
+        """Returns the id of the transaction with this commit timestamp, or "" if no commit group has one."""
         return next((page.ids[ts] for page in self._pages(ts, ts) if page.ids), "")
 
-    def _pages(self, first_ts: int, last_ts: int) -> Iterator[Commits]:
-        """Asks the homes in turns, because most commits are on the first page of one of them."""
-        turns = deque((group["group"], "") for group in self._cluster.status()["groups"])
-        while turns:
-            home, after = turns.popleft()
-            page = self._cluster.commits(home, first_ts, last_ts, after)
+    def _pages(self, first_ts: int, last_ts: int) -> Iterator[CommitsPage]:
+        """Asks the commit groups in turns, because most commits are on the first page of one of them."""
+        queue = deque((group["group"], "") for group in self._cluster.status()["groups"])
+        while queue:
+            commit_group, after = queue.popleft()
+            page = self._cluster.commits(commit_group, first_ts, last_ts, after)
             yield page
             if page.next:
-                turns.append((home, page.next))
+                queue.append((commit_group, page.next))

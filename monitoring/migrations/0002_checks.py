@@ -1,4 +1,5 @@
-"""The checks that a new home begins with, as rows of the scheduler: from then on the admin has the last word."""
+"""The checks that a new data directory begins with, as rows of the scheduler: from then on the admin has the last
+word."""
 
 from __future__ import annotations
 

@@ -12,13 +12,13 @@ from random import Random
 from typing import NamedTuple
 
 from monitoring.selfcheck.checker.anomalies import BROKEN_INVARIANT, Anomaly
-from monitoring.selfcheck.checker.history import INSERT, SCAN, Operation
-from monitoring.selfcheck.scratch import Place, Scratch, Supply
-from monitoring.selfcheck.session import Session
+from monitoring.selfcheck.checker.history import INSERT, SCAN, MicroOp
+from monitoring.selfcheck.scratch import Key, RowSeeder, ScratchTables
+from monitoring.selfcheck.session import RecordingSession
 from monitoring.selfcheck.workloads import Workload
 from txstore.protocol.requests import Result, Statement
 
-ACCOUNTS, START, MAX_MOVED = 4, 100, 30
+ACCOUNTS, INITIAL_BALANCE, MAX_AMOUNT = 4, 100, 30
 
 
 class Transfer(NamedTuple):
@@ -30,9 +30,9 @@ class Transfer(NamedTuple):
     amount: int
 
     @classmethod
-    def draw(cls, number: int, accounts: range, rng: Random, most: int = 5) -> Transfer:
+    def draw(cls, number: int, accounts: range, rng: Random, limit: int = 5) -> Transfer:
         source, target = rng.sample(accounts, 2)
-        return cls(number, source, target, rng.randint(1, most))
+        return cls(number, source, target, rng.randint(1, limit))
 
     def statements(self, prefix: str = "") -> list[Statement]:
         """Returns the debit, the credit and the ledger entry for `tables(prefix)`. Each must change one row."""
@@ -72,70 +72,70 @@ class Bank(Workload):
     a set. A read runs on a snapshot, or under locks if a transfer follows it."""
 
     name, tables = "bank", {"accounts": "accounts", "ledger": "ledger"}
-    turns = 30
+    txns_per_group = 30
 
-    def __init__(self, scratch: Scratch) -> None:
+    def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
-        rows = ", ".join(f"({{0}}, {account}, {START})" for account in range(ACCOUNTS))
-        self.books = Supply(scratch, "accounts", "book, id, balance", rows, 100)
+        rows = ", ".join(f"({{0}}, {account}, {INITIAL_BALANCE})" for account in range(ACCOUNTS))
+        self.books = RowSeeder(scratch, "accounts", "book, id, balance", rows, 100)
         self.wrong: list[Anomaly] = []
 
-    def reach(self, end: int) -> None:
-        self.books.reach(end)
+    def seed(self, end: int) -> None:
+        self.books.seed(end)
 
-    def look(self, session: Session, group: int) -> bool:
-        return self._ask(session, self._read(group)) is not None
+    def final_read(self, session: RecordingSession, group: int) -> bool:
+        return self._execute(session, self._read(group)) is not None
 
-    def draw(self, session: Session, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
         if session.rng.random() < 0.5:
-            self._ask(session, self._transfer(session, group))
+            self._execute(session, self._transfer(session, group))
             return
         more = self._transfer(session, group) if session.rng.random() < 0.3 else []
-        self._ask(session, [*self._read(group), *more])
+        self._execute(session, [*self._read(group), *more])
 
-    def _ask(self, session: Session, steps: list[tuple[Operation | None, Statement]]) -> list[Result] | None:
+    def _execute(self, session: RecordingSession, steps: list[tuple[MicroOp | None, Statement]]) -> list[Result] | None:
         operations = [operation for operation, _ in steps if operation is not None]
 
-        def told(results: list[Result]) -> list[Operation]:
+        def to_operations(results: list[Result]) -> list[MicroOp]:
             if operations[0].kind != SCAN:
                 return operations
             balances = {row[0]: row[1] for row in results[0].rows}
             ledger = results[1].rows
-            words = faults_of_book(balances, ledger)
-            self.wrong += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {each}", ()) for each in words]
+            message = audit_book(balances, ledger)
+            self.wrong += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {each}", ()) for each in message]
             return [operations[0]._replace(value=frozenset(row[0] for row in ledger)), *operations[1:]]
 
-        return session.one_shot(operations, [statement for _, statement in steps], told)
+        return session.one_shot(operations, [statement for _, statement in steps], to_operations)
 
-    def _read(self, book: int) -> list[tuple[Operation | None, Statement]]:
+    def _read(self, book: int) -> list[tuple[MicroOp | None, Statement]]:
         accounts, ledger = self.scratch.name("accounts"), self.scratch.name("ledger")
         return [
             (None, Statement(f"SELECT id, balance FROM {accounts} WHERE book = $1", [book], ACCOUNTS)),
             (
-                Operation(SCAN, Place("ledger", book)),
+                MicroOp(SCAN, Key("ledger", book)),
                 Statement(f"SELECT id, source, target, amount FROM {ledger} WHERE book = $1", [book]),
             ),
         ]
 
-    def _transfer(self, session: Session, book: int) -> list[tuple[Operation | None, Statement]]:
+    def _transfer(self, session: RecordingSession, book: int) -> list[tuple[MicroOp | None, Statement]]:
         accounts, ledger = self.scratch.name("accounts"), self.scratch.name("ledger")
-        number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MAX_MOVED)
+        number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MAX_AMOUNT)
         add = f"UPDATE {accounts} SET balance = balance + $1 WHERE book = $2 AND id = $3"
         record = f"INSERT INTO {ledger} (book, id, source, target, amount) VALUES ($1, $2, $3, $4, $5)"
         return [
             (None, Statement(add, [-amount, book, source], 1)),
             (None, Statement(add, [amount, book, target], 1)),
             (
-                Operation(INSERT, Place("ledger", book), number),
+                MicroOp(INSERT, Key("ledger", book), number),
                 Statement(record, [book, number, source, target, amount], 1),
             ),
         ]
 
-    def broken(self) -> list[Anomaly]:
+    def violations(self) -> list[Anomaly]:
         return self.wrong
 
 
-def faults_of_book(balances: dict[int, int], ledger: list[list[int]]) -> list[str]:
+def audit_book(balances: dict[int, int], ledger: list[list[int]]) -> list[str]:
     """Describes the wrong balances of one book, each with the ledger that was read with it."""
-    wrong = wrong_balances(dict.fromkeys(range(ACCOUNTS), START), balances, ledger)
+    wrong = wrong_balances(dict.fromkeys(range(ACCOUNTS), INITIAL_BALANCE), balances, ledger)
     return [f"{each}: {sorted(ledger)}" for each in wrong]

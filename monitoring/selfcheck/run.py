@@ -13,21 +13,21 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
-from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, worst
+from monitoring.checks.states import FAIL, OK, UNKNOWN, worst
 from monitoring.selfcheck.bank import Bank
-from monitoring.selfcheck.checker import check
 from monitoring.selfcheck.checker.anomalies import Anomaly
 from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED
 from monitoring.selfcheck.checker.history import UNKNOWN as MAY_HAVE_HAPPENED
-from monitoring.selfcheck.constraints import ForeignKey, Unique
-from monitoring.selfcheck.scratch import Scratch
-from monitoring.selfcheck.session import Recorder, Session, WrongRequest
+from monitoring.selfcheck.scratch import ScratchTables
+from monitoring.selfcheck.session import HistoryRecorder, RecordingSession, WorkloadBug
 from monitoring.selfcheck.workloads import (
     CausalReverse,
+    ForeignKeyWorkload,
     ListAppend,
     LongFork,
     Predicate,
     Register,
+    UniqueWorkload,
     Workload,
     WriteSkew,
 )
@@ -36,10 +36,20 @@ from txstore.errors import StoreError
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
-    for workload in (ListAppend, Bank, Register, LongFork, CausalReverse, WriteSkew, Predicate, Unique, ForeignKey)
+    for workload in (
+        ListAppend,
+        Bank,
+        Register,
+        LongFork,
+        CausalReverse,
+        WriteSkew,
+        Predicate,
+        UniqueWorkload,
+        ForeignKeyWorkload,
+    )
 }
 OUTCOMES = (HAPPENED, DID_NOT_HAPPEN, MAY_HAVE_HAPPENED)
-LOOK_S, PAUSE_S, PROGRESS_EVERY_S = 30.0, 0.05, 0.5
+FINAL_READ_TIMEOUT_S, PAUSE_S, PROGRESS_EVERY_S = 30.0, 0.05, 0.5
 MAX_ANOMALIES = 20
 MAX_S, MAX_CLIENTS = 3600, 32
 
@@ -47,12 +57,12 @@ Progress = Callable[[float, int], None]
 """Receives (elapsed seconds, transactions begun so far) while the workloads run."""
 
 
-def say_nothing(seconds: float, begun: int) -> None:
+def no_progress(seconds: float, begun: int) -> None:
     """Ignores progress reports."""
 
 
 @dataclass(frozen=True)
-class Wishes:
+class SelfCheckOptions:
     """Holds a run's options, and raises ValueError for invalid ones. `clients` is the threads per workload."""
 
     seconds: float = 10.0
@@ -71,30 +81,30 @@ class Wishes:
 
 
 @dataclass(frozen=True)
-class Finding:
-    """Holds one workload's result. `words` is one line, and each of the `anomalies` has several."""
+class WorkloadResult:
+    """Holds one workload's result. `message` is one line, and each of the `anomalies` has several."""
 
     workload: str
     state: str
-    words: str
+    message: str
     happened: int = 0
     did_not_happen: int = 0
     unknown: int = 0
     anomalies: list[str] = field(default_factory=list)
 
 
-class Player:
+class WorkloadRunner:
     """Runs one workload with its clients. An extra client reads the final state."""
 
-    def __init__(self, cluster: Cluster, scratch: Scratch, workload: Workload, clients: int) -> None:
-        self.workload, self.recorder = workload, Recorder()
+    def __init__(self, cluster: Cluster, scratch: ScratchTables, workload: Workload, clients: int) -> None:
+        self.workload, self.recorder = workload, HistoryRecorder()
         self.sessions = [
-            Session(cluster, scratch, self.recorder, f"{workload.name} {number}", Random())
+            RecordingSession(cluster, scratch, self.recorder, f"{workload.name} {number}", Random())
             for number in range(1, clients + 2)
         ]
         self.error: Exception | None = None
 
-    def play(self, session: Session, ends_at: float) -> None:
+    def run_client(self, session: RecordingSession, ends_at: float) -> None:
         """Runs until `ends_at`. Any error other than a StoreError stops the workload and appears in the finding."""
         try:
             while time.monotonic() < ends_at and self.error is None:
@@ -103,67 +113,70 @@ class Player:
         except Exception as error:
             self.error = error
 
-    def look(self) -> None:
+    def final_read(self) -> None:
         """Reads the newest groups of rows."""
-        deadline = time.monotonic() + LOOK_S
+        deadline = time.monotonic() + FINAL_READ_TIMEOUT_S
         try:
             for group in range(max(0, self.workload.group - 1), self.workload.group + 1):
-                while not self.workload.look(self.sessions[-1], group) and time.monotonic() < deadline:
+                while not self.workload.final_read(self.sessions[-1], group) and time.monotonic() < deadline:
                     time.sleep(PAUSE_S)
-        except WrongRequest as error:
+        except WorkloadBug as error:
             self.error = error
 
-    def finding(self) -> Finding:
+    def result(self) -> WorkloadResult:
+        # The checker loads networkx, which would cost every Django process 0.3 s and 20 MB.
+        from monitoring.selfcheck.checker.dependencies import check
+
         history = self.recorder.history
         happened, did_not, unknown = (sum(txn.outcome == outcome for txn in history) for outcome in OUTCOMES)
 
-        def found(state: str, words: str, anomalies: Sequence[Anomaly] = ()) -> Finding:
+        def result_of(state: str, message: str, anomalies: Sequence[Anomaly] = ()) -> WorkloadResult:
             texts = [str(each) for each in anomalies]
-            return Finding(self.workload.name, state, words, happened, did_not, unknown, texts)
+            return WorkloadResult(self.workload.name, state, message, happened, did_not, unknown, texts)
 
         if self.error is not None:
-            return found(UNKNOWN, f"was not carried out: {self.error}")
+            return result_of(UNKNOWN, f"was not carried out: {self.error}")
         if not happened:
-            return found(UNKNOWN, "no transaction happened")
-        anomalies = [*check(history).anomalies, *self.workload.broken()]
+            return result_of(UNKNOWN, "no transaction happened")
+        anomalies = [*check(history).anomalies, *self.workload.violations()]
         if anomalies:
             names = ", ".join(sorted({anomaly.name for anomaly in anomalies}))
-            return found(FAIL, names, anomalies[:MAX_ANOMALIES])
-        return found(OK, "no anomaly")
+            return result_of(FAIL, names, anomalies[:MAX_ANOMALIES])
+        return result_of(OK, "no anomaly")
 
 
-def run(cluster: Cluster, wishes: Wishes, progress: Progress = say_nothing) -> list[Finding]:
+def run(cluster: Cluster, options: SelfCheckOptions, progress: Progress = no_progress) -> list[WorkloadResult]:
     """Returns each workload's finding. Raises StoreError if the tables cannot be created."""
-    scratch = Scratch(cluster)
+    scratch = ScratchTables(cluster)
     try:
-        scratch.drop_what_others_left()
-        players = []
-        for name in wishes.workloads:
+        scratch.drop_orphans()
+        runners = []
+        for name in options.workloads:
             scratch.make(WORKLOADS[name].tables)
-            players.append(Player(cluster, scratch, WORKLOADS[name](scratch), wishes.clients))
-        _play(players, wishes.seconds, progress)
-        for player in players:
-            player.look()
-        return [player.finding() for player in players]
+            runners.append(WorkloadRunner(cluster, scratch, WORKLOADS[name](scratch), options.clients))
+        _run_clients(runners, options.seconds, progress)
+        for runner in runners:
+            runner.final_read()
+        return [runner.result() for runner in runners]
     finally:
         with suppress(StoreError):  # a later run drops them
             scratch.drop()
 
 
-def _play(players: list[Player], seconds: float, progress: Progress) -> None:
+def _run_clients(runners: list[WorkloadRunner], seconds: float, progress: Progress) -> None:
     """Runs all clients at once, until the last one has its answer."""
     begun = time.monotonic()
     threads = [
-        threading.Thread(target=player.play, args=[session, begun + seconds], daemon=True)
-        for player in players
-        for session in player.sessions[:-1]
+        threading.Thread(target=runner.run_client, args=[session, begun + seconds], daemon=True)
+        for runner in runners
+        for session in runner.sessions[:-1]
     ]
     for thread in threads:
         thread.start()
     while alive := [thread for thread in threads if thread.is_alive()]:
         alive[0].join(PROGRESS_EVERY_S)
-        progress(time.monotonic() - begun, sum(len(player.recorder.history) for player in players))
+        progress(time.monotonic() - begun, sum(len(runner.recorder.history) for runner in runners))
 
 
-def worst_of(findings: Iterable[Finding]) -> str:
-    return worst(finding.state for finding in findings)
+def worst_state(results: Iterable[WorkloadResult]) -> str:
+    return worst(result.state for result in results)

@@ -14,46 +14,47 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from monitoring.selfcheck.checker.history import NOT_TOLD, WRITES, Operation, Transaction
-from monitoring.selfcheck.scratch import Scratch, read
-from txstore.client import Cluster
-from txstore.client import Transaction as Interactive
+from monitoring.selfcheck.checker.history import UNKNOWN_VALUE, WRITES, HistoryTxn, MicroOp
+from monitoring.selfcheck.scratch import ScratchTables, with_result
+from txstore.client import Cluster, Transaction
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, BadRequest, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, Result, Statement
 
-CALL_S = 5.0
+TIMEOUT_S = 5.0
 
 
-class WrongRequest(Exception):
+class WorkloadBug(Exception):
     """The store rejected a workload's request as invalid. That is a bug in one of them, not a transient fault."""
 
 
-class Recorder:
+class HistoryRecorder:
     """Records the history of all clients of one workload."""
 
     def __init__(self) -> None:
-        self.history: list[Transaction] = []
+        self.history: list[HistoryTxn] = []
         self._lock = threading.Lock()
-        self._given = 0
+        self._last_value = 0
 
-    def begin(self, process: str, operations: list[Operation]) -> Transaction:
+    def begin(self, process: str, operations: list[MicroOp]) -> HistoryTxn:
         """Records a new transaction, whose outcome is unknown until it ends."""
         with self._lock:
             now = time.monotonic_ns()
-            self.history.append(Transaction(len(self.history), process, operations, UNKNOWN, now, now))
+            self.history.append(HistoryTxn(len(self.history), process, operations, UNKNOWN, now, now))
             return self.history[-1]
 
     def value(self) -> int:
         """Returns a value that has not been used before."""
         with self._lock:
-            self._given += 1
-            return self._given
+            self._last_value += 1
+            return self._last_value
 
 
-class Session:
+class RecordingSession:
     """Each session belongs to one thread."""
 
-    def __init__(self, cluster: Cluster, scratch: Scratch, recorder: Recorder, process: str, rng: Random) -> None:
+    def __init__(
+        self, cluster: Cluster, scratch: ScratchTables, recorder: HistoryRecorder, process: str, rng: Random
+    ) -> None:
         self.cluster, self.scratch, self.recorder, self.process, self.rng = cluster, scratch, recorder, process, rng
 
     def value(self) -> int:
@@ -61,87 +62,89 @@ class Session:
 
     def one_shot(
         self,
-        operations: Sequence[Operation],
+        operations: Sequence[MicroOp],
         statements: Sequence[Statement] | None = None,
-        told: Callable[[list[Result]], list[Operation]] | None = None,
+        to_operations: Callable[[list[Result]], list[MicroOp]] | None = None,
     ) -> list[Result] | None:
         """Runs all operations in one request, and returns the results or None. Custom `statements` replace the default
-        SQL, and `told` then converts their results to operations."""
-        entry = self.recorder.begin(self.process, list(operations))
-        asked = statements or [self.scratch.statement(operation) for operation in operations]
-        steps = [(each.sql, each.params, each.expect_rows) for each in asked]
+        SQL, and `to_operations` then converts their results to operations."""
+        recorded = self.recorder.begin(self.process, list(operations))
+        requested = statements or [self.scratch.statement(operation) for operation in operations]
+        steps = [(each.sql, each.params, each.expect_rows) for each in requested]
         try:
-            reply = self.cluster.execute_many(steps, timeout=CALL_S)
+            reply = self.cluster.execute_many(steps, timeout=TIMEOUT_S)
         except StoreError as error:
-            self._fail(entry, error)
+            self._fail(recorded, error)
             return None
-        self._end(entry, HAPPENED)
+        self._end(recorded, HAPPENED)
         if reply.results_lost:
             return None
-        if told is not None:
-            entry.operations[:] = told(reply.results)
+        if to_operations is not None:
+            recorded.operations[:] = to_operations(reply.results)
         elif statements is None:
-            entry.operations[:] = map(read, operations, reply.results)
+            recorded.operations[:] = map(with_result, operations, reply.results)
         return reply.results
 
-    def interactive(self, work: Callable[[Open], Any]) -> None:
+    def interactive(self, work: Callable[[RecordingTxn], Any]) -> None:
         """Runs `work` in an interactive transaction with retries. Each attempt is recorded as its own transaction."""
-        attempts: list[Open] = []
+        attempts: list[RecordingTxn] = []
 
-        def attempt(txn: Interactive) -> None:
+        def attempt(txn: Transaction) -> None:
             if attempts:
-                self._end(attempts[-1].entry, DID_NOT_HAPPEN)
-            attempts.append(Open(self, txn))
+                self._end(attempts[-1].recorded, DID_NOT_HAPPEN)
+            attempts.append(RecordingTxn(self, txn))
             work(attempts[-1])
-            attempts[-1].is_asked = True
+            attempts[-1].commit_requested = True
 
         try:
-            self.cluster.run(attempt, timeout=CALL_S)
+            self.cluster.run(attempt, timeout=TIMEOUT_S)
         except StoreError as error:
-            if attempts and attempts[-1].is_asked:
-                self._fail(attempts[-1].entry, error)
+            if attempts and attempts[-1].commit_requested:
+                self._fail(attempts[-1].recorded, error)
             elif attempts:  # no commit was requested
-                self._refuse_wrong(error)
-                self._end(attempts[-1].entry, DID_NOT_HAPPEN)
+                self._raise_if_invalid(error)
+                self._end(attempts[-1].recorded, DID_NOT_HAPPEN)
         else:
-            self._end(attempts[-1].entry, HAPPENED)
+            self._end(attempts[-1].recorded, HAPPENED)
 
-    def _fail(self, entry: Transaction, error: StoreError) -> None:
-        self._refuse_wrong(error)
+    def _fail(self, recorded: HistoryTxn, error: StoreError) -> None:
+        self._raise_if_invalid(error)
         outcome = error.info.outcome
         if outcome == UNKNOWN and error.info.transaction:
-            outcome = self._settled(error.info.transaction)
+            outcome = self._fence(error.info.transaction)
         if outcome != UNKNOWN:
-            self._end(entry, outcome)
+            self._end(recorded, outcome)
 
-    def _settled(self, id: str) -> str:
+    def _fence(self, id: str) -> str:
         try:
-            state = self.cluster.fence(id, timeout=CALL_S).state
+            state = self.cluster.fence(id, timeout=TIMEOUT_S).state
         except StoreError:
             return UNKNOWN
         return {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}.get(state, UNKNOWN)
 
-    def _refuse_wrong(self, error: StoreError) -> None:
+    def _raise_if_invalid(self, error: StoreError) -> None:
         if isinstance(error, BadRequest):
-            raise WrongRequest(f"{self.process} got the error: {error}") from error
+            raise WorkloadBug(f"{self.process} got the error: {error}") from error
 
-    def _end(self, entry: Transaction, outcome: str) -> None:
-        entry.ended = time.monotonic_ns()
-        entry.outcome = outcome
+    def _end(self, recorded: HistoryTxn, outcome: str) -> None:
+        recorded.ended = time.monotonic_ns()
+        recorded.outcome = outcome
 
 
-class Open:
+class RecordingTxn:
     """Records one attempt of an interactive transaction."""
 
-    def __init__(self, session: Session, txn: Interactive) -> None:
+    def __init__(self, session: RecordingSession, txn: Transaction) -> None:
         self._session, self._txn = session, txn
-        self.entry = session.recorder.begin(session.process, [])
-        self.is_asked = False
+        self.recorded = session.recorder.begin(session.process, [])
+        self.commit_requested = False
 
-    def do(self, *operations: Operation) -> list[Any]:
+    def do(self, *operations: MicroOp) -> list[Any]:
         """Runs the operations in one round trip, and returns the values that they read or wrote."""
-        scratch, place = self._session.scratch, len(self.entry.operations)
-        self.entry.operations += [each if each.kind in WRITES else each._replace(value=NOT_TOLD) for each in operations]
+        scratch, start = self._session.scratch, len(self.recorded.operations)
+        self.recorded.operations += [
+            each if each.kind in WRITES else each._replace(value=UNKNOWN_VALUE) for each in operations
+        ]
         results = self._txn.submit([scratch.statement(operation) for operation in operations])
-        self.entry.operations[place:] = map(read, operations, results)
-        return [operation.value for operation in self.entry.operations[place:]]
+        self.recorded.operations[start:] = map(with_result, operations, results)
+        return [operation.value for operation in self.recorded.operations[start:]]

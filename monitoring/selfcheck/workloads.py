@@ -2,6 +2,9 @@
 
 A workload concentrates on a few rows so that transactions conflict, and then moves on to the next group so that lists
 and sets stay short. The history contains everything that the checker needs.
+
+A write that a constraint lets pass proves that certain rows were absent. So the history records it as a scan that found
+nothing, followed by an insert. Two writes that exclude each other then form a cycle, which the checker finds.
 """
 
 from __future__ import annotations
@@ -10,99 +13,100 @@ from abc import ABC, abstractmethod
 from itertools import count
 
 from monitoring.selfcheck.checker.anomalies import Anomaly
-from monitoring.selfcheck.checker.history import APPEND, INSERT, LIST, SCAN, VALUE, WRITE, Operation
-from monitoring.selfcheck.scratch import Place, Scratch, Supply
-from monitoring.selfcheck.session import Open, Session
+from monitoring.selfcheck.checker.history import APPEND, INSERT, LIST, SCAN, VALUE, WRITE, MicroOp
+from monitoring.selfcheck.scratch import Key, RowSeeder, ScratchTables
+from monitoring.selfcheck.session import RecordingSession, RecordingTxn
+from txstore.protocol.requests import Statement
 
 
 class Workload(ABC):
-    """`tables` maps names to keys of scratch.FORMS. `turns` is the number of transactions per group of rows."""
+    """`tables` maps names to keys of scratch.SCHEMAS. Transactions work on one group of rows at a time."""
 
     name: str
     tables: dict[str, str]
-    turns = 40
+    txns_per_group = 40
 
-    def __init__(self, scratch: Scratch) -> None:
+    def __init__(self, scratch: ScratchTables) -> None:
         self.scratch = scratch
         self.group = -1  # the newest group whose rows exist
         self._drawn = count()
 
-    def step(self, session: Session) -> None:
+    def step(self, session: RecordingSession) -> None:
         """Runs one transaction or a few. After a StoreError the rows do not exist yet, and the caller retries."""
-        group = next(self._drawn) // self.turns
-        self.reach(group + 1)
+        group = next(self._drawn) // self.txns_per_group
+        self.seed(group + 1)
         self.group = max(self.group, group)
-        self.draw(session, group)
+        self.run_transaction(session, group)
 
     @abstractmethod
-    def reach(self, end: int) -> None:
+    def seed(self, end: int) -> None:
         """Ensures that the rows of all groups below `end` exist, or raises StoreError."""
 
     @abstractmethod
-    def draw(self, session: Session, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
         """Runs a random transaction."""
 
     @abstractmethod
-    def look(self, session: Session, group: int) -> bool:
+    def final_read(self, session: RecordingSession, group: int) -> bool:
         """Reads a whole group, to reveal writes that no client has read yet. Returns False without an answer."""
 
-    def broken(self) -> list[Anomaly]:
+    def violations(self) -> list[Anomaly]:
         """Returns violations that the checker cannot find."""
         return []
 
 
-class OfRows(Workload):
+class RowWorkload(Workload):
     """Works on lists or registers, with `size` of them per group."""
 
     size = 3
     columns, first = "id, value", "({0}, NULL)"
     READ, WRITE = VALUE, WRITE
 
-    def __init__(self, scratch: Scratch) -> None:
+    def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
         (self.table,) = self.tables
-        self.rows = Supply(scratch, self.table, self.columns, self.first)
+        self.rows = RowSeeder(scratch, self.table, self.columns, self.first)
 
-    def reach(self, end: int) -> None:
-        self.rows.reach(end * self.size)
+    def seed(self, end: int) -> None:
+        self.rows.seed(end * self.size)
 
-    def places(self, group: int) -> list[Place]:
-        return [Place(self.table, group * self.size + number) for number in range(self.size)]
+    def keys(self, group: int) -> list[Key]:
+        return [Key(self.table, group * self.size + number) for number in range(self.size)]
 
-    def look(self, session: Session, group: int) -> bool:
-        return session.one_shot([Operation(self.READ, place) for place in self.places(group)]) is not None
+    def final_read(self, session: RecordingSession, group: int) -> bool:
+        return session.one_shot([MicroOp(self.READ, key) for key in self.keys(group)]) is not None
 
 
-class OfSets(Workload):
+class SetWorkload(Workload):
     """Works on sets. Each group has one set in each table."""
 
-    def reach(self, end: int) -> None:
+    def seed(self, end: int) -> None:
         """Does nothing, because the transactions insert the rows."""
 
-    def places(self, group: int) -> list[Place]:
-        return [Place(table, group) for table in self.tables]
+    def keys(self, group: int) -> list[Key]:
+        return [Key(table, group) for table in self.tables]
 
-    def look(self, session: Session, group: int) -> bool:
-        return session.one_shot([Operation(SCAN, place) for place in self.places(group)]) is not None
+    def final_read(self, session: RecordingSession, group: int) -> bool:
+        return session.one_shot([MicroOp(SCAN, key) for key in self.keys(group)]) is not None
 
 
-class ListAppend(OfRows):
+class ListAppend(RowWorkload):
     """Runs up to four appends and reads per one-shot or interactive transaction."""
 
     name, tables = "list-append", {"lists": "lists"}
     columns, first = "id, items", "({0}, '')"
     READ, WRITE = LIST, APPEND
 
-    def draw(self, session: Session, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
         kinds = (self.READ,) if session.rng.random() < 0.2 else (self.READ, self.WRITE, self.WRITE)
-        places = session.rng.choices(self.places(group), k=session.rng.randint(1, 4))
-        drawn = [(session.rng.choice(kinds), place) for place in places]
+        keys = session.rng.choices(self.keys(group), k=session.rng.randint(1, 4))
+        drawn = [(session.rng.choice(kinds), key) for key in keys]
 
-        def operations() -> list[Operation]:
-            return [Operation(kind, place, session.value()) if kind == self.WRITE else Operation(kind, place)
-                    for kind, place in drawn]  # fmt: skip
+        def operations() -> list[MicroOp]:
+            return [MicroOp(kind, key, session.value()) if kind == self.WRITE else MicroOp(kind, key)
+                    for kind, key in drawn]  # fmt: skip
 
-        def one_by_one(txn: Open) -> None:
+        def one_by_one(txn: RecordingTxn) -> None:
             for operation in operations():
                 txn.do(operation)
 
@@ -116,79 +120,139 @@ class Register(ListAppend):
     """Works like ListAppend on registers, and adds compare-and-set."""
 
     name, tables = "register", {"registers": "registers"}
-    columns, first = OfRows.columns, OfRows.first
-    READ, WRITE = OfRows.READ, OfRows.WRITE
+    columns, first = RowWorkload.columns, RowWorkload.first
+    READ, WRITE = RowWorkload.READ, RowWorkload.WRITE
 
-    def draw(self, session: Session, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
         if session.rng.random() < 0.7:
-            super().draw(session, group)
+            super().run_transaction(session, group)
             return
-        place = session.rng.choice(self.places(group))
-        results = session.one_shot([Operation(VALUE, place)])
+        key = session.rng.choice(self.keys(group))
+        results = session.one_shot([MicroOp(VALUE, key)])
         old = results[0].rows[0][0] if results else None
         if old is not None:
             new = session.value()
-            exchange = [self.scratch.exchange(place, old, new)]
-            session.one_shot([Operation(VALUE, place, old), Operation(WRITE, place, new)], exchange)
+            compare_and_set = [self.scratch.compare_and_set(key, old, new)]
+            session.one_shot([MicroOp(VALUE, key, old), MicroOp(WRITE, key, new)], compare_and_set)
 
 
-class LongFork(OfRows):
+class LongFork(RowWorkload):
     """Writes single registers. Readers of a whole group must all see the writes in the same order."""
 
     name, tables = "long-fork", {"fork": "registers"}
-    turns = 8
+    txns_per_group = 8
 
-    def draw(self, session: Session, group: int) -> None:
-        places = self.places(group)
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
+        keys = self.keys(group)
         if session.rng.random() < 0.4:
-            session.one_shot([Operation(WRITE, session.rng.choice(places), session.value())])
+            session.one_shot([MicroOp(WRITE, session.rng.choice(keys), session.value())])
         else:
-            session.one_shot([Operation(VALUE, place) for place in session.rng.sample(places, len(places))])
+            session.one_shot([MicroOp(VALUE, key) for key in session.rng.sample(keys, len(keys))])
 
 
-class WriteSkew(OfRows):
+class WriteSkew(RowWorkload):
     """Each transaction reads two registers and writes one."""
 
     name, tables = "write-skew", {"skew": "registers"}
-    size, turns = 2, 6
+    size, txns_per_group = 2, 6
 
-    def draw(self, session: Session, group: int) -> None:
-        places = self.places(group)
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
+        keys = self.keys(group)
 
-        def both_then_one(txn: Open) -> None:
-            txn.do(*(Operation(VALUE, place) for place in places))
-            txn.do(Operation(WRITE, session.rng.choice(places), session.value()))
+        def both_then_one(txn: RecordingTxn) -> None:
+            txn.do(*(MicroOp(VALUE, key) for key in keys))
+            txn.do(MicroOp(WRITE, session.rng.choice(keys), session.value()))
 
         session.interactive(both_then_one)
 
 
-class CausalReverse(OfSets):
+class CausalReverse(SetWorkload):
     """Inserts blindly into two tables and reads both. A reader that sees a later row must see the earlier ones."""
 
     name, tables = "causal-reverse", {"reverse_a": "sets", "reverse_b": "sets"}
-    turns = 30
+    txns_per_group = 30
 
-    def draw(self, session: Session, group: int) -> None:
-        places = self.places(group)
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
+        keys = self.keys(group)
         if session.rng.random() < 0.6:
-            session.one_shot([Operation(INSERT, session.rng.choice(places), session.value())])
+            session.one_shot([MicroOp(INSERT, session.rng.choice(keys), session.value())])
         else:
-            session.one_shot([Operation(SCAN, place) for place in places])
+            session.one_shot([MicroOp(SCAN, key) for key in keys])
 
 
-class Predicate(OfSets):
+class Predicate(SetWorkload):
     """Tests Adya's G2. A transaction inserts a row only if its group has none in either table, so no group may get two.
     In one table a group spans many shards, and in the other it is on one."""
 
     name, tables = "predicate", {"predicate_a": "sets", "predicate_b": "sets of one shard"}
-    turns = 6
+    txns_per_group = 6
 
-    def draw(self, session: Session, group: int) -> None:
-        places = self.places(group)
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
+        keys = self.keys(group)
 
-        def insert_if_none(txn: Open) -> None:
-            found = txn.do(*(Operation(SCAN, place) for place in places))
+        def insert_if_none(txn: RecordingTxn) -> None:
+            found = txn.do(*(MicroOp(SCAN, key) for key in keys))
             if not any(found):
-                txn.do(Operation(INSERT, session.rng.choice(places), session.value()))
+                txn.do(MicroOp(INSERT, session.rng.choice(keys), session.value()))
 
         session.interactive(insert_if_none)
+
+
+class UniqueWorkload(SetWorkload):
+    """Rows on different shards compete for one unique value, by INSERT, ON CONFLICT or UPDATE. Reads use the index."""
+
+    name, tables = "unique", {"claims": "claims"}
+    txns_per_group = 5
+
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
+        if session.rng.random() < 0.25:
+            self.final_read(session, group)
+            return
+        (key,), id, table = self.keys(group), session.value(), self.scratch.name("claims")
+        claim = MicroOp(INSERT, key, id)
+        insert = self.scratch.statement(claim)
+        variants = [
+            [insert],
+            [Statement(f"{insert.sql} ON CONFLICT (grp) DO NOTHING", insert.params, 1)],
+            [
+                Statement(insert.sql, [None, *insert.params[1:]], 1),
+                Statement(f"UPDATE {table} SET grp = $1 WHERE id = $2", [group, id], 1),
+            ],
+        ]
+        session.one_shot([_empty_scan(key), claim], session.rng.choice(variants))
+
+
+class ForeignKeyWorkload(SetWorkload):
+    """Some transactions give a parent a child, and others delete it and note that in `graves`. One foreign key has an
+    index and is checked at once, and the other has none and is checked at the commit."""
+
+    name = "foreign-key"
+    tables = {"parents": "registers", "graves": "sets", "children": "children", "late_children": "late children"}
+    txns_per_group = 5
+
+    def __init__(self, scratch: ScratchTables) -> None:
+        super().__init__(scratch)
+        self.parents = RowSeeder(scratch, "parents", "id", "({0})")
+
+    def seed(self, end: int) -> None:
+        self.parents.seed(end)
+
+    def keys(self, group: int) -> list[Key]:
+        return [Key(table, group) for table in self.tables if table != "parents"]
+
+    def run_transaction(self, session: RecordingSession, group: int) -> None:
+        (tombstones, *children), chance = self.keys(group), session.rng.random()
+        if chance < 0.2:
+            self.final_read(session, group)
+        elif chance < 0.6:
+            insert_child = MicroOp(INSERT, session.rng.choice(children), session.value())
+            session.one_shot([_empty_scan(tombstones), insert_child], [self.scratch.statement(insert_child)])
+        else:
+            insert_tombstone = MicroOp(INSERT, tombstones, session.value())
+            delete = Statement(f"DELETE FROM {self.scratch.name('parents')} WHERE id = $1", [group], 1)
+            scans = [_empty_scan(key) for key in (tombstones, *children)]
+            session.one_shot([*scans, insert_tombstone], [delete, self.scratch.statement(insert_tombstone)])
+
+
+def _empty_scan(key: Key) -> MicroOp:
+    return MicroOp(SCAN, key, frozenset())

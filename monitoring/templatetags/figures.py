@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from django import template
 
-from monitoring import charts
-from monitoring.transactions import short
+from monitoring.pages import charts
+from monitoring.pages.transactions import short_id
 from txstore.protocol.workload import is_transaction
 
 register = template.Library()
-register.filter("age", charts.age_text)
-register.filter("short_id", short)
+register.filter("age", charts.format_age)
+register.filter("short_id", short_id)
 register.filter("is_transaction", is_transaction)
 
 
 @register.filter
 def duration(seconds: float) -> str:
-    return charts.duration_text(round(seconds * 1e6)) if seconds else "0"
+    return charts.format_duration(round(seconds * 1e6)) if seconds else "0"
 
 
 @register.filter

@@ -1,0 +1,1 @@
+"""Holds the protocols as state machines without I/O, clocks or threads."""

@@ -5,7 +5,7 @@ slot. Each local transaction does only one of three kinds of work:
 
 - **Applying** calls `begin`, then `install`, `define` and `put_*` as needed, then `commit`. Many entries share one
   local transaction, and each calls `advance` to move the applied slot from n to n+1.
-- **Forgetting** deletes a small batch of the data below the marks. It does not move the applied slot.
+- **Garbage collection** deletes a small batch of the data below the watermarks. It does not move the applied slot.
 - **Evaluating** runs a user's statements and is always rolled back.
 
 *Invariants*: an image replaces exactly the version that it names, or else `install` raises `ReplicaStopped` and nothing
@@ -16,14 +16,32 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
-from nodes.core.digests import Digest, TablePart
 from nodes.core.membership import Configuration, Members
-from nodes.sql.schema import Ddl, Fragment, Image, Lifetime, ShardRows, TableDef
+from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, Unavailable
+
+
+class TableRange(msgspec.Struct, array_like=True, frozen=True):
+    """Selects the rows of a physical table that follow the key `after`, or all its rows if `after` is empty."""
+
+    table: int
+    physical: str
+    columns: list[str]
+    keys: list[str]
+    after: list[Any] = []
+
+
+class Digest(msgspec.Struct, array_like=True, frozen=True):
+    """Holds the hash of consecutive rows at one timestamp, ordered by table and key. It ends with the key `last` in the
+    table at `index`. If `index` equals the number of tables, no rows follow."""
+
+    hash: bytes
+    index: int
+    last: tuple[Any, ...] = ()
 
 
 class StoreBlocked(Unavailable):
@@ -43,21 +61,21 @@ class Evaluation(msgspec.Struct):
     error: ErrorInfo | None = None
 
 
-class Marks(msgspec.Struct, array_like=True, frozen=True):
+class Watermarks(msgspec.Struct, array_like=True, frozen=True):
     """These oracle timestamps limit how much of the past a shard keeps. They never decrease.
 
-    The shard refuses unknown ids dated up to `late`. It deletes outcomes dated up to `home` if it is the transaction's
-    home, and up to `late` otherwise. It deletes row versions that ended at or below `horizon`. `largest_ts` is the
-    largest commit timestamp that it has applied.
+    The shard refuses unknown ids created up to `txn_horizon`. It deletes the outcomes of ids created up to
+    `outcome_horizon` if it is the transaction's commit group, and up to `txn_horizon` otherwise. It deletes row
+    versions that ended at or below `horizon`. `largest_ts` is the largest commit timestamp that it has applied.
     """
 
-    late: int = 0
-    home: int = 0
+    txn_horizon: int = 0
+    outcome_horizon: int = 0
     horizon: int = 0
     largest_ts: int = 0
 
 
-class Spilled:
+class SpillInfo:
     """A transaction has `count` spills that are neither committed nor undone. They change only these `tables`."""
 
     __slots__ = ("count", "tables")
@@ -67,12 +85,12 @@ class Spilled:
         self.tables: set[int] = set()
 
 
-class Copy(Protocol):
+class StoreSnapshot(Protocol):
     """Gives access to the bytes of a consistent copy of a store. Later commits do not change them."""
 
     size: int
 
-    def read(self, offset: int, most: int) -> bytes: ...
+    def read(self, offset: int, limit: int) -> bytes: ...
     def close(self) -> None: ...
 
 
@@ -85,7 +103,7 @@ class Store(Protocol):
 
     path: Path | None
     """Other processes open the store at this path. It is None for a store in memory."""
-    trouble: str
+    write_error: str
     """Explains why the last local transaction raised StoreBlocked. The next commit resets it to ""."""
 
     @property
@@ -98,7 +116,7 @@ class Store(Protocol):
 
     @property
     def configuration(self) -> Configuration | None:
-        """Returns the group's members as of the last commit, or None if they have not changed since the founding."""
+        """Returns the group's members as of the last commit, or None if they have not changed since the bootstrap."""
 
     def check_applied(self) -> None:
         """Raises ReplicaStopped unless the file is at the applied slot. A commit checks that too. This may also
@@ -118,23 +136,23 @@ class Store(Protocol):
     def sync(self) -> int:
         """Makes all earlier commits durable and returns their applied slot. Returns 0 if that was not possible."""
 
-    def copy(self) -> Copy: ...
+    def copy(self) -> StoreSnapshot: ...
     def close(self) -> None: ...
 
 
-class HomeMarks(msgspec.Struct, array_like=True, frozen=True):
+class CoordinatorWatermarks(msgspec.Struct, array_like=True, frozen=True):
     """These oracle timestamps of a coordinator group never decrease. The oracle has issued nothing above `reserved`.
-    For ids dated up to `forgotten`, the group deletes its decisions and accepts no new ones."""
+    For ids created up to `outcome_horizon`, the group deletes its decisions and accepts no new ones."""
 
     reserved: int = 0
-    forgotten: int = 0
+    outcome_horizon: int = 0
 
 
-class Decisions(Store, Protocol):
+class DecisionStore(Store, Protocol):
     """Stores the state of a coordinator group."""
 
-    def marks(self) -> HomeMarks: ...
-    def undone(self) -> Iterator[tuple[bytes, bytes]]:
+    def watermarks(self) -> CoordinatorWatermarks: ...
+    def unacknowledged(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the id and record of each commit that some shard has yet to acknowledge."""
 
     def decision(self, txn: bytes) -> bytes | None: ...
@@ -142,20 +160,24 @@ class Decisions(Store, Protocol):
         """Returns one short page of the ids below `txn` and their decisions, newest first."""
 
     def newest(self) -> int:
-        """Returns the latest date of any decided id or client key, or 0."""
+        """Returns the latest timestamp of any decided id or idempotency key, or 0."""
 
     def put(
-        self, decided: Iterable[tuple[bytes, bytes]], begun: Iterable[bytes], done: Iterable[bytes], marks: HomeMarks
+        self,
+        decided: Iterable[tuple[bytes, bytes]],
+        begun: Iterable[bytes],
+        done: Iterable[bytes],
+        watermarks: CoordinatorWatermarks,
     ) -> None: ...
     def key(self, key: bytes) -> bytes | None: ...
     def put_keys(self, records: Iterable[tuple[bytes, int, bytes]]) -> None:
-        """Stores (client key, date, record) triples. A newer record replaces an older one."""
+        """Stores (idempotency key, timestamp, record) triples. A newer record replaces an older one."""
 
-    def forget(self, most: int) -> bool:
-        """Deletes up to `most` records of each kind at or below the mark. Returns True if more may remain."""
+    def collect_garbage(self, limit: int) -> bool:
+        """Deletes up to `limit` records of each kind at or below the watermark. Returns True if more may remain."""
 
 
-class Incoming(Protocol):
+class IncomingSnapshot(Protocol):
     """Receives a copy of another replica's store."""
 
     def write(self, offset: int, data: bytes) -> None: ...
@@ -169,17 +191,17 @@ class Incoming(Protocol):
         """Deletes the copy."""
 
 
-class Stores(Protocol):
+class StoreManager(Protocol):
     """Manages all stores of a node."""
 
     def open(self, group: str) -> Store:
         """Opens the group's store. Raises StoreDamaged if it is corrupt."""
 
-    def incoming(self, group: str) -> Incoming: ...
+    def incoming(self, group: str) -> IncomingSnapshot: ...
     def retire(self, group: str, store: Store) -> None:
         """Closes and deletes a replaced store. Runs in a worker thread, because a read may still be using it."""
 
-    def set_aside(self, group: str) -> None:
+    def quarantine(self, group: str) -> None:
         """Moves a damaged store away, so that `open` creates an empty one. Needs a worker thread if it is open."""
 
     def drop(self, group: str, store: Store | None) -> None:
@@ -187,7 +209,7 @@ class Stores(Protocol):
 
 
 class Evaluator(Protocol):
-    """Runs users' statements on the store at `path`, either in the shard's own engine or in a helper process."""
+    """Runs users' statements on the store at `path`, either in the shard's own engine or in a worker process."""
 
     path: Path | None
 
@@ -196,15 +218,15 @@ class Evaluator(Protocol):
     ) -> Evaluation:
         """Evaluates the fragments on top of the transaction's `earlier` images, and returns the images of both.
 
-        Raises TakesLong if it exceeds a nonzero `budget_ms`, but never raises for a client's mistake. It must not be
-        called between `begin` and `commit`.
+        Raises BudgetExceeded if it exceeds a nonzero `budget_ms`, but never raises for a client's mistake. It must not
+        be called between `begin` and `commit`.
         """
 
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
         """Runs `fragment.snapshot_sql` at `ts` in its own local transaction. Raises StoreError if the statement fails,
-        its result is too large, or `ts` is below the horizon. Raises TakesLong like `evaluate`."""
+        its result is too large, or `ts` is below the horizon. Raises BudgetExceeded like `evaluate`."""
 
-    def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
+    def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
         """Returns the digest of the next rows after the given keys, as of `ts`. Raises StoreError like `read`."""
 
     @property
@@ -229,7 +251,7 @@ class Engine(Store, Evaluator, Protocol):
     def defined_at(self, table: int) -> int:
         """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
 
-    def lifetimes(self) -> list[Lifetime]:
+    def lifetimes(self) -> list[TableLifetime]:
         """Returns all entries, including the dropped ones whose rows are still kept."""
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
@@ -244,32 +266,33 @@ class Engine(Store, Evaluator, Protocol):
     def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None: ...
     def drop_prepared(self, txns: Iterable[bytes]) -> None: ...
     def prepared(self) -> Iterator[tuple[bytes, bytes]]: ...
-    def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], at_home: bool) -> None:
-        """Stores outcomes. They are kept longer if this shard is the transactions' home (`at_home`)."""
+    def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], is_commit_group: bool) -> None:
+        """Stores outcomes. They are kept longer if this shard is the transactions' commit group (`is_commit_group`)."""
 
-    def outcome(self, txn: bytes, at_home: bool) -> bytes | None: ...
-    def home_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
-        """Returns one short page of the ids below `txn` whose home this shard is, and their outcomes, newest first."""
+    def outcome(self, txn: bytes, is_commit_group: bool) -> bytes | None: ...
+    def own_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+        """Returns one short page of the ids below `txn` whose commit group this shard is, and their outcomes, newest
+        first."""
 
     def newest_outcome(self) -> bytes:
         """Returns the greatest id that has an outcome, or b""."""
 
     @property
-    def marks(self) -> Marks: ...
-    def set_marks(self, marks: Marks) -> None: ...
+    def watermarks(self) -> Watermarks: ...
+    def set_watermarks(self, watermarks: Watermarks) -> None: ...
 
     # -- spills of large transactions
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
-        """Installs images of one table. Evaluations see them, but snapshots do not until `reveal`."""
+        """Installs images of one table. Evaluations see them, but snapshots do not until `publish_spills`."""
 
-    def unspill(self, txn: bytes, number: int) -> None:
+    def undo_spill(self, txn: bytes, number: int) -> None:
         """Undoes the transaction's newest spill."""
 
-    def reveal(self, txn: bytes, commit_ts: int) -> None:
+    def publish_spills(self, txn: bytes, commit_ts: int) -> None:
         """Shows the transaction's spills to all snapshots from `commit_ts` on."""
 
-    def spilled(self) -> dict[bytes, Spilled]: ...
+    def spilled(self) -> dict[bytes, SpillInfo]: ...
 
-    # -- forget
-    def forget(self, most: int) -> bool:
-        """Deletes up to `most` records at or below the marks. Returns True if more may remain."""
+    # -- garbage collection
+    def collect_garbage(self, limit: int) -> bool:
+        """Deletes up to `limit` records at or below the watermarks. Returns True if more may remain."""

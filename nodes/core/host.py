@@ -1,7 +1,7 @@
 """Defines the interface between a state machine and its host.
 
 A machine does no I/O. It asks its host to propose entries, send messages, and obtain read indexes and timestamps. The
-host is the group's driver (nodes/replicas/group.py) or a test.
+host is the group's driver (nodes/replicas/driver.py) or a test.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from nodes.constants import Constants
 from nodes.core.engine import Store
 from nodes.core.entry import Entry
-from nodes.core.work import Then, Work
+from nodes.core.work import Work, WorkCallback
 from txstore.errors import ErrorInfo
 
 GATEWAY = "gateway"
@@ -44,19 +44,15 @@ class Host(Protocol):
     @property
     def leader(self) -> int: ...
 
-    @property
-    def is_upgraded(self) -> bool:
-        """Returns whether every node understands the formats that are new in this version. It then stays true."""
-
     def propose(self, data: bytes) -> bool:
         """Appends an entry in the served epoch. Returns False if this replica no longer leads in that epoch."""
 
-    def confirm(self, then: Callable[[bool], None], is_read: bool = True) -> None:
-        """Calls `then(True)` after a new quorum round, or `then(False)` if the leadership is lost. With `is_read`, it
-        also waits until the read index is applied."""
+    def confirm(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
+        """Calls `callback(True)` after a new quorum round, or `callback(False)` if the leadership is lost. With
+        `is_read`, it also waits until the read index is applied."""
 
-    def timestamp(self, then: Callable[[int], None]) -> None:
-        """Calls `then` with a timestamp that the oracle issued after this call."""
+    def timestamp(self, callback: Callable[[int], None]) -> None:
+        """Calls `callback` with a timestamp that the oracle issued after this call."""
 
     def send(self, node: int, target: str, message: Any) -> None:
         """Sends a message to a node. `target` is the name of a group, or GATEWAY."""
@@ -64,18 +60,18 @@ class Host(Protocol):
     def to_leader(self, group: str, message: Any) -> None:
         """Sends a message to the group's presumed leader, or drops it if no leader is known."""
 
-    def read(self, job: Callable[[], Any], then: Callable[[Any, BaseException | None], None]) -> None:
-        """Runs `job` in a thread, and calls `then(result, error)` on the event loop."""
+    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        """Runs `job` in a thread, and calls `callback(result, error)` on the event loop."""
 
-    def work(self, work: Work, user: int, timeout_ms: int, then: Then) -> Callable[[], None]:
-        """Runs `work` on the current store in a helper process, within the user's share of helpers, and calls `then` on
-        the event loop. Returns a cancel function, which stops the helper and suppresses the call."""
+    def work(self, work: Work, user: int, timeout_ms: int, callback: WorkCallback) -> Callable[[], None]:
+        """Runs `work` on the current store in a worker process, within the user's share of workers, and calls
+        `callback` on the event loop. Returns a cancel function, which stops the worker and suppresses the call."""
 
-    def note(self, step: str, txn: bytes, detail: Any = None) -> None:
-        """Adds a step to the trace of `txn` (nodes/core/txn/steps.py). This is cheap and affects no decision."""
+    def trace_event(self, step: str, txn: bytes, detail: Any = None) -> None:
+        """Adds a step to the trace of `txn` (nodes/core/txn/trace_events.py). This is cheap and affects no decision."""
 
 
-class Machine(Protocol):
+class StateMachine(Protocol):
     """Each replica runs a state machine. `apply`, `receive`, `tick` and `flush` may raise ReplicaStopped."""
 
     def apply(self, entries: list[Entry]) -> None:
@@ -84,10 +80,10 @@ class Machine(Protocol):
     def lead(self) -> None:
         """Starts serving, now that an entry of this leader's own epoch is applied."""
 
-    def conclude(self) -> None:
+    def flush_proposals(self) -> None:
         """Proposes all deferred entries, because the leadership is about to be handed over."""
 
-    def unlead(self) -> None:
+    def step_down(self) -> None:
         """Stops serving. From now on the machine may rely only on applied entries."""
 
     def receive(self, sender: int, message: Any) -> None:
@@ -99,5 +95,5 @@ class Machine(Protocol):
         """Writes all applied entries to the store."""
 
     @property
-    def holds_open(self) -> bool:
+    def has_open_txns(self) -> bool:
         """Returns whether a change of leader would abort open interactive transactions."""

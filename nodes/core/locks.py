@@ -5,7 +5,7 @@ S, SIX and X (Gray, Lorie, Putzolu, Traiger 1976). A request gets all its locks 
 ones. Every request, including an upgrade, waits only for conflicting holders and for *older* conflicting waiters.
 
 *Invariants*: no two transactions hold conflicting modes on a node. An older transaction waits for a younger one only if
-it also wounds it. Waiters get their locks in order of age.
+it also wounds it. Waiters get their locks in order of priority.
 *Left out*: the participant decides whether and how a wound aborts a transaction.
 See docs/architecture/5-shard-transactions.md.
 """
@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-Node = tuple[int, bytes]
+Resource = tuple[int, bytes]
 
-OLDEST = bytes(8)  # nobody wounds a transaction of this age
+HIGHEST_PRIORITY = bytes(8)  # nobody wounds a transaction of this priority
 
 IS, IX, S, SIX, X = range(5)
 MODES = {"IS": IS, "IX": IX, "S": S, "SIX": SIX, "X": X}
-NAMES = ("IS", "IX", "S", "SIX", "X")
+MODE_NAMES = ("IS", "IX", "S", "SIX", "X")
 _COMPATIBLE = {(IS, IS), (IS, IX), (IS, S), (IS, SIX), (IX, IS), (IX, IX), (S, IS), (S, S), (SIX, IS)}
 CONFLICT = tuple(tuple((a, b) not in _COMPATIBLE for b in range(5)) for a in range(5))
 _WEAKER = {IS: {IS}, IX: {IS, IX}, S: {IS, S}, SIX: {IS, IX, S, SIX}, X: {IS, IX, S, SIX, X}}
@@ -37,41 +37,41 @@ JOIN = tuple(tuple(_join(a, b) for b in range(5)) for a in range(5))
 
 class Waiter:
     """A transaction waits for `need`, a list of (node, mode). A client may begin several transactions with the same
-    age, so the id breaks ties. Otherwise they could wait for each other."""
+    priority, so the id breaks ties. Otherwise they could wait for each other."""
 
-    __slots__ = ("age", "need", "txn")
+    __slots__ = ("priority", "need", "txn")
 
-    def __init__(self, txn: bytes, age: bytes, need: list[tuple[Node, int]]) -> None:
+    def __init__(self, txn: bytes, priority: bytes, need: list[tuple[Resource, int]]) -> None:
         self.txn = txn
-        self.age = age + txn
+        self.priority = priority + txn
         self.need = need
 
 
 class LockTable:
     def __init__(self) -> None:
-        self._holders: dict[Node, dict[bytes, int]] = {}
-        self._held: dict[bytes, dict[Node, int]] = {}
-        self._ages: dict[bytes, bytes] = {}
+        self._holders: dict[Resource, dict[bytes, int]] = {}
+        self._held: dict[bytes, dict[Resource, int]] = {}
+        self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
-        self._queues: dict[Node, dict[bytes, Waiter]] = {}
+        self._queues: dict[Resource, dict[bytes, Waiter]] = {}
 
     # -- acquiring and releasing
 
-    def request(self, txn: bytes, age: bytes, need: Iterable[tuple[Node, int]]) -> bool:
-        """Grants all locks and returns True, or queues `txn` and returns False. `wounds_of` then names its victims."""
+    def request(self, txn: bytes, priority: bytes, need: Iterable[tuple[Resource, int]]) -> bool:
+        """Grants all locks and returns True, or queues `txn` and returns False. `victims_of` then names its victims."""
         assert txn not in self._waiters, "a transaction waits for one request at a time"
-        waiter = Waiter(txn, age, list(need))
+        waiter = Waiter(txn, priority, list(need))
         if not self._is_blocked(waiter):
             self._grant(waiter)
             return True
         self._waiters[txn] = waiter
-        for node, _ in waiter.need:
-            self._queues.setdefault(node, {})[txn] = waiter
+        for resource, _ in waiter.need:
+            self._queues.setdefault(resource, {})[txn] = waiter
         return False
 
-    def is_free(self, txn: bytes, age: bytes, need: Iterable[tuple[Node, int]]) -> bool:
+    def is_free(self, txn: bytes, priority: bytes, need: Iterable[tuple[Resource, int]]) -> bool:
         """Returns whether `request` would grant all these locks at once."""
-        return not self._is_blocked(Waiter(txn, age, list(need)))
+        return not self._is_blocked(Waiter(txn, priority, list(need)))
 
     def release(self, txn: bytes) -> list[bytes]:
         """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, oldest first."""
@@ -81,43 +81,44 @@ class LockTable:
         """Drops the request of `txn`, which keeps its locks. Returns the transactions that this unblocks."""
         return self._grant_waiters(self._drop_waiter(txn))
 
-    def keep_only(self, txn: bytes, nodes: Iterable[Node]) -> list[bytes]:
-        """Works like `release`, but keeps the locks on `nodes`. Everybody waits for those, whatever their age."""
-        kept = Waiter(txn, OLDEST, [(node, self._held[txn][node]) for node in nodes])
+    def keep_only(self, txn: bytes, resources: Iterable[Resource]) -> list[bytes]:
+        """Works like `release`, but keeps the locks on `resources`. Everybody waits for those, whatever their
+        priority."""
+        kept = Waiter(txn, HIGHEST_PRIORITY, [(resource, self._held[txn][resource]) for resource in resources])
         touched = self._drop(txn)
         self._grant(kept)
         return self._grant_waiters(touched)
 
-    def grow_older(self, txn: bytes, age: bytes) -> list[bytes]:
-        """Gives `txn` an older age. Returns the transactions that this unblocks."""
-        if txn in self._ages:
-            self._ages[txn] = age
+    def raise_priority(self, txn: bytes, priority: bytes) -> list[bytes]:
+        """Gives `txn` a higher priority. Returns the transactions that this unblocks."""
+        if txn in self._priorities:
+            self._priorities[txn] = priority
         waiter = self._waiters.get(txn)
         if waiter is None:
             return []
-        waiter.age = age
-        return self._grant_waiters([node for node, _ in waiter.need])
+        waiter.priority = priority
+        return self._grant_waiters([resource for resource, _ in waiter.need])
 
-    def rebuild(self, txn: bytes, age: bytes, held: Iterable[tuple[Node, int]]) -> None:
+    def rebuild(self, txn: bytes, priority: bytes, held: Iterable[tuple[Resource, int]]) -> None:
         """Restores the locks of a prepared transaction on a new leader."""
-        waiter = Waiter(txn, age, list(held))
+        waiter = Waiter(txn, priority, list(held))
         assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
         self._grant(waiter)
 
     # -- queries
 
-    def held_by(self, txn: bytes) -> dict[Node, int]:
+    def held_by(self, txn: bytes) -> dict[Resource, int]:
         return self._held.get(txn, {})
 
-    def wounds_of(self, txn: bytes) -> dict[bytes, Node]:
+    def victims_of(self, txn: bytes) -> dict[bytes, Resource]:
         """Maps each younger holder that blocks `txn` to a node on which they conflict."""
         waiter = self._waiters[txn]
-        found: dict[bytes, Node] = {}
-        for node, mode in waiter.need:
-            target = self._target(txn, node, mode)
-            for other, held in self._holders.get(node, {}).items():
-                if other != txn and CONFLICT[held][target] and self._ages[other] > waiter.age:
-                    found.setdefault(other, node)
+        found: dict[bytes, Resource] = {}
+        for resource, mode in waiter.need:
+            target = self._target(txn, resource, mode)
+            for other, held in self._holders.get(resource, {}).items():
+                if other != txn and CONFLICT[held][target] and self._priorities[other] > waiter.priority:
+                    found.setdefault(other, resource)
         return found
 
     def is_waiting(self, txn: bytes) -> bool:
@@ -129,33 +130,33 @@ class LockTable:
 
     def waiting(self) -> list[bytes]:
         """Returns all waiting transactions, oldest first."""
-        return [w.txn for w in sorted(self._waiters.values(), key=lambda w: w.age)]
+        return [w.txn for w in sorted(self._waiters.values(), key=lambda w: w.priority)]
 
-    def conflicting(self, need: Iterable[tuple[Node, int]]) -> dict[bytes, None]:
+    def conflicting(self, need: Iterable[tuple[Resource, int]]) -> dict[bytes, None]:
         """Returns the holders that conflict with `need`. Snapshot reads take no locks, but may wait for these."""
         found: dict[bytes, None] = {}
-        for node, mode in need:
-            for other, held in self._holders.get(node, {}).items():
+        for resource, mode in need:
+            for other, held in self._holders.get(resource, {}).items():
                 if CONFLICT[held][mode]:
                     found[other] = None
         return found
 
-    def blocker_of(self, txn: bytes) -> tuple[bytes, Node] | None:
+    def blocker_of(self, txn: bytes) -> tuple[bytes, Resource] | None:
         """Returns a transaction that blocks `txn` and the contested node, for error messages. Prefers a holder to an
         older waiter. Returns None if `txn` is not waiting."""
         waiter = self._waiters.get(txn)
         if waiter is None:
             return None
-        for node, mode in waiter.need:
-            target = self._target(txn, node, mode)
-            for other, held in self._holders.get(node, {}).items():
+        for resource, mode in waiter.need:
+            target = self._target(txn, resource, mode)
+            for other, held in self._holders.get(resource, {}).items():
                 if other != txn and CONFLICT[held][target]:
-                    return other, node
-        for node, mode in waiter.need:
-            others = (other for other in self._queues[node].values() if other.age < waiter.age)
-            older = self._conflicting_waiter(others, node, self._target(txn, node, mode))
+                    return other, resource
+        for resource, mode in waiter.need:
+            others = (other for other in self._queues[resource].values() if other.priority < waiter.priority)
+            older = self._conflicting_waiter(others, resource, self._target(txn, resource, mode))
             if older is not None:
-                return older.txn, node
+                return older.txn, resource
         return None
 
     def count_locked(self) -> int:
@@ -167,19 +168,19 @@ class LockTable:
 
     # -- granting
 
-    def _target(self, txn: bytes, node: Node, mode: int) -> int:
+    def _target(self, txn: bytes, resource: Resource, mode: int) -> int:
         held = self._held.get(txn)
-        now = held.get(node) if held else None
-        return mode if now is None else JOIN[now][mode]
+        current = held.get(resource) if held else None
+        return mode if current is None else JOIN[current][mode]
 
     def _is_blocked(self, waiter: Waiter) -> bool:
         txn = waiter.txn
-        for node, mode in waiter.need:
-            holders = self._holders.get(node)
-            queue = self._queues.get(node)
+        for resource, mode in waiter.need:
+            holders = self._holders.get(resource)
+            queue = self._queues.get(resource)
             if holders is None and queue is None:
                 continue
-            target = self._target(txn, node, mode)
+            target = self._target(txn, resource, mode)
             if holders:
                 if holders.get(txn) == target:
                     continue
@@ -187,63 +188,63 @@ class LockTable:
                     if other != txn and CONFLICT[held][target]:
                         return True
             if queue:
-                older = (other for other in queue.values() if other.age < waiter.age)
-                if self._conflicting_waiter(older, node, target) is not None:
+                older = (other for other in queue.values() if other.priority < waiter.priority)
+                if self._conflicting_waiter(older, resource, target) is not None:
                     return True
         return False
 
-    def _conflicting_waiter(self, others: Iterable[Waiter], node: Node, target: int) -> Waiter | None:
-        """Returns one of `others` that waits for `node` in a mode that conflicts with `target`."""
+    def _conflicting_waiter(self, others: Iterable[Waiter], resource: Resource, target: int) -> Waiter | None:
+        """Returns one of `others` that waits for `resource` in a mode that conflicts with `target`."""
         for other in others:
             for wanted, mode in other.need:
-                if wanted == node and CONFLICT[self._target(other.txn, node, mode)][target]:
+                if wanted == resource and CONFLICT[self._target(other.txn, resource, mode)][target]:
                     return other
         return None
 
     def _grant(self, waiter: Waiter) -> None:
         txn = waiter.txn
         held = self._held.setdefault(txn, {})
-        self._ages[txn] = waiter.age
-        for node, mode in waiter.need:
-            now = held.get(node)
-            target = mode if now is None else JOIN[now][mode]
-            held[node] = target
-            holders = self._holders.get(node)
+        self._priorities[txn] = waiter.priority
+        for resource, mode in waiter.need:
+            current = held.get(resource)
+            target = mode if current is None else JOIN[current][mode]
+            held[resource] = target
+            holders = self._holders.get(resource)
             if holders is None:
-                self._holders[node] = {txn: target}
+                self._holders[resource] = {txn: target}
             else:
                 holders[txn] = target
 
-    def _drop(self, txn: bytes) -> list[Node]:
+    def _drop(self, txn: bytes) -> list[Resource]:
         """Drops the locks and the request of `txn`, and returns their nodes."""
         touched = list(self._drop_waiter(txn))
-        for node in self._held.pop(txn, ()):
-            holders = self._holders[node]
+        for resource in self._held.pop(txn, ()):
+            holders = self._holders[resource]
             del holders[txn]
             if not holders:
-                del self._holders[node]
-            touched.append(node)
-        self._ages.pop(txn, None)
+                del self._holders[resource]
+            touched.append(resource)
+        self._priorities.pop(txn, None)
         return touched
 
-    def _drop_waiter(self, txn: bytes) -> list[Node]:
+    def _drop_waiter(self, txn: bytes) -> list[Resource]:
         waiter = self._waiters.pop(txn, None)
         if waiter is None:
             return []
-        for node, _ in waiter.need:
-            queue = self._queues.get(node)
+        for resource, _ in waiter.need:
+            queue = self._queues.get(resource)
             if queue is not None:
                 queue.pop(txn, None)
                 if not queue:
-                    del self._queues[node]
-        return [node for node, _ in waiter.need]
+                    del self._queues[resource]
+        return [resource for resource, _ in waiter.need]
 
-    def _grant_waiters(self, touched: list[Node]) -> list[bytes]:
+    def _grant_waiters(self, touched: list[Resource]) -> list[bytes]:
         candidates: dict[bytes, Waiter] = {}
-        for node in touched:
-            candidates.update(self._queues.get(node, {}))
+        for resource in touched:
+            candidates.update(self._queues.get(resource, {}))
         granted = []
-        for waiter in sorted(candidates.values(), key=lambda w: w.age):
+        for waiter in sorted(candidates.values(), key=lambda w: w.priority):
             if not self._is_blocked(waiter):
                 self._drop_waiter(waiter.txn)
                 self._grant(waiter)

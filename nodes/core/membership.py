@@ -1,8 +1,8 @@
 """A group changes its members one voter at a time, through entries in its own log (Ongaro's dissertation, chapter 4).
 
 A node joins as a learner and becomes a voter once it has caught up. Then the leaving node is removed. The operator's
-orders are kept in the roster, which is part of the members of `s0` and reaches every node. Each group's current leader
-derives its `next_step` from the roster, so a change survives any number of failovers.
+commands are kept in the cluster membership, which is part of the members of `s0` and reaches every node. Each group's
+current leader derives its `next_step` from the cluster membership, so a change survives any number of failovers.
 
 *Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A removed node never
 returns to its group, and node numbers are never reused: the old replica's promises were deleted with it, and its late
@@ -12,17 +12,20 @@ answers must not count for a new replica.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-MARK = b"\xc1"  # starts an entry that changes the members; MessagePack never starts with this byte
+from txstore.errors import BadRequest, NotFound
+from txstore.protocol.ids import MAX_NODE, node_name
+
+CONFIG_CHANGE_PREFIX = b"\xc1"  # starts an entry that changes the members; MessagePack never starts with this byte
 
 
-class NodeFacts(msgspec.Struct, array_like=True, frozen=True):
-    """Holds the identity and address of a node that joined after the founding."""
+class NodeDescriptor(msgspec.Struct, array_like=True, frozen=True):
+    """Holds the identity and address of a node that joined after the bootstrap."""
 
     number: int
     incarnation: bytes
@@ -30,27 +33,27 @@ class NodeFacts(msgspec.Struct, array_like=True, frozen=True):
     port: int
 
 
-class Roster(msgspec.Struct, array_like=True, frozen=True):
-    """Lists the changes to the cluster's nodes since the founding. `leaving` maps a node to its successor (0: any node
-    with room). `gone` holds the numbers of all removed nodes, including founders."""
+class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
+    """Lists the changes to the cluster's nodes since the bootstrap. `leaving` maps a node to its successor (0: any node
+    with room). `removed` holds the numbers of all removed nodes, including initial nodes."""
 
-    joined: tuple[NodeFacts, ...] = ()
+    joined: tuple[NodeDescriptor, ...] = ()
     leaving: dict[int, int] = {}
-    gone: tuple[int, ...] = ()
+    removed: tuple[int, ...] = ()
 
 
 class Members(msgspec.Struct, array_like=True, frozen=True):
     """Lists a group's current and former members by node number. The first voter is the preferred leader.
 
-    Only `s0` uses `roster`. `roster_slot` is the slot of `s0` whose roster caused this group's last change. A leader
-    that knows only an older roster must not undo that change.
+    Only `s0` uses `membership`. `membership_slot` is the slot of `s0` whose cluster membership caused this group's last
+    change. A leader that knows only an older cluster membership must not undo that change.
     """
 
     voters: tuple[int, ...]
     learners: tuple[int, ...] = ()
     former: tuple[int, ...] = ()
-    roster: Roster = Roster()
-    roster_slot: int = 0
+    membership: ClusterMembership = ClusterMembership()
+    membership_slot: int = 0
 
     @property
     def all(self) -> tuple[int, ...]:
@@ -65,21 +68,21 @@ class Members(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Configuration(NamedTuple):
-    """Holds the members that the entry at `slot` set. Slot 0 stands for the founding."""
+    """Holds the members that the entry at `slot` set. Slot 0 stands for the bootstrap."""
 
     slot: int
     members: Members
 
 
-def facts_of(roster: Roster, node: int) -> NodeFacts | None:
-    return next((facts for facts in roster.joined if facts.number == node), None)
+def descriptor_of(membership: ClusterMembership, node: int) -> NodeDescriptor | None:
+    return next((descriptor for descriptor in membership.joined if descriptor.number == node), None)
 
 
-def founded(*voters: int) -> Configuration:
+def initial_configuration(*voters: int) -> Configuration:
     return Configuration(0, Members(voters))
 
 
-class Joined(msgspec.Struct, array_like=True, frozen=True, tag=196):
+class ReplicaAdded(msgspec.Struct, array_like=True, frozen=True, tag=196):
     """Records that this replica started empty when the `members` of `slot` were chosen."""
 
     slot: int
@@ -90,7 +93,7 @@ class Joined(msgspec.Struct, array_like=True, frozen=True, tag=196):
         return Configuration(self.slot, self.members)
 
 
-class Left(msgspec.Struct, array_like=True, frozen=True, tag=197):
+class ReplicaRemoved(msgspec.Struct, array_like=True, frozen=True, tag=197):
     """Records that this node has no replica of the group since the membership change at `slot`."""
 
     slot: int
@@ -105,7 +108,7 @@ _decode_members = msgspec.msgpack.Decoder(Members).decode
 
 
 def encode_members(members: Members) -> bytes:
-    return MARK + encode(members)
+    return CONFIG_CHANGE_PREFIX + encode(members)
 
 
 def decode_members(data: bytes) -> Members:
@@ -125,76 +128,76 @@ def check_change(old: Members, new: Members, leader: int) -> None:
         raise ChangeRefused(f"the members need a voter and must be distinct: {new}")
     if len(set(old.voters) ^ set(new.voters)) > 1:
         raise ChangeRefused(f"changing the voters from {old.voters} to {new.voters} is more than one step")
-    if back := set(new.all).intersection(old.former):
-        raise ChangeRefused(f"a former member does not come back: {sorted(back)}")
-    if gone := set(old.all + old.former).difference(new.all + new.former):
-        raise ChangeRefused(f"a removed node must be listed as a former member: {sorted(gone)}")
+    if rejoining := set(new.all).intersection(old.former):
+        raise ChangeRefused(f"a former member does not come back: {sorted(rejoining)}")
+    if removed := set(old.all + old.former).difference(new.all + new.former):
+        raise ChangeRefused(f"a removed node must be listed as a former member: {sorted(removed)}")
 
 
 def next_step(
     members: Members,
     leaving: Mapping[int, int],
-    most_voters: int,
+    max_voters: int,
     choose: Callable[[], int],
-    is_near: Callable[[int], bool],
+    is_caught_up: Callable[[int], bool],
 ) -> Members | None:
     """Returns the members that a group's leader should propose next, or None if there is nothing to do now.
 
-    The steps remove all `leaving` nodes and fill the group up to `most_voters`, its size at the founding. `choose`
-    returns a node that could take a new replica, or 0. `is_near` says whether a learner has caught up. If all voters
-    are leaving, a new one is added first, so that the leader can hand over to it.
+    The steps remove all `leaving` nodes and fill the group up to `max_voters`, its size at the bootstrap. `choose`
+    returns a node that could take a new replica, or 0. `is_caught_up` says whether a learner has caught up. If all
+    voters are leaving, a new one is added first, so that the leader can hand over to it.
     """
-    going = next((node for node in members.voters if node in leaving), 0)
+    outgoing = next((node for node in members.voters if node in leaving), 0)
     staying = [node for node in members.voters if node not in leaving]
-    if going and staying and len(members.voters) > most_voters:
-        return without(members, going)
-    places = most_voters - len(staying)
-    successor = _successor(members, leaving, going, choose) if places > 0 else 0
+    if outgoing and staying and len(members.voters) > max_voters:
+        return without(members, outgoing)
+    vacancies = max_voters - len(staying)
+    successor = _successor(members, leaving, outgoing, choose) if vacancies > 0 else 0
     others = [node for node in members.learners if node != successor]
-    unwanted = [node for node in others if node in leaving] or others[max(0, places - 1) :]
+    unwanted = [node for node in others if node in leaving] or others[max(0, vacancies - 1) :]
     if unwanted:  # a removed learner can never return, so it stays as long as there is a place for it
         return without(members, unwanted[0])
     if not successor:
-        return without(members, going) if going and len(members.voters) > 1 else None
+        return without(members, outgoing) if outgoing and len(members.voters) > 1 else None
     if successor not in members.learners:
         return with_learner(members, successor)
-    return promoted(members, successor, going) if is_near(successor) else None
+    return promoted(members, successor, outgoing) if is_caught_up(successor) else None
 
 
-def next_roster_step(
-    members: Members, most_voters: int, is_near: Callable[[int], bool], is_free: Callable[[int], bool]
+def next_membership_step(
+    members: Members, max_voters: int, is_caught_up: Callable[[int], bool], is_free: Callable[[int], bool]
 ) -> Members | None:
     """Works like `next_step` for `s0`, where every node is a voter or a learner. A node leaves `s0`, and with it the
     cluster, only when it `is_free` of all other groups."""
-    leaving = members.roster.leaving
+    leaving = members.membership.leaving
     for node in leaving:
-        is_spare = node not in members.voters or len(members.voters) > most_voters
+        is_spare = node not in members.voters or len(members.voters) > max_voters
         successor = 0 if is_spare else _successor(members, leaving, node, lambda: 0)
-        if successor and is_near(successor):
+        if successor and is_caught_up(successor):
             return promoted(members, successor, node)
         if not successor and len(members.all) > 1 and is_free(node):
-            return _gone(without(members, node), node)
-    near = (node for node in members.learners if node not in leaving and is_near(node))
-    newcomer = next(near, 0) if len(members.voters) < most_voters else 0
-    return promoted(members, newcomer) if newcomer else None
+            return _remove_from_cluster(without(members, node), node)
+    caught_up = (node for node in members.learners if node not in leaving and is_caught_up(node))
+    learner = next(caught_up, 0) if len(members.voters) < max_voters else 0
+    return promoted(members, learner) if learner else None
 
 
-def _successor(members: Members, leaving: Mapping[int, int], going: int, choose: Callable[[], int]) -> int:
-    """Returns the node that replaces `going` (or fills a vacancy, if `going` is 0), or 0 if there is none.
+def _successor(members: Members, leaving: Mapping[int, int], outgoing: int, choose: Callable[[], int]) -> int:
+    """Returns the node that replaces `outgoing` (or fills a vacancy, if `outgoing` is 0), or 0 if there is none.
 
     Prefers the operator's choice unless it is ineligible, as a removed learner is, and then an existing learner.
     """
-    wanted = leaving.get(going, 0)
+    wanted = leaving.get(outgoing, 0)
     if wanted and wanted not in leaving and wanted not in members.voters + members.former:
         return wanted
     learners = [node for node in members.learners if node not in leaving]
     return learners[0] if learners else choose()
 
 
-def promoted(members: Members, successor: int, going: int = 0) -> Members:
-    """Makes `successor` a voter. It is placed before `going`, to inherit its rank as preferred leader, or last."""
-    place = members.voters.index(going) if going else len(members.voters)
-    voters = (*members.voters[:place], successor, *members.voters[place:])
+def promoted(members: Members, successor: int, outgoing: int = 0) -> Members:
+    """Makes `successor` a voter. It is placed before `outgoing`, to inherit its rank as preferred leader, or last."""
+    index = members.voters.index(outgoing) if outgoing else len(members.voters)
+    voters = (*members.voters[:index], successor, *members.voters[index:])
     learners = tuple(node for node in members.learners if node != successor)
     return replace(members, voters=voters, learners=learners)
 
@@ -203,14 +206,77 @@ def with_learner(members: Members, node: int) -> Members:
     return replace(members, learners=(*members.learners, node))
 
 
-def without(members: Members, going: int) -> Members:
-    voters = tuple(node for node in members.voters if node != going)
-    learners = tuple(node for node in members.learners if node != going)
-    return replace(members, voters=voters, learners=learners, former=(*members.former, going))
+def without(members: Members, outgoing: int) -> Members:
+    voters = tuple(node for node in members.voters if node != outgoing)
+    learners = tuple(node for node in members.learners if node != outgoing)
+    return replace(members, voters=voters, learners=learners, former=(*members.former, outgoing))
 
 
-def _gone(members: Members, node: int) -> Members:
-    roster = members.roster
-    joined = tuple(facts for facts in roster.joined if facts.number != node)
-    leaving = {each: successor * (successor != node) for each, successor in roster.leaving.items() if each != node}
-    return replace(members, roster=Roster(joined, leaving, (*roster.gone, node)))
+def _remove_from_cluster(members: Members, node: int) -> Members:
+    membership = members.membership
+    joined = tuple(descriptor for descriptor in membership.joined if descriptor.number != node)
+    leaving = {each: successor * (successor != node) for each, successor in membership.leaving.items() if each != node}
+    return replace(members, membership=ClusterMembership(joined, leaving, (*membership.removed, node)))
+
+
+ADD, REMOVE, REPLACE = "add", "remove", "replace"
+ACTIONS = (ADD, REMOVE, REPLACE)
+
+
+class MembershipCommand(msgspec.Struct, array_like=True, frozen=True):
+    """ADD uses `descriptor`, and REPLACE uses `successor`. `allow_fewer` allows leaving fewer nodes than a group has
+    replicas."""
+
+    action: str
+    node: int
+    successor: int = 0
+    allow_fewer: bool = False
+    descriptor: NodeDescriptor | None = None
+
+
+def apply_command(members: Members, command: MembershipCommand, nodes: Iterable[int], replicas: int) -> Members | None:
+    """Returns the members of `s0` after the command, or None if they already reflect it. `nodes` lists all nodes of the
+    cluster. An impossible command raises BadRequest or NotFound. The numbers of removed nodes are remembered
+    forever."""
+    known = set(nodes)
+    if command.action == ADD:
+        return _added(members, command, known)
+    if command.action not in ACTIONS:
+        raise BadRequest(f"{command.action!r} is not a valid action: use one of {', '.join(ACTIONS)}")
+    return _leaving(members, command, known, replicas)
+
+
+def _added(members: Members, command: MembershipCommand, known: set[int]) -> Members | None:
+    descriptor, membership, name = command.descriptor, members.membership, node_name(command.node)
+    if not 1 <= command.node <= MAX_NODE:
+        raise BadRequest(f"a node has a number from 1 to {MAX_NODE}, not {command.node}")
+    if command.node in membership.removed:
+        raise BadRequest(f"{name} was removed, and a number is given once: start the node with a new one")
+    joined = descriptor_of(membership, command.node)
+    if joined is not None and descriptor in (None, joined):
+        return None
+    if command.node in known:
+        raise BadRequest(f"there is a node {name}; give the new one a number of its own, and replace {name} by it")
+    if descriptor is None:
+        message = f"{name} has not asked to join: start it, with this cluster's founders as [nodes] in its"
+        raise NotFound(f"{message} configuration, and wait until it reaches one of them")
+    return replace(
+        with_learner(members, command.node), membership=replace(membership, joined=(*membership.joined, descriptor))
+    )
+
+
+def _leaving(members: Members, command: MembershipCommand, known: set[int], replicas: int) -> Members | None:
+    node, membership = command.node, members.membership
+    successor = command.successor if command.action == REPLACE else 0
+    if node in membership.removed or membership.leaving.get(node) == successor:
+        return None
+    if node not in known:
+        raise NotFound(f"there is no node {node_name(node)}")
+    staying = known - set(membership.leaving) - {node}
+    if command.action == REPLACE and successor not in staying:
+        raise NotFound(f"{node_name(successor)} cannot take the place of {node_name(node)}: add it first")
+    has_replicas = command.action == REMOVE or successor in members.voters  # a voter cannot take a second replica
+    if has_replicas and (not staying or (len(staying) < replicas and not command.allow_fewer)):
+        message = f"without {node_name(node)} there are {len(staying)} nodes for {replicas} replicas of each group"
+        raise BadRequest(f"{message}: add a node and replace {node_name(node)} by it, or ask for fewer replicas")
+    return replace(members, membership=replace(membership, leaving=membership.leaving | {node: successor}))

@@ -1,8 +1,8 @@
 """The oracle issues 64-bit timestamps: 48 bits of milliseconds from a majority's clock, and a 16-bit counter.
 
 `Oracle` runs on the leader of `c1`. It issues values only up to its *reservation*, an applied entry of its own epoch. A
-new leader starts at the highest reservation in the log. `TimestampDesk` runs on every node and batches the requests of
-one loop turn into a numbered message. A reply serves only the callers that waited when that message was first sent.
+new leader starts at the highest reservation in the log. `TimestampBatcher` runs on every node and batches the requests
+of one loop turn into a numbered message. A reply serves only the callers that waited when that message was first sent.
 
 *Invariants*: no value is issued twice. If one was answered before another was requested, it is the smaller one.
 *Left out*: the quorum round that proves the leadership (the log's read index), and leases.
@@ -15,13 +15,13 @@ from collections.abc import Callable
 
 import msgspec
 
-SHIFT = 16
-COUNTED_MS = 100  # reserved beyond the last issued value; this is about six million timestamps
+LOGICAL_BITS = 16
+MIN_RESERVATION_MS = 100  # reserved beyond the last issued value; this is about six million timestamps
 
 
 def at_ms(clock_ms: int) -> int:
     """Returns the first timestamp of a millisecond."""
-    return clock_ms << SHIFT
+    return clock_ms << LOGICAL_BITS
 
 
 class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
@@ -33,7 +33,7 @@ class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
     count: int
 
 
-class TimestampReply(msgspec.Struct, array_like=True, tag=18):
+class TimestampResponse(msgspec.Struct, array_like=True, tag=18):
     """Grants consecutive timestamps, starting at `first`."""
 
     boot: int
@@ -42,89 +42,93 @@ class TimestampReply(msgspec.Struct, array_like=True, tag=18):
 
 
 class Oracle:
-    """Tracks the last timestamp that the leader of `c1` has issued (`given`) and the last it may issue (`limit`)."""
+    """Tracks the last timestamp that the leader of `c1` has issued (`last_issued`) and the last it may issue
+    (`limit`)."""
 
     def __init__(self) -> None:
-        self.given = 0
+        self.last_issued = 0
         self.limit = 0
         self.proposed = 0
 
     def lead(self, reserved: int) -> None:
         """Starts a leadership, which issues nothing until a reservation of its own epoch is applied."""
-        self.given = self.limit = self.proposed = reserved
+        self.last_issued = self.limit = self.proposed = reserved
 
     def on_reserved(self, until: int) -> None:
         """Raises the limit after this leader's reservation was applied."""
         self.limit = max(self.limit, until)
 
-    def take(self, count: int, clock_ms: int) -> int:
+    def allocate(self, count: int, clock_ms: int) -> int:
         """Returns the first of `count` consecutive values, or 0 if they do not fit into the reservation."""
-        first = max(self.given + 1, at_ms(clock_ms))
+        first = max(self.last_issued + 1, at_ms(clock_ms))
         if first + count - 1 > self.limit:
-            first = self.given + 1
+            first = self.last_issued + 1
         if first + count - 1 > self.limit:
             return 0
-        self.given = first + count - 1
+        self.last_issued = first + count - 1
         return first
 
-    def reserve(self, ahead_ms: int, clock_ms: int, room: int = 0) -> int:
+    def reserve(self, ahead_ms: int, clock_ms: int, extra: int = 0) -> int:
         """Returns a new reservation to propose if less than half of the old one is left, and otherwise 0.
 
         Values that are already ahead of the clock get only a small margin. Each new leader starts above the previous
         reservation, so a full margin would push them another `ahead_ms` away from the clock.
         """
 
-        def reach(part: int) -> int:
-            return max(at_ms(clock_ms) + at_ms(ahead_ms) // part, self.given + at_ms(COUNTED_MS) // part) + room
+        def target(part: int) -> int:
+            return (
+                max(at_ms(clock_ms) + at_ms(ahead_ms) // part, self.last_issued + at_ms(MIN_RESERVATION_MS) // part)
+                + extra
+            )
 
-        if max(self.limit, self.proposed) >= reach(2):
+        if max(self.limit, self.proposed) >= target(2):
             return 0
-        self.proposed = reach(1)
+        self.proposed = target(1)
         return self.proposed
 
 
-class TimestampDesk:
+class TimestampBatcher:
     """Batches a node's requests for timestamps, and resends unanswered ones."""
 
     def __init__(self, node: int, boot: int) -> None:
         self._node = node
         self._boot = boot
         self._number = 0
-        self._gathered: list[Callable[[int], None]] = []
+        self._queued: list[Callable[[int], None]] = []
         self._waiting: dict[int, tuple[int, list[Callable[[int], None]]]] = {}
 
-    def ask(self, then: Callable[[int], None]) -> None:
-        self._gathered.append(then)
+    def enqueue(self, callback: Callable[[int], None]) -> None:
+        self._queued.append(callback)
 
     def flush(self, tick: int) -> TimestampRequest | None:
-        """Returns one request for all calls of `ask` since the last flush."""
-        if not self._gathered:
+        """Returns one request for all calls of `enqueue` since the last flush."""
+        if not self._queued:
             return None
         self._number += 1
-        self._waiting[self._number] = (tick, self._gathered)
-        self._gathered = []
+        self._waiting[self._number] = (tick, self._queued)
+        self._queued = []
         return self._request(self._number)
 
-    def repeat(self, tick: int, after_ticks: int) -> list[TimestampRequest]:
+    def overdue(self, tick: int, after_ticks: int) -> list[TimestampRequest]:
         """Returns the oldest overdue request for resending, with its original callers. The callers of other overdue
         requests join the next batch, because a later timestamp is always correct and one resend is enough."""
         due = [number for number, (sent, _) in self._waiting.items() if tick - sent >= after_ticks]
         for number in due[1:]:
-            self._gathered.extend(self._waiting.pop(number)[1])
+            self._queued.extend(self._waiting.pop(number)[1])
         for number in due[:1]:
             self._waiting[number] = (tick, self._waiting[number][1])
         return [self._request(number) for number in due[:1]]
 
-    def on_reply(self, message: TimestampReply) -> None:
+    def on_response(self, message: TimestampResponse) -> None:
         if message.boot != self._boot or message.number not in self._waiting:
             return  # the reply is a duplicate, or answers a request from before a restart
         _, waiting = self._waiting.pop(message.number)
-        for offset, then in enumerate(waiting):
-            then(message.first + offset)
+        for offset, callback in enumerate(waiting):
+            callback(message.first + offset)
 
     @property
-    def is_gathering(self) -> bool:
-        return bool(self._gathered)
+    def has_queued(self) -> bool:
+        return bool(self._queued)
 
     def _request(self, number: int) -> TimestampRequest:
         return TimestampRequest(self._node, self._boot, number, len(self._waiting[number][1]))

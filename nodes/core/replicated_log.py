@@ -17,14 +17,15 @@ Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
   the leadership in this epoch. A read also waits for every entry that was delivered on any replica before the call.
   `reads` contains (token, False) as soon as the confirmation becomes impossible.
 - Delivery starts after the slot that the store has applied. `compact` drops entries that the store holds durably. A
-  peer that needs dropped entries appears in the leader's `laggards`, gets a copy of the store, and calls `install`.
+  peer that needs dropped entries appears in the leader's `lagging_peers`, gets a copy of the store, and calls
+  `install`.
 - A replica that has lost its store starts with an empty one. If the log is complete, it is delivered again. Otherwise
   the replica `lacks_store` until `install`. It still votes and acknowledges, because its promises are in the journal,
   but it delivers nothing, does not stand for election and does not lead.
 - Members change one voter at a time, through entries that are delivered like all others (nodes/core/membership.py).
   `change` is refused until the previous change and an entry of the leader's own epoch are chosen.
-- `sends` may be sent at once, but `promises` only when the records of the same drain are durable. A replica counts its
-  own vote or acknowledgement only after `on_durable(mark)`.
+- `sends` may be sent at once, but `sends_after_sync` only when the records of the same drain are durable. A replica
+  counts its own vote or acknowledgement only after `on_durable(write_seq)`.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ from nodes.core.membership import Configuration, Members
 TICK_MS = 50
 
 
-class Point(NamedTuple):
+class LogPosition(NamedTuple):
     """Names a chosen slot and the newest epoch among the entries up to it. (0, 0) precedes the first entry."""
 
     slot: int
     epoch: int
 
 
-START = Point(0, 0)
+START = LogPosition(0, 0)
 
 
 @dataclass(slots=True, frozen=True)
@@ -63,12 +64,12 @@ class Timing:
     max_batch_bytes: int = 1 << 20  # limits the entries of one Append or Accept, which always has room for one
     max_inflight_bytes: int = 8 << 20  # limits the unacknowledged entries per peer
 
-    def is_beat(self, tick: int) -> bool:
+    def is_heartbeat_tick(self, tick: int) -> bool:
         """Groups that started together send their heartbeats in the same tick, so that they share one message."""
         return tick % self.heartbeat == 0
 
 
-NEAR_ENTRIES = 100  # a peer that lags by at most this many entries can take over the leadership at once
+MAX_LAG_ENTRIES = 100  # a peer that lags by at most this many entries can take over the leadership at once
 
 
 class NotLeader(Exception):
@@ -80,18 +81,18 @@ class NotLeader(Exception):
 
 
 class LogEffects(msgspec.Struct):
-    """`drain` returns these effects. `mark` rises with each drain that has records, and is 0 for the others."""
+    """`drain` returns these effects. `write_seq` rises with each drain that has records, and is 0 for the others."""
 
     records: list[Any] = []  # members of the protocol's Record union, to be journalled in order
-    mark: int = 0
+    write_seq: int = 0
     sends: list[tuple[int, Any]] = []  # (node, message) pairs that may be sent at once
-    promises: list[tuple[int, Any]] = []  # may be sent only when the records of this drain are durable
+    sends_after_sync: list[tuple[int, Any]] = []  # may be sent only when the records of this drain are durable
     entries: list[Entry] = []  # to be applied, in order
     reads: list[tuple[int, bool]] = []  # (token, confirmed)
 
 
 class ReplicatedLog(ABC):
-    """Represents one replica of a log. `NewReplica` describes its constructor."""
+    """Represents one replica of a log. `LogFactory` describes its constructor."""
 
     # -- events
     @abstractmethod
@@ -102,8 +103,8 @@ class ReplicatedLog(ABC):
     def receive(self, sender: int, message: Any) -> None: ...
 
     @abstractmethod
-    def on_durable(self, mark: int) -> None:
-        """Reports that all records up to this mark are durable."""
+    def on_durable(self, write_seq: int) -> None:
+        """Reports that all records up to this write are durable."""
 
     @abstractmethod
     def on_peer_lost(self, peer: int) -> None:
@@ -135,7 +136,7 @@ class ReplicatedLog(ABC):
         """Drops the entries up to `slot`, which must be delivered and durable in the store."""
 
     @abstractmethod
-    def install(self, applied: Point, epoch: int, known: Configuration | None = None) -> None:
+    def install(self, applied: LogPosition, epoch: int, known: Configuration | None = None) -> None:
         """Reports that a copy from the leader of `epoch`, with the members `known`, has durably replaced the store.
 
         Delivery continues after `applied`, which must be above the delivered slot and not below the compacted one.
@@ -172,8 +173,8 @@ class ReplicatedLog(ABC):
         """Returns whether this replica leads and has heard from `peer` within the minimum election timeout."""
 
     @abstractmethod
-    def is_near(self, peer: int) -> bool:
-        """Returns whether `peer` is heard and lags by at most NEAR_ENTRIES. A new leader does not know that yet."""
+    def is_caught_up(self, peer: int) -> bool:
+        """Returns whether `peer` is heard and lags by at most MAX_LAG_ENTRIES. A new leader does not know that yet."""
 
     @property
     @abstractmethod
@@ -215,7 +216,7 @@ class ReplicatedLog(ABC):
         """Returns the first slot that has not been compacted. It may still be empty."""
 
     @abstractmethod
-    def laggards(self) -> list[int]:
+    def lagging_peers(self) -> list[int]:
         """Returns the peers that need entries that this leader has dropped, or [] if this replica does not lead."""
 
     @abstractmethod
@@ -237,7 +238,7 @@ class ReplicatedLog(ABC):
         """Returns whether `drain` would return any effect."""
 
 
-class NewReplica(Protocol):
+class LogFactory(Protocol):
     """Describes the constructor that both protocols share."""
 
     def __call__(
@@ -247,12 +248,12 @@ class NewReplica(Protocol):
         records: list[Any],
         rng: random.Random,
         timing: Timing,
-        eager: bool,
-        applied: Point = START,
+        preferred: bool,
+        applied: LogPosition = START,
     ) -> ReplicatedLog:
         """Builds the replica of node `me` from the group's journal records, oldest first ([] for a new group).
 
-        `applied` must already be durable in the store. `known` holds the members in the store, or else the founding
-        members, which also suffice for a replica that `lacks_store`. `eager` marks the preferred leader, whose first
-        election timeout is 1 to 3 ticks (pre-vote still applies). Raises Corrupt if the records are inconsistent.
+        `applied` must already be durable in the store. `known` holds the members in the store, or else the initial
+        members, which also suffice for a replica that `lacks_store`. `preferred` marks the preferred leader, whose
+        first election timeout is 1 to 3 ticks (pre-vote still applies). Raises Corrupt if the records are inconsistent.
         """

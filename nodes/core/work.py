@@ -1,6 +1,6 @@
-"""Defines work on a shard's store that may take too long for the event loop, so a helper runs it (nodes/helpers).
+"""Defines work on a shard's store that may take too long for the event loop, so a worker runs it (nodes/helpers).
 
-Each kind runs on an `Evaluator`: a view of the store's file in a helper process, or the engine itself in the simulator.
+Each kind runs on an `Evaluator`: a view of the store's file in a worker process, or the engine itself in the simulator.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from typing import Any, ClassVar, Protocol
 import msgspec
 
 from nodes.core.engine import Evaluation, Evaluator
-from nodes.core.txn.evaluated import bytes_of, over_reply, over_step
+from nodes.core.limits import bytes_of, check_reply_size, check_step_size
 from nodes.sql.schema import Fragment, Image, ShardRows
 from nodes.sql.sizes import SAFE_BYTES, check_row
 from txstore.errors import StoreError, TooLarge, Unavailable
 
-Then = Callable[[Any, StoreError | None], None]
+WorkCallback = Callable[[Any, StoreError | None], None]
 """This callback receives the answer or an error."""
 
 
-class DamageMet(Unavailable):
-    """Reports to the replica that a helper process found its store damaged."""
+class CorruptionDetected(Unavailable):
+    """Reports to the replica that a worker process found its store damaged."""
 
     def __init__(self, damage: str) -> None:
         super().__init__(f"the replica is stopping because {damage}; nothing happened")
@@ -55,7 +55,7 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
         for fragment in self.fragments:
             rows.append(evaluator.read(fragment, self.ts, budget_ms))
             size += bytes_of(rows[-1]) if len(self.fragments) > 1 else 0
-            if error := over_reply(size):
+            if error := check_reply_size(size):
                 raise StoreError.of(error)
         return msgspec.Raw(_encode(rows))
 
@@ -78,5 +78,5 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
         except TooLarge as refusal:
             refusal.info.detail = {"changes": 0}  # an UPDATE in pages may succeed, because it empties dropped columns
             return Evaluation([], [], refusal.info)
-        error = over_step(size - len(_encode(self.earlier)))
+        error = check_step_size(size - len(_encode(self.earlier)))
         return found if error is None else Evaluation([], [], error)

@@ -1,1 +1,10 @@
-"""The gateway takes a client's request from its arrival to its reply. Start reading in one_shot.py."""
+"""The gateway takes a client's request from its arrival to its reply. Start reading in one_shot.py.
+
+Each layer imports only those below it:
+
+    gateway.py                              admits requests and delivers messages
+    one_shot.py, interactive.py, feeds.py   run the three kinds of request
+    execution/                              plans and runs statements
+    dispatch/                               talks to shards, coordinators and other gateways
+    base/                                   has what all of them use
+"""

@@ -2,45 +2,55 @@
 
     plan ─┬─ read one snapshot ── merge the rows ───────────────────────────┬─ reply
           ├─ attempt: ask the shards ── merge and check the rows ── decide ─┤
-          └─ attempt in steps, for gathered statements (locked.py) ─ decide ─┘
+          └─ attempt in steps, for gathered statements (multi_step.py) ─ decide ─┘
 
 *Invariants*:
-- A retry takes a new id and keeps its age. It begins only when the last attempt certainly did not happen.
-- A named request has one attempt, which begins only after its id was sent to the client. A client that reads its
-  connection to a clean end without seeing an id concludes that no attempt began.
-- A request with a client key hears "did not happen" only after the key's home was asked, later than the refusal.
+- A retry takes a new id and keeps its priority. It begins only when the last attempt certainly did not happen.
+- A single-attempt request has one attempt, which begins only after its id was sent to the client. A client that reads
+  its connection to a clean end without seeing an id concludes that no attempt began.
+- A request with an idempotency key hears "did not happen" only after the key's commit group was asked, later than the
+  refusal.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace as replace_fields
 
-from nodes.core.txn import ages
-from nodes.core.txn.attempt import Aborted, Attempt, Committed, Taken, Unknown, Unsent
-from nodes.core.txn.messages import ENDED, FAILED, STALE, TOO_LATE, WOUNDED, KeyBinding, KeyKnown, KeyRecord, Refused
-from nodes.gateway.access import Snapshot, Steps
-from nodes.gateway.as_of import AsOf, past_of
-from nodes.gateway.attempts import HOME
-from nodes.gateway.execution import Execution, in_pages, needs_pages
-from nodes.gateway.follower_reads import Wanted
-from nodes.gateway.keyed import Keyed, keyed
-from nodes.gateway.locked import Work, attempt_in_steps
-from nodes.gateway.questions import deadline_after
-from nodes.gateway.refusals import KEY_TAKEN, is_fenced
-from nodes.gateway.schema_changes import SchemaChanger
-from nodes.gateway.statements import Rows, StalePlan, parts_of
-from nodes.gateway.tasks import Future, Task
-from nodes.reports import activity
-from nodes.reports.trace import Record
-from nodes.runtime.messages import CHANGED_NOTHING
-from nodes.sql.bound import Bound
-from nodes.sql.prepare import refuse_locks_on_own_tables
+from nodes.core.txn import priorities
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
+from nodes.core.txn.messages import (
+    ENDED,
+    FAILED,
+    STALE,
+    TOO_LATE,
+    WOUNDED,
+    KeyBinding,
+    KeyRecord,
+    KeyStatusResponse,
+    Refused,
+)
+from nodes.gateway.base.errors import KEY_TAKEN, StalePlan, is_fenced
+from nodes.gateway.base.tasks import Future, Task, deadline_after
+from nodes.gateway.dispatch.as_of import AsOf, parse_request
+from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
+from nodes.gateway.dispatch.follower_reads import StalenessBound
+from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
+from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
+from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.statements import Rows, parts_of
+from nodes.messages import CHANGED_NOTHING
+from nodes.recorders import activity
+from nodes.recorders.trace import AttemptRecord
+from nodes.sql.plan import BoundStatement
+from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import Fragment
-from nodes.sql.text import DDL
 from txstore.errors import (
     DID_NOT_HAPPEN,
     UNDEFINED_TABLE,
@@ -53,39 +63,39 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
+from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
-from txstore.protocol.workload import CANARY_TABLE, MAKE_CANARY
+from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 
-if TYPE_CHECKING:
-    from nodes.gateway.gateway import Gateway
+IDEMPOTENT_TIME_SHARE = (
+    0.8  # an attempt with a key gets this share of the time left, so that the key's commit group can still be asked
+)
+PRIORITY_WAIT_TICKS = 10  # an error waits this long at most for the priority that it carries
+AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
 
-KEYED_SHARE = 0.8  # an attempt with a key gets this share of the time left, so that the key's home can still be asked
-DATE_TICKS = 10  # an error waits this long at most for the age that it carries
-End = Committed | Aborted | Taken | Unknown | Unsent
 
-
-class OneShot:
-    """A named request has `on_named`, which sends the attempt's id to the client or raises a StoreError."""
+class OneShotRequest:
+    """A single-attempt request has `on_started`, which sends the attempt's id to the client or raises a StoreError."""
 
     def __init__(
-        self, gateway: Gateway, request: Request, user: int, age: bytes, on_named: Callable[[str], None] | None
+        self, gateway: Services, request: Request, user: int, priority: bytes, on_started: Callable[[str], None] | None
     ) -> None:
         self.request = request
         self.user = user
         self.id = ""  # the id of the newest attempt
-        self.kind, self.begun_us = "write", gateway.surroundings.world.clock_us()
-        self.read_id, self.begun_at = "", gateway.surroundings.now  # for the list of running work
-        self.bounds: list[Bound] = []
+        self.kind, self.begun_us = "write", gateway.host.env.clock_us()
+        self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
+        self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
-        self._keyed = keyed(request, user)
-        self._as_of = past_of(request)
+        self._idempotency_key = idempotency_key_of(request, user)
+        self._as_of = parse_request(request)
         self._gateway = gateway
-        self._around = gateway.surroundings
-        self._deadline = deadline_after(self._around.now, request.timeout_ms)
-        self._age = age
-        self._on_named = on_named
+        self._host = gateway.host
+        self._deadline = deadline_after(self._host.now, request.timeout_ms)
+        self._priority = priority
+        self._on_started = on_started
         self._txn = b""
-        self._record: Record | None = None
+        self._record: AttemptRecord | None = None
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None
@@ -94,8 +104,8 @@ class OneShot:
         """Returns the reply, or raises the error for the client."""
         try:
             self._gateway.admit(self.request, self.user)
-            if self.request.session_token > self._gateway.attempts.heard:
-                await self._gateway.attempts.draw(self._deadline)
+            if self.request.session_token > self._gateway.attempts.newest_ts:
+                await self._gateway.attempts.fetch_timestamp(self._deadline)
             if self._as_of is not None:
                 newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
                 self._as_of = AsOf(ts=self._as_of.at(newest))
@@ -104,8 +114,8 @@ class OneShot:
             failure = error
         else:
             return reply if isinstance(reply, Reply) else self._repeat(reply)
-        if self._keyed is not None:
-            return self._repeat(await self._find_earlier(self._keyed, failure))
+        if self._idempotency_key is not None:
+            return self._repeat(await self._find_earlier(self._idempotency_key, failure))
         if isinstance(failure, SnapshotTooOld) and self.request.max_staleness_ms:  # a fresh snapshot will do as well
             self.request = replace_fields(self.request, max_staleness_ms=0, read_only=True)
             return await self.run()
@@ -125,7 +135,7 @@ class OneShot:
         statements = self._gateway.statements
         past = 0
         while True:
-            now_us = self._around.clock_ms() * 1000
+            now_us = self._host.clock_ms() * 1000
             if self._as_of is None:
                 self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline)
             else:
@@ -139,7 +149,7 @@ class OneShot:
             except TooLarge as error:
                 if not needs_pages(error, self.request.statements, self.bounds):
                     raise
-                if self._on_named is not None:  # the client makes the next attempt
+                if self._on_started is not None:  # the client makes the next attempt
                     error.info.detail = {**error.info.detail, IN_PAGES: True}
                     raise
                 self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
@@ -148,22 +158,22 @@ class OneShot:
 
     def _needs_locks(self) -> bool:
         """Raises BadRequest if the options of the request contradict its statements."""
-        request, heard = self.request, self._gateway.attempts.heard
+        request, newest_ts = self.request, self._gateway.attempts.newest_ts
         reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
         if request.conditions and self.bounds[0].kind == DDL:
             raise NotSupported("a schema change with a fence")
-        if request.session_token > heard:
-            words = f"the session token is {request.session_token}, and the newest timestamp is {heard}"
-            raise BadRequest(f"{words}: it is not a token of this cluster", sqlstate="22023")
+        if request.session_token > newest_ts:
+            message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
+            raise BadRequest(f"{message}: it is not a token of this cluster", sqlstate="22023")
         if request.read_only and not reads_only:
             raise BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
-        needs_locks = not reads_only or request.read_only is False or self._keyed is not None
+        needs_locks = not reads_only or request.read_only is False or self._idempotency_key is not None
         if needs_locks and (self._as_of is not None or request.max_staleness_ms):
             which = "as_of" if self._as_of is not None else "max_staleness_ms"
-            words = "reads the past: every statement must be a SELECT, without read_only false and without a key"
-            raise BadRequest(f"{which} {words}", sqlstate="25006")
+            message = "reads the past: every statement must be a SELECT, without read_only false and without a key"
+            raise BadRequest(f"{which} {message}", sqlstate="25006")
         if needs_locks:
-            refuse_locks_on_own_tables(self.bounds, self.user)
+            refuse_locks_on_system_tables(self.bounds, self.user)
         return needs_locks
 
     # -- reading
@@ -174,9 +184,9 @@ class OneShot:
         If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
         plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
         self.bounds = []
-        is_for_tools = any(each.is_described or each.is_qualified for each in self.request.statements)
+        needs_whole_catalog = any(each.is_described or each.is_qualified for each in self.request.statements)
         try:
-            if not is_for_tools or self._gateway.catalog.changed_at <= ts:  # such plans rely on the whole catalog
+            if not needs_whole_catalog or self._gateway.catalog.changed_at <= ts:
                 self.bounds = await plan()
         except StoreError as error:
             if error.info.retryable or self._gateway.catalog.changed_at <= ts:
@@ -196,16 +206,18 @@ class OneShot:
 
     async def _read(self, past: int) -> Reply:
         request, gateway, self.kind = self.request, self._gateway, "read"
-        wanted = Wanted(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
-        snapshot = Snapshot(gateway.reads, self.user, self._as_of, wanted)
+        staleness = (
+            StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
+        )
+        snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         try:
-            results = await Execution(gateway, snapshot, self.user, self._deadline, past).run(self.bounds)
+            results = await Executor(gateway, snapshot, self.user, self._deadline, past).run(self.bounds)
         except StoreError:
             self._refuse_older_schema(snapshot.ts)
             raise
         self._refuse_older_schema(snapshot.ts)
-        self._around.counts.add(activity.READ)
-        ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.heard, request.session_token)
+        self._host.counts.add(activity.READ)
+        ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
 
     def _refuse_older_schema(self, ts: int) -> None:
@@ -228,20 +240,20 @@ class OneShot:
             end = await (self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us))
             if isinstance(end, Committed):
                 return await self._reply(end)
-            if isinstance(end, Taken):
+            if isinstance(end, KeyConflict):
                 return end.bound
             if not isinstance(end, Aborted) or not self._may_retry(end.refusal):
                 raise await self._error(end)
             if end.refusal.cause == STALE:
                 raise StalePlan(end.refusal.version)
-            await self._date(self._deadline)
+            await self._assign_priority(self._deadline)
 
-    async def _run_statements(self, now_us: int) -> End:
+    async def _run_statements(self, now_us: int) -> AttemptOutcome:
         if not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
 
-        async def work(steps: Steps) -> None:
-            execution = Execution(self._gateway, steps, self.user, self._deadline)
+        async def work(steps: LockingAccess) -> None:
+            execution = Executor(self._gateway, steps, self.user, self._deadline)
             planned = partial(self._on_planned, steps.session.txn)
             results = await execution.in_steps(self.request.statements, now_us, planned, self.bounds)
             await execution.check(self.request.conditions, now_us)
@@ -249,12 +261,12 @@ class OneShot:
 
         return await self._attempt({}, work)
 
-    def _on_planned(self, txn: bytes, bounds: list[Bound]) -> None:
-        refuse_locks_on_own_tables(bounds, self.user)
+    def _on_planned(self, txn: bytes, bounds: list[BoundStatement]) -> None:
+        refuse_locks_on_system_tables(bounds, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
             self.bounds = self._gateway.statistics.current[txn] = bounds
 
-    async def _change_schema(self, now_us: int) -> End:
+    async def _change_schema(self, now_us: int) -> AttemptOutcome:
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
         change = await changer.plan()
         if not change.stages and not change.passes and not change.limited:
@@ -262,62 +274,74 @@ class OneShot:
         else:
             end = await self._attempt({}, partial(changer.run, change))
         if isinstance(end, Committed):
-            await changer.wait_until_known()
+            await changer.wait_for_catalog()
         else:
             changer.clean_up()
         return end
 
-    async def _attempt(self, parts: dict[str, list[Fragment]], work: Work | None) -> End:
-        """Runs the commit protocol once, under a new id (nodes/core/txn/attempt.py). The attempt sends `parts` to the
-        shards, or else lets `work` run its steps first."""
-        attempts, around = self._gateway.attempts, self._around
-        if not attempts.has_recent_timestamp() or (work is not None and not (self._age and ages.is_dated(self._age))):
-            await attempts.draw(self._deadline)
-        home, deadline = next(iter(parts)) if len(parts) == 1 else HOME, self._deadline
-        if self._keyed is not None:
-            home = ids.key_home(self._keyed.key, around.coordinators)
-            deadline = around.now + int((deadline - around.now) * KEYED_SHARE)
-        record = self._begin(home, list(parts))
+    async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
+        """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py). The attempt sends `parts`
+        to the shards, or else lets `work` run its steps first."""
+        attempts, host = self._gateway.attempts, self._host
+        if not attempts.has_recent_timestamp() or (
+            work is not None and not (self._priority and priorities.has_timestamp(self._priority))
+        ):
+            await attempts.fetch_timestamp(self._deadline)
+        commit_group, deadline = next(iter(parts)) if len(parts) == 1 else DEFAULT_COMMIT_GROUP, self._deadline
+        if self._idempotency_key is not None:
+            commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
+            deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
+        record = self._begin(commit_group, list(parts))
         txn = record.txn
         if work is None:
             record.add_locks(parts)
-            ended: Future[End] = Future()
+            ended: Future[AttemptOutcome] = Future()
             wait_ms = self.request.statements[0].lock_timeout_ms
             attempts.begin(
-                Attempt(txn, self._age, parts, deadline, around, self._on_votes, ended.resolve, lock_timeout_ms=wait_ms)
+                Attempt(
+                    txn, self._priority, parts, deadline, host, self._on_votes, ended.resolve, lock_timeout_ms=wait_ms
+                )
             )
             end = await ended
-            self._age = attempts.running.pop(txn).age
+            self._priority = attempts.running.pop(txn).priority
         else:
-            self._age = self._age if ages.is_dated(self._age) else ages.dated(attempts.heard, txn)
-            end = await attempt_in_steps(self._gateway, txn, self._age, home, record, deadline, work, self._on_votes)
+            self._priority = (
+                self._priority
+                if priorities.has_timestamp(self._priority)
+                else priorities.timestamp_priority(attempts.newest_ts, txn)
+            )
+            end = await attempt_in_steps(
+                self._gateway, txn, self._priority, commit_group, record, deadline, work, self._on_votes
+            )
         del self._gateway.statistics.current[txn]
         if self._checking is not None and not isinstance(end, Committed):
             self._checking.cancel(Unavailable("the attempt has ended"))  # its rows must not reach the next attempt
-        self._note(record, end)
+        self._record_outcome(record, end)
         return end
 
-    def _begin(self, home: str, shards: list[str]) -> Record:
-        """Mints the id of an attempt, and tells it to the client."""
+    def _begin(self, commit_group: str, shards: list[str]) -> AttemptRecord:
+        """Generates the id of an attempt, and tells it to the client."""
         if self._cancelled is not None:
             raise self._cancelled
-        self._txn = txn = self._gateway.attempts.mint(home, self.user)
+        self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
         self.id = ids.to_text(txn)
         self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == DDL else None
-        self._age = self._age or ages.undated(txn)
-        if self._on_named is not None:
-            self._on_named(self.id)
+        self._priority = self._priority or priorities.provisional_priority(txn)
+        if self._on_started is not None:
+            self._on_started(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.request.statements[0]
-        is_routine = self.bounds[0].kept == CANARY_TABLE or first.sql == MAKE_CANARY or first.gets_time
-        self._record = self._around.trace.begin(
+        is_routine = (
+            self.bounds[0].reserved_table == CANARY_TABLE or first.sql == CREATE_CANARY or first.appends_timestamp
+        )
+        self._record = self._host.trace.begin(
             txn, number, shards, self.request.statements, self._record, is_routine=is_routine
         )
         self._gateway.statistics.current[txn] = self.bounds
         return self._record
 
-    def _on_votes(self, rows: Rows, then: Callable[[Any], None]) -> None:
-        self._checking = Task(self._check(rows), then)
+    def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:
+        self._checking = Task(self._check(rows), callback)
 
     async def _check(self, rows: Rows) -> Refused | KeyBinding | None:
         """All shards have prepared. Returns a reason not to commit, or else what the commit binds to the key."""
@@ -327,38 +351,38 @@ class OneShot:
             if self._results is None:
                 self._results = await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
         except StoreError as error:
-            return Refused(self._txn, HOME, FAILED, error=error.info)
-        return None if self._keyed is None else self._keyed.binding(sorted(rows), self._results)
+            return Refused(self._txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
+        return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
 
-    def _note(self, record: Record, end: End) -> None:
-        """Records the end of an attempt for its trace, its fate and the counters."""
-        attempts, around = self._gateway.attempts, self._around
+    def _record_outcome(self, record: AttemptRecord, end: AttemptOutcome) -> None:
+        """Records the end of an attempt for its trace, its status and the counters."""
+        attempts, host = self._gateway.attempts, self._host
         if isinstance(end, Committed):
-            around.counts.add(activity.COMMITTED)
-            around.trace.end(record, COMMITTED, end.commit_ts)
+            host.counts.add(activity.COMMITTED)
+            host.trace.end(record, COMMITTED, end.commit_ts)
             if not end.commit_ts:
-                attempts.note_end(record.txn, COMMITTED, CHANGED_NOTHING)
+                attempts.remember_outcome(record.txn, COMMITTED, CHANGED_NOTHING)
         elif isinstance(end, Unknown):
-            around.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=end.why)
+            host.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=end.reason)
         else:
-            code, words, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
-            if not isinstance(end, Taken):
+            code, message, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
+            if not isinstance(end, KeyConflict):
                 error, cause = attempts.failure(end)
-                code, words = error.info.code, error.info.message
-            around.counts.abort(cause)
+                code, message = error.info.code, error.info.message
+            host.counts.abort(cause)
             self._gateway.statistics.aborted(self.bounds, self.user)
-            around.trace.end(record, ABORTED, code=code, cause=words)
-            attempts.note_end(record.txn, ABORTED, words)
+            host.trace.end(record, ABORTED, code=code, cause=message)
+            attempts.remember_outcome(record.txn, ABORTED, message)
 
     def _may_retry(self, refusal: Refused) -> bool:
         is_transient = refusal.cause in (STALE, WOUNDED, TOO_LATE, ENDED) and not is_fenced(refusal)
-        return is_transient and self._on_named is None and self._around.now < self._deadline
+        return is_transient and self._on_started is None and self._host.now < self._deadline
 
-    async def _date(self, deadline: int) -> None:
-        """Gives the request an age. Without one, a retry would lose to every transaction that began meanwhile."""
-        if not ages.is_dated(self._age):
-            await self._gateway.attempts.draw(deadline)
-            self._age = ages.dated(self._gateway.attempts.heard, self._txn)
+    async def _assign_priority(self, deadline: int) -> None:
+        """Gives the request a priority. Without one, a retry would lose to every transaction that began meanwhile."""
+        if not priorities.has_timestamp(self._priority):
+            await self._gateway.attempts.fetch_timestamp(deadline)
+            self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self._txn)
 
     # -- answering
 
@@ -374,28 +398,28 @@ class OneShot:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
         return reply
 
-    async def _error(self, end: Aborted | Unknown | Unsent) -> StoreError:
-        """Returns the error of the last attempt. A retryable one carries the age, if the oracle answers soon."""
+    async def _error(self, end: Aborted | Unknown | Unreachable) -> StoreError:
+        """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
         error = self._gateway.attempts.failure(end)[0]
         if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:
             error = self._cancelled
         error.info.transaction = error.info.transaction or self.id
         if error.info.retryable and error.info.outcome == DID_NOT_HAPPEN:
             try:
-                await self._date(min(self._deadline, self._around.now + DATE_TICKS))
+                await self._assign_priority(min(self._deadline, self._host.now + PRIORITY_WAIT_TICKS))
             except Unavailable:
                 return error
-            error.info.detail = {**error.info.detail, "age": self._age.hex()}
+            error.info.detail = {**error.info.detail, "age": self._priority.hex()}
         return error
 
-    async def _find_earlier(self, key: Keyed, failure: StoreError) -> KeyRecord:
+    async def _find_earlier(self, key: IdempotencyKey, failure: StoreError) -> KeyRecord:
         """This request failed, but an earlier one may have committed under its key. Raises `failure` if none has."""
         if failure.info.outcome != DID_NOT_HAPPEN:
             failure.info.transaction = key.text
             raise failure
-        answer: Future[KeyKnown] = Future()
-        self._gateway.inquiries.ask_key(
-            key.text, key.key, fence=False, since=0, deadline=self._deadline, then=answer.resolve
+        answer: Future[KeyStatusResponse] = Future()
+        self._gateway.rpc.lookup_key(
+            key.text, key.key, fence=False, since=0, deadline=self._deadline, callback=answer.resolve
         )
         known = await answer
         if known.record is None:
@@ -405,8 +429,8 @@ class OneShot:
 
     def _repeat(self, record: KeyRecord) -> Reply:
         """Answers with the outcome that the key already has."""
-        assert self._keyed is not None, "only a keyed request meets a record of its key"
-        answer = self._keyed.answer(record)
+        assert self._idempotency_key is not None, "only a keyed request meets a record of its key"
+        answer = self._idempotency_key.answer(record)
         if isinstance(answer, StoreError):
             raise answer
         answer.ts = max(answer.ts, self.request.session_token)

@@ -1,1 +1,1 @@
-"""Metrics: which there are, and how a node measures them. docs/metrics.md lists them all."""
+"""Metrics: which there are, and how a node measures them. docs/reference/metrics.md lists them all."""

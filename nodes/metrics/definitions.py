@@ -1,4 +1,4 @@
-"""Every metric of txstore, in one table. The nodes, the web server, the charts, the alerts and docs/metrics.md use it.
+"""Defines every metric once, for the nodes, the web server, the charts, the alerts and docs/reference/metrics.md.
 
 Names and units follow the conventions of Prometheus (https://prometheus.io/docs/practices/naming/): base units, and
 `_total` for counters. A sample that comes from a node has the label `node` beside the labels that are named here.
@@ -114,9 +114,9 @@ PROCESS = (
     Metric("txstore_network_received_bytes_total", COUNTER,
            help="Bytes received from other nodes and clients. It jumps while a store is copied."),
     Metric("txstore_helpers_busy", GAUGE,
-           help="Helper processes that run long statements now. At 8, further statements wait."),
+           help="Worker processes that run long statements now. At 8, further statements wait."),
     Metric("txstore_helper_tasks_waiting", GAUGE,
-           help="Long statements that wait for a helper process. Look for expensive statements if it stays above 0."),
+           help="Long statements that wait for a worker process. Look for expensive statements if it stays above 0."),
     Metric("txstore_sql_plans_total", COUNTER,
            help="Statement texts that were not in the plan cache. Use parameters if the rate is high."),
     Metric("txstore_sql_plans_cached", GAUGE,
@@ -137,7 +137,7 @@ PROCESS = (
            help="Always 1. The labels name the versions that run. Use them to follow an upgrade."),
 )
 
-AROUND = (
+WEB_SERVER = (
     Metric("txstore_node_up", GAUGE, labels=("node",), source=WEB, is_essential=True,
            help="1 if the node has answered the web server, 0 if not. At 0, read the node's log."),
     Metric("txstore_health_check_state", GAUGE, labels=("check", "subject"), source=WEB, is_essential=True,
@@ -203,7 +203,7 @@ SECTIONS = {
     "Replicas": REPLICAS,
     "Journal": JOURNAL,
     "Node processes": PROCESS,
-    "What the web server adds": AROUND,
+    "What the web server adds": WEB_SERVER,
     "Statements and tables in the last complete minute, from the web server": WORKLOAD,
 }
 METRICS = {metric.name: metric for section in SECTIONS.values() for metric in section}

@@ -3,7 +3,7 @@
 The port needs no credential, so its cost is bounded. The server of prometheus-client is not used, because it starts
 a thread for every connection and has no time limit.
 
-*Invariants*: the node's event loop collects samples at most once in FRESH_S. At most PATIENCE_S / PAUSE_S connections
+*Invariants*: the node's event loop collects samples at most once in CACHE_S. At most TIMEOUT_S / PAUSE_S connections
 are open.
 """
 
@@ -19,15 +19,15 @@ from contextlib import closing, suppress
 from nodes.metrics.exposition import CONTENT_TYPE, text_of
 from txstore.protocol.samples import Sample
 
-FRESH_S = 1.0
+CACHE_S = 1.0
 PAUSE_S = 0.02  # between two accepted connections
-PATIENCE_S = 3.0  # for a request and its answer
+TIMEOUT_S = 3.0  # for a request and its answer
 REQUEST_BYTES = 8 << 10
 
 log = logging.getLogger("txstore.node")
 
 
-class Endpoint:
+class MetricsEndpoint:
     """Calls `collect` on `node_loop`. A node whose loop hangs therefore fails its scrapes."""
 
     def __init__(self, collect: Callable[[], list[Sample]], node_loop: asyncio.AbstractEventLoop) -> None:
@@ -57,7 +57,7 @@ class Endpoint:
 
     async def _answer(self, accepted: socket.socket) -> None:
         with closing(accepted), suppress(OSError):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 status, body = "404 Not Found", b"This port answers only GET /metrics.\n"
                 if (await _read_request(accepted)).startswith((b"GET /metrics ", b"GET /metrics?")):
                     status, body = "200 OK", await self._recent_text()
@@ -67,7 +67,7 @@ class Endpoint:
     async def _recent_text(self) -> bytes:
         now = asyncio.get_running_loop().time()
         if self._text is None or (self._text.done() and now >= self._stale_at):
-            self._text, self._stale_at = asyncio.create_task(self._new_text()), now + FRESH_S
+            self._text, self._stale_at = asyncio.create_task(self._new_text()), now + CACHE_S
         return await asyncio.shield(self._text)
 
     async def _new_text(self) -> bytes:

@@ -1,7 +1,7 @@
 """Runs one TCP connection of a node, dialled or accepted: the handshake, then messages in and batches of frames out.
 
-Its `Owner` decides who may connect and receives the messages. Bad input from the other end never crashes the node: the
-connection is closed, with one line in the log.
+Its `ConnectionOwner` decides who may connect and receives the messages. Bad input from the other end never crashes the
+node: the connection is closed, with one line in the log.
 
 *Invariants*: until the handshake is done, only handshake frames of limited size are read. No message is delivered after
 `close` or a refusal. A connection is closed when its send buffer exceeds a limit, so a slow reader cannot block the
@@ -14,48 +14,70 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
-from nodes.network.throttled_log import ThrottledLog
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.frames import (
     LENGTH_BYTES,
     MAX_HANDSHAKE_BYTES,
     MAX_NODE_BYTES,
+    FrameDecoder,
     FrameError,
-    Splitter,
     encode_frame,
 )
-from txstore.protocol.handshake import NODE, Full, Handshake, Hello, encode_refusal
+from txstore.protocol.handshake import NODE, Handshake, PeerInfo, TooManyConnections, encode_refusal
 from txstore.protocol.ids import node_name
 
+MAX_LOG_LINES, LOG_PERIOD_S = 20, 10.0
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 
 
+class ThrottledLog:
+    """Limits the log lines that clients can cause, and later logs how many were suppressed."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._began_at = -LOG_PERIOD_S
+        self._logged = self._suppressed = 0
+
+    def warn(self, message: str) -> None:
+        now = time.monotonic()
+        if now - self._began_at >= LOG_PERIOD_S:
+            if self._suppressed:
+                self._log.warning("%d more connections were closed for such reasons", self._suppressed)
+            self._began_at, self._logged, self._suppressed = now, 0, 0
+        if self._logged < MAX_LOG_LINES:
+            self._logged += 1
+            self._log.warning("%s", message)
+        else:
+            self._suppressed += 1
+
+
 @dataclass(frozen=True, slots=True)
-class Limits:
+class ConnectionLimits:
     """These limits apply to all connections of a transport."""
 
     connect_s: float = 2.0
     handshake_s: float = 3.0
     closing_s: float = 2.0  # after a close, the other end has this long to read the remaining data
-    retry_first_s: float = 0.05
-    retry_most_s: float = 1.0
+    retry_min_s: float = 0.05
+    retry_max_s: float = 1.0
     # A node redials when data stays unacknowledged this long. TCP's own retries may take minutes after a partition.
     unacknowledged_s: float = 5.0
     buffer_bytes: int = 2 * MAX_NODE_BYTES  # unsent data per connection; several shards may answer at once
-    strangers: int = 64  # accepted connections that have not proved a credential
+    unauthenticated: int = 64  # accepted connections that have not proved a credential
     clients: int = 1_000  # authenticated connections that do not come from nodes
 
 
-class Owner(ABC):
+class ConnectionOwner(ABC):
     """Receives the callbacks of connections, always on the event loop."""
 
-    limits: Limits
+    limits: ConnectionLimits
     log: logging.Logger
     refusals: ThrottledLog
     sent_bytes: int
@@ -69,7 +91,7 @@ class Owner(ABC):
         """Reports a new connection. `on_ended` will follow."""
 
     @abstractmethod
-    def why_refused(self, connection: Connection, peer: Hello) -> str:
+    def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
         """Returns why an authenticated peer is refused, or "". Raises Full if the peer should try again later."""
 
     @abstractmethod
@@ -95,7 +117,7 @@ class Connection(asyncio.Protocol):
         "_is_closed",
         "_output",
         "_owner",
-        "_splitter",
+        "_frame_decoder",
         "_timer",
         "_transport",
         "ended",
@@ -103,13 +125,13 @@ class Connection(asyncio.Protocol):
         "peer",
     )
 
-    def __init__(self, owner: Owner, expected: int = 0) -> None:
+    def __init__(self, owner: ConnectionOwner, expected: int = 0) -> None:
         self.expected = expected
-        self.peer: Hello | None = None
+        self.peer: PeerInfo | None = None
         self.ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True: it had been established
         self._owner = owner
         self._handshake = owner.begin_handshake(is_dialler=expected > 0)
-        self._splitter = Splitter(MAX_HANDSHAKE_BYTES)
+        self._frame_decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._decode: Callable[[bytes], object] | None = None
         self._deliver: Callable[[Any], None] | None = None
         self._output: list[bytes] = []
@@ -139,7 +161,7 @@ class Connection(asyncio.Protocol):
     # -- for the owner
     def deliver_to(self, decode: Callable[[bytes], object], deliver: Callable[[Any], None], limit: int) -> None:
         """Starts to decode and deliver frames of up to `limit` bytes."""
-        self._decode, self._deliver, self._splitter.limit = decode, deliver, limit
+        self._decode, self._deliver, self._frame_decoder.limit = decode, deliver, limit
 
     def flush(self) -> None:
         """Sends all queued messages in one write."""
@@ -206,7 +228,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._owner.received_bytes += len(data)
-        bodies = self._splitter.feed(data)
+        bodies = self._frame_decoder.feed(data)
         while not self._is_closed:
             try:
                 body = next(bodies, None)
@@ -214,12 +236,12 @@ class Connection(asyncio.Protocol):
                     return
                 message = self._read(body)
             except Exception as error:  # any error while decoding is the sender's fault
-                self.refuse(str(error) or type(error).__name__, isinstance(error, Full))
+                self.refuse(str(error) or type(error).__name__, isinstance(error, TooManyConnections))
                 return
             if self._deliver is not None:
                 self._deliver(message)
             elif self._handshake.is_done:
-                self._enter()
+                self._establish()
 
     def connection_lost(self, error: Exception | None) -> None:
         if not self._is_closed and self.peer is not None and (error or self.peer.role == NODE):
@@ -235,30 +257,30 @@ class Connection(asyncio.Protocol):
     def _read(self, body: bytes) -> object | None:
         """Decodes a frame, or feeds it to the handshake and returns None. It never calls the driver."""
         if self._decode is None:
-            self._shake_hands(body)
+            self._continue_handshake(body)
             return None
         return self._decode(body)
 
-    def _shake_hands(self, body: bytes) -> None:
+    def _continue_handshake(self, body: bytes) -> None:
         assert self._transport is not None, "data comes after the connection was made"
         answers = self._handshake.receive(body)
         peer = self._handshake.peer if self._handshake.is_done else None
-        if peer is not None and (reason := self._owner.why_refused(self, peer)):
+        if peer is not None and (reason := self._owner.refusal_reason(self, peer)):
             raise AuthenticationFailed(reason)
         if self._handshake.wrong_role:
             self._owner.refusals.warn(f"connection with {self.name} refused: {self._handshake.wrong_role}")
         for answer in answers:
             self._transport.write(encode_frame(answer))
         if self._handshake.wrong_role:
-            self._turn_away(self._transport)
+            self._reject(self._transport)
 
-    def _turn_away(self, transport: asyncio.Transport) -> None:
+    def _reject(self, transport: asyncio.Transport) -> None:
         """Half-closes after a refusal. After a full close, more data would cause a reset that may lose the reason."""
         self._is_closed = True
         transport.write_eof()
         self._close_after(self._owner.limits.closing_s, transport.abort)
 
-    def _enter(self) -> None:
+    def _establish(self) -> None:
         self._stop_timer()
         self.peer = self._handshake.peer
         self._owner.on_established(self)

@@ -3,9 +3,9 @@
 The journal, the stores and other nodes all need descriptors. The system gives each new socket the lowest free number,
 so that number shows how many are in use.
 
-*Invariants*: `FOR_FILES` descriptors always stay free, and `FOR_NODES` more are never given to clients. At most
-`most_strangers` connections are unauthenticated; a new one displaces the oldest. A genuine handshake takes
-milliseconds, so it succeeds however many strangers wait.
+*Invariants*: `RESERVED_FOR_FILES` descriptors always stay free, and `RESERVED_FOR_NODES` more are never given to
+clients. At most `max_unauthenticated` connections are unauthenticated; a new one displaces the oldest. A genuine
+handshake takes milliseconds, so it succeeds however many unauthenticated clients wait.
 *Left out*: limits per user. Nodes authenticate programs, and only the web server authenticates users.
 """
 
@@ -22,14 +22,14 @@ from collections.abc import Callable
 from nodes.network.connection import Connection
 
 BACKLOG = 1024
-AT_ONCE = 32  # the most connections accepted in one turn of the loop
-FOR_FILES, FOR_NODES = 48, 24
+ACCEPT_BATCH = 32  # the most connections accepted in one turn of the loop
+RESERVED_FOR_FILES, RESERVED_FOR_NODES = 48, 24
 PAUSE_S = 0.1
 LOG_EVERY_S = 10.0
-_NONE_LEFT = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
-def allow_most_descriptors() -> None:
+def raise_descriptor_limit() -> None:
     """Raises this process's soft limit to its hard limit."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -44,14 +44,14 @@ def descriptors_left(lowest_free: int) -> int:
 class Listener:
     """`make()` creates the protocol object of each connection. All calls run on the loop."""
 
-    def __init__(self, make: Callable[[], Connection], most_strangers: int, log: logging.Logger) -> None:
+    def __init__(self, make: Callable[[], Connection], max_unauthenticated: int, log: logging.Logger) -> None:
         self._make = make
-        self._most_strangers = most_strangers
+        self._max_unauthenticated = max_unauthenticated
         self._log = log
-        self._strangers: dict[Connection, None] = {}  # the oldest first
+        self._unauthenticated: dict[Connection, None] = {}  # the oldest first
         self._listening: list[socket.socket] = []
-        self._entering: set[asyncio.Task[object]] = set()
-        self._turned_away = 0
+        self._admitting: set[asyncio.Task[object]] = set()
+        self._rejected = 0
         self._logged_at = -LOG_EVERY_S
 
     def open(self, host: str, port: int) -> None:
@@ -76,44 +76,44 @@ class Listener:
 
     # -- unauthenticated connections
 
-    def add_stranger(self, connection: Connection) -> None:
-        """Tracks a new connection, and drops the oldest stranger if there are too many."""
-        self._strangers[connection] = None
-        if len(self._strangers) > self._most_strangers:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
+    def add_unauthenticated(self, connection: Connection) -> None:
+        """Tracks a new connection, and drops the oldest unauthenticated one if there are too many."""
+        self._unauthenticated[connection] = None
+        if len(self._unauthenticated) > self._max_unauthenticated:
+            oldest = next(iter(self._unauthenticated))
+            del self._unauthenticated[oldest]
             oldest.drop()
             self._log_refusal()
 
-    def remove_stranger(self, connection: Connection) -> None:
+    def remove_unauthenticated(self, connection: Connection) -> None:
         """Stops tracking a connection that has authenticated or closed."""
-        self._strangers.pop(connection, None)
+        self._unauthenticated.pop(connection, None)
 
     # -- accepting
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(AT_ONCE):
+        for _ in range(ACCEPT_BATCH):
             try:
                 accepted, _ = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                if error.errno not in _NONE_LEFT:
+                if error.errno not in _EXHAUSTED:
                     raise
                 self._pause(listening)
                 return
-            if descriptors_left(accepted.fileno()) <= FOR_FILES:
+            if descriptors_left(accepted.fileno()) <= RESERVED_FOR_FILES:
                 accepted.close()
                 self._log_refusal()
             else:
-                self._let_in(accepted)
+                self._admit(accepted)
 
-    def _let_in(self, accepted: socket.socket) -> None:
+    def _admit(self, accepted: socket.socket) -> None:
         accepted.setblocking(False)
         loop = asyncio.get_running_loop()
         task = loop.create_task(loop.connect_accepted_socket(self._make, accepted))
-        self._entering.add(task)
-        task.add_done_callback(self._entering.discard)
+        self._admitting.add(task)
+        task.add_done_callback(self._admitting.discard)
 
     def _pause(self, listening: socket.socket) -> None:
         """Stops accepting briefly when the system has no descriptors left. Otherwise the loop would spin."""
@@ -127,8 +127,9 @@ class Listener:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _log_refusal(self) -> None:
-        """Counts a refused connection. It logs only now and then, so that strangers cannot fill the log."""
-        self._turned_away += 1
+        """Counts a refused connection. It logs only now and then, so that unauthenticated clients cannot fill the
+        log."""
+        self._rejected += 1
         if time.monotonic() - self._logged_at >= LOG_EVERY_S:
-            self._log.warning("%d connections turned away: too many wait for their handshake", self._turned_away)
-            self._logged_at, self._turned_away = time.monotonic(), 0
+            self._log.warning("%d connections turned away: too many wait for their handshake", self._rejected)
+            self._logged_at, self._rejected = time.monotonic(), 0

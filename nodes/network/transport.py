@@ -6,8 +6,8 @@ nodes never have to agree on one connection. Peers and clients share a port and 
 *Invariants*:
 - A peer's messages come only from its newest connection, in order and at most once. During a credential rotation, the
   last messages of the previous connection may be interleaved with them.
-- Each connection gets one write per turn of the loop, clients before peers. So an attempt's id (`Named`) leaves for the
-  client before any peer can act on the attempt.
+- Each connection gets one write per turn of the loop, clients before peers. So an attempt's id (`AttemptStarted`)
+  leaves for the client before any peer can act on the attempt.
 - `on_peer_lost` is called once per outage, although both connections usually break.
 - A peer's identity is authenticated. The node, not the transport, checks its incarnation (`incarnations`).
 *Left out*: reliable delivery. A message to a disconnected peer is dropped, and the state machines retransmit.
@@ -24,32 +24,31 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes.network.connection import Connection, Limits, Owner, refuse_all
-from nodes.network.listener import FOR_FILES, FOR_NODES, Listener, descriptors_left
-from nodes.network.throttled_log import ThrottledLog
-from txstore.protocol.capabilities import Fields, Vocabulary
-from txstore.protocol.credentials import NODE, Secrets, lines_of
+from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
+from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
+from txstore.protocol.capabilities import Capabilities, FieldCounts
+from txstore.protocol.credentials import NODE, Secrets, parse_secrets
 from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_NODE_BYTES
 from txstore.protocol.handshake import (
     NONCE_BYTES,
-    Full,
     Handshake,
-    Hello,
-    Refused,
-    Removed,
-    decode_last_words,
+    HandshakeRefused,
+    MemberRemoved,
+    PeerInfo,
+    TooManyConnections,
+    decode_close_reason,
     encode_removed,
 )
 from txstore.protocol.ids import node_name
 
-__all__ = ["Connection", "Limits", "Transport"]
+__all__ = ["Connection", "ConnectionLimits", "Transport"]
 
 Address = tuple[str, int]
-LAST_WORDS_BYTES = 1 << 10
-LOOK_EVERY_S = 2.0
+MAX_CLOSE_MESSAGE_BYTES = 1 << 10
+CREDENTIAL_CHECK_S = 2.0
 
 
-class Transport(Owner):
+class Transport(ConnectionOwner):
     """All calls and handlers run on the loop that ran `start`. Handlers are called directly while reading.
 
     `addresses` has the initially known nodes, and may include this one. Any node with the credential may connect,
@@ -77,21 +76,21 @@ class Transport(Owner):
         on_client_lost: Callable[[Connection], None],
         log: logging.Logger,
         decode_client: Callable[[bytes], Any] | None = None,
-        vocabulary: Vocabulary | None = None,
-        limits: Limits | None = None,
+        capabilities: Capabilities | None = None,
+        limits: ConnectionLimits | None = None,
         rng: random.Random | None = None,
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
-        self.limits = limits or Limits()
+        self.limits = limits or ConnectionLimits()
         self.log, self.refusals = log, ThrottledLog(log)
         self.incarnations: dict[int, bytes] = {}  # from each peer's newest connection
         self.gone: set[int] = set()
         self.on_removed: Callable[[], None] = lambda: None
         self.sent_bytes = self.received_bytes = 0
         self._node, self._listen = node, listen
-        self.other_versions: dict[int, Fields] = {}  # the vocabulary of each peer where it differs from ours
+        self.other_versions: dict[int, FieldCounts] = {}  # the capabilities of each peer where it differs from ours
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
-        self._secrets, self._vocabulary = secrets, vocabulary
+        self._secrets, self._capabilities = secrets, capabilities
         self._cluster_id, self._incarnation = cluster_id, incarnation
         self._decode, self._decode_client = decode, decode_client or decode
         self._on_peer_message = on_peer_message
@@ -107,7 +106,7 @@ class Transport(Owner):
         self._clients_to_flush: list[Connection] = []
         self._peers_to_flush: list[Connection] = []
         self._is_flush_due = self._is_started = self._is_stopped = False
-        self._listener, self.clients = Listener(partial(Connection, self), self.limits.strangers, log), 0
+        self._listener, self.clients = Listener(partial(Connection, self), self.limits.unauthenticated, log), 0
         self._retry_now: dict[int, asyncio.Event] = {}
         self._diallers: dict[int, asyncio.Task[None]] = {}
 
@@ -116,7 +115,7 @@ class Transport(Owner):
         loop = asyncio.get_running_loop()
         self._listener.open(*self._listen)
         self._is_started = True
-        self._look_at_credentials()
+        self._check_credentials()
         self._retry_now = {peer: asyncio.Event() for peer in self._addresses}
         self._diallers = {peer: loop.create_task(self._keep_dialling(peer)) for peer in self._addresses}
 
@@ -124,7 +123,7 @@ class Transport(Owner):
         """Sends the queued messages and closes all connections. No handler is called afterwards."""
         self.flush()
         self._is_stopped = True
-        self._looking.cancel()
+        self._credential_timer.cancel()
         self._listener.close()
         connections = list(self._connections)
         for connection in connections:
@@ -161,7 +160,7 @@ class Transport(Owner):
         for connection in peers:
             connection.flush()
 
-    def know(self, peer: int, address: Address) -> None:
+    def add_peer(self, peer: int, address: Address) -> None:
         """Adds a node to dial, or updates its address."""
         if peer == self._node or self._addresses.get(peer) == address:
             return
@@ -172,7 +171,7 @@ class Transport(Owner):
             self._retry_now[peer] = asyncio.Event()
             self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
 
-    def forget(self, peer: int) -> None:
+    def remove_peer(self, peer: int) -> None:
         """Stops dialling a removed node and accepting its messages."""
         self.gone.add(peer)
         if self._addresses.pop(peer, None) is not None and peer in self._diallers:
@@ -193,7 +192,7 @@ class Transport(Owner):
     # -- callbacks of connections
     def begin_handshake(self, is_dialler: bool) -> Handshake:
         nonce = self._entropy(NONCE_BYTES)
-        mine = Hello(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._vocabulary)
+        mine = PeerInfo(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._capabilities)
         secrets = self._secrets()
         return Handshake(secrets[NODE] if is_dialler else secrets, mine, is_dialler)
 
@@ -202,9 +201,9 @@ class Transport(Owner):
         if self._is_stopped:
             connection.close()
         elif not connection.expected:
-            self._listener.add_stranger(connection)
+            self._listener.add_unauthenticated(connection)
 
-    def why_refused(self, connection: Connection, peer: Hello) -> str:
+    def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
         if peer.role != NODE:
             self._refuse_if_full(connection)
             return ""
@@ -218,12 +217,16 @@ class Transport(Owner):
 
     def _refuse_if_full(self, connection: Connection) -> None:
         if self.clients >= self.limits.clients:
-            raise Full(f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit")
-        if descriptors_left(connection.descriptor) <= FOR_FILES + FOR_NODES:
-            raise Full(f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes")
+            raise TooManyConnections(
+                f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
+            )
+        if descriptors_left(connection.descriptor) <= RESERVED_FOR_FILES + RESERVED_FOR_NODES:
+            raise TooManyConnections(
+                f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes"
+            )
 
     def on_established(self, connection: Connection) -> None:
-        self._listener.remove_stranger(connection)
+        self._listener.remove_unauthenticated(connection)
         peer = connection.peer
         assert peer is not None, "an established connection has a peer"
         if peer.role != NODE:
@@ -231,8 +234,8 @@ class Transport(Owner):
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
         elif connection.expected:
             self.other_versions.pop(peer.node, None)
-            if peer.vocabulary is not None and peer.vocabulary != self._vocabulary:
-                self.other_versions[peer.node] = peer.vocabulary.from_nodes
+            if peer.capabilities is not None and peer.capabilities != self._capabilities:
+                self.other_versions[peer.node] = peer.capabilities.from_nodes
             self._on_dialled(connection, peer.node)
         else:
             self._on_accepted(connection, peer.node)
@@ -240,7 +243,7 @@ class Transport(Owner):
     def on_ended(self, connection: Connection, was_established: bool) -> None:
         del self._connections[connection]
         self._outdated.discard(connection)
-        self._listener.remove_stranger(connection)
+        self._listener.remove_unauthenticated(connection)
         if was_established and connection.peer is not None and connection.peer.role != NODE:
             self.clients -= 1
         if self._is_stopped or not was_established or connection.peer is None:
@@ -262,10 +265,10 @@ class Transport(Owner):
             asyncio.get_running_loop().call_soon(self.flush)
 
     # -- credential rotation
-    def _look_at_credentials(self) -> None:
+    def _check_credentials(self) -> None:
         """Closes connections whose secret was revoked, and redials those that still use the previous secret."""
-        self._looking = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_at_credentials)
-        accepted = {role: lines_of(text) for role, text in self._secrets().items()}
+        self._credential_timer = asyncio.get_running_loop().call_later(CREDENTIAL_CHECK_S, self._check_credentials)
+        accepted = {role: parse_secrets(text) for role, text in self._secrets().items()}
         for connection in list(self._connections):
             if connection.role and connection.secret not in accepted[connection.role]:
                 connection.refuse("its credential has ended")
@@ -277,7 +280,7 @@ class Transport(Owner):
 
     # -- peers
     def _on_dialled(self, connection: Connection, peer: int) -> None:
-        connection.deliver_to(decode_last_words, partial(self._on_last_words, connection), LAST_WORDS_BYTES)
+        connection.deliver_to(decode_close_reason, partial(self._on_close_reason, connection), MAX_CLOSE_MESSAGE_BYTES)
         former = self._outgoing.get(peer)
         self._outgoing[peer] = connection
         if former is not None:  # an outdated one
@@ -293,9 +296,9 @@ class Transport(Owner):
         connection.flush()
         connection.close()
 
-    def _on_last_words(self, connection: Connection, words: Removed | Refused) -> None:
-        if isinstance(words, Refused):
-            connection.refuse(f"it refused this node: {words.reason}")
+    def _on_close_reason(self, connection: Connection, message: MemberRemoved | HandshakeRefused) -> None:
+        if isinstance(message, HandshakeRefused):
+            connection.refuse(f"it refused this node: {message.reason}")
         else:
             self.on_removed()
 
@@ -321,11 +324,11 @@ class Transport(Owner):
     # -- dialling
     async def _keep_dialling(self, peer: int) -> None:
         """Keeps a connection to the peer until `stop`, and redials with backoff."""
-        delay_s = self.limits.retry_first_s
+        delay_s = self.limits.retry_min_s
         while not self._is_stopped and peer in self._addresses:
             self._retry_now[peer].clear()
             was_established = await self._dial(peer)
-            delay_s = self.limits.retry_first_s if was_established else min(delay_s * 2, self.limits.retry_most_s)
+            delay_s = self.limits.retry_min_s if was_established else min(delay_s * 2, self.limits.retry_max_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1)):
                     await self._retry_now[peer].wait()

@@ -1,4 +1,4 @@
-"""Connects to the private PostgreSQL, and turns its errors into ours.
+"""Connects to the embedded PostgreSQL, and turns its errors into ours.
 
 Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
 which outlives it and serves the next one.
@@ -8,25 +8,34 @@ from __future__ import annotations
 
 import fcntl
 import itertools
-import mmap
 import re
 import select
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import IO
 
+import psutil
 import psycopg
 from psycopg import pq
 from psycopg.pq import DiagnosticField, ExecStatus
 
-from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge, Unavailable, shortened
+from txstore.errors import (
+    BadRequest,
+    ConstraintViolation,
+    NotSupported,
+    StoreError,
+    TooLarge,
+    Unavailable,
+    truncate_message,
+)
 
-CONNECT_S, AGAIN_S = 60.0, 0.01
-ROWS_AT_ONCE = 100
+CONNECT_S, RETRY_S = 60.0, 0.01
+CHUNK_ROWS = 100
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
-MAX_KEPT_BYTES = 200 << 20
+MAX_BACKEND_BYTES = 200 << 20
 
 Result = pq.abc.PGresult
 Cells = list[list[bytes | None]]
@@ -46,26 +55,30 @@ _DETAILS = {
 }
 
 
-class Lost(Unavailable):
+_process = lru_cache(maxsize=1)(psutil.Process)  # creating one costs more than reading its memory
+
+
+class PostgresLost(Unavailable):
     """The connection has ended. Nothing that ran on it had any effect, so the work can be repeated."""
 
 
-class Connection:
-    """Talks to the server whose socket is in `home`, and waits for it if it is starting. Raises Lost, here and in every
-    method. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is given."""
+class PostgresConnection:
+    """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises Lost, here and in
+    every method. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is
+    given."""
 
-    def __init__(self, home: Path, database: str = "") -> None:
+    def __init__(self, socket_dir: Path, database: str = "") -> None:
         self.trees: list[str] = []
         until = time.monotonic() + CONNECT_S
         while True:
             try:
-                self._slot, self._connection = _open(home, database)
+                self._slot, self._connection = _open(socket_dir, database)
                 break
             except OSError as error:
                 if time.monotonic() > until:
-                    words = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
-                    raise Lost(words) from error
-                select.select([], [], [], AGAIN_S)  # time.sleep fails under libfaketime
+                    message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
+                    raise PostgresLost(message) from error
+                select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
         self._connection.notice_handler = self._on_notice
         self.pid = self._connection.backend_pid
 
@@ -97,11 +110,11 @@ class Connection:
         self._begin(self._connection.send_describe_prepared, b"")
         return list(self._results())[-1]
 
-    def execute(self, sql: str, params: Sequence[str | None] = (), most_bytes: int = 0) -> tuple[Cells, int]:
-        """Runs a client's statement, and returns its rows and its row count. Raises TooLarge beyond `most_bytes`."""
+    def execute(self, sql: str, params: Sequence[str | None] = (), max_bytes: int = 0) -> tuple[Cells, int]:
+        """Runs a client's statement, and returns its rows and its row count. Raises TooLarge beyond `max_bytes`."""
         values = [None if value is None else value.encode() for value in params]
         self._begin(self._connection.send_query_params, sql.encode(), values)
-        self._connection.set_chunked_rows_mode(ROWS_AT_ONCE)
+        self._connection.set_chunked_rows_mode(CHUNK_ROWS)
         rows: Cells = []
         size = count = 0
         with suppress(MemoryError):
@@ -110,12 +123,12 @@ class Connection:
                 rows += some
                 size += sum([len(cell or b"") + 8 for row in some for cell in row]) + 4 * len(some)
                 count = max(result.command_tuples or 0, len(rows))
-                if 0 < most_bytes < size:
+                if 0 < max_bytes < size:
                     break
             else:
                 return rows, count
         self._connection.finish()  # this stops the statement
-        raise TooLarge(f"a result has at most {most_bytes} bytes: ask for less at once")
+        raise TooLarge(f"a result has at most {max_bytes} bytes: ask for less at once")
 
     @property
     def is_open(self) -> bool:
@@ -126,10 +139,9 @@ class Connection:
         """Returns whether the server's process keeps much memory. Some of its caches never shrink, such as that of
         time zones, so one user could leave nothing for the next."""
         try:
-            pages = int(Path(f"/proc/{self.pid}/statm").read_bytes().split()[5])
-        except OSError:
+            return bool(_process(self.pid).memory_info().data > MAX_BACKEND_BYTES)
+        except (OSError, psutil.Error):
             return False
-        return pages * mmap.PAGESIZE > MAX_KEPT_BYTES
 
     def _begin(self, send: object, *arguments: object) -> None:
         try:
@@ -163,13 +175,13 @@ def cells(result: Result) -> Cells:
     return [[get(row, column) for column in columns] for row in range(result.ntuples)]
 
 
-def string(text: str) -> str:
+def quote_literal(text: str) -> str:
     """Returns PostgreSQL's literal for a text."""
     return "'" + text.replace("'", "''") + "'"
 
 
-def _lost() -> Lost:
-    return Lost("this node's private PostgreSQL has ended during the statement; nothing happened")
+def _lost() -> PostgresLost:
+    return PostgresLost("this node's private PostgreSQL has ended during the statement; nothing happened")
 
 
 def _error_of(result: Result) -> StoreError:
@@ -177,7 +189,7 @@ def _error_of(result: Result) -> StoreError:
         return (result.error_field(name) or b"").decode(errors="replace")
 
     sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
-    detail: dict[str, object] = {name: shortened(field(code)) for name, code in _DETAILS.items() if field(code)}
+    detail: dict[str, object] = {name: truncate_message(field(code)) for name, code in _DETAILS.items() if field(code)}
     if position := field(DiagnosticField.STATEMENT_POSITION):
         detail["position"] = int(position)
     if message.endswith(": File too large") and sqlstate == "XX000":
@@ -185,7 +197,7 @@ def _error_of(result: Result) -> StoreError:
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
         return NotSupported(
             f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"
-            " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/sql.md"
+            " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/reference/sql.md"
         )
     if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
         return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
@@ -196,17 +208,17 @@ def _error_of(result: Result) -> StoreError:
     if sqlstate == "53100":
         return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
     if sqlstate[:2] in ("57", "58", ""):
-        return Lost(f"this node's private PostgreSQL failed ({message}); nothing happened")
+        return PostgresLost(f"this node's private PostgreSQL failed ({message}); nothing happened")
     return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
 
 
-def _open(home: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
+def _open(socket_dir: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
     """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
-    for slot, database in [_slot(home, wanted)] if wanted else _free_slots(home):
-        connection = _connect(home, "txstore", database)
+    for slot, database in [_slot(socket_dir, wanted)] if wanted else _free_slots(socket_dir):
+        connection = _connect(socket_dir, "txstore", database)
         if b"does not exist" in connection.error_message:
-            _create(home, database)
-            connection = _connect(home, "txstore", database)
+            _create(socket_dir, database)
+            connection = _connect(socket_dir, "txstore", database)
         claimed = _claim(connection)
         if claimed:
             slot.truncate(1)  # `shrink_abandoned` looks for this mark
@@ -219,19 +231,19 @@ def _open(home: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
     raise ConnectionError(f"an earlier session still uses the database {wanted}")
 
 
-def shrink_abandoned(home: Path) -> None:
-    """Frees the disk space in databases that helpers have left, because one may have been killed while it was writing.
+def shrink_abandoned(socket_dir: Path) -> None:
+    """Frees the disk space in databases that workers have left, because one may have been killed while it was writing.
     A database that cannot be reached yet keeps its mark for the next call."""
-    for path in home.glob("mirror*"):
+    for path in socket_dir.glob("mirror*"):
         with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
             if slot.tell():
                 fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                if _shrink(home, path.name):
+                if _shrink(socket_dir, path.name):
                     slot.truncate(0)
 
 
-def _shrink(home: Path, database: str) -> bool:
-    connection = _connect(home, "txstore", database, "connect_timeout=2")
+def _shrink(socket_dir: Path, database: str) -> bool:
+    connection = _connect(socket_dir, "txstore", database, "connect_timeout=2")
     try:
         if not _claim(connection):
             return b"does not exist" in connection.error_message  # the server has started again
@@ -252,21 +264,21 @@ def _is_open(connection: pq.abc.PGconn) -> bool:
     return connection.status == pq.ConnStatus.OK
 
 
-def _connect(home: Path, user: str, database: str, more: str = "") -> pq.abc.PGconn:
+def _connect(socket_dir: Path, user: str, database: str, more: str = "") -> pq.abc.PGconn:
     settings = "client_encoding=UTF8 options='' port=5432 sslmode=disable gssencmode=disable"  # whatever PG* says
-    return pq.PGconn.connect(f"host='{home}' user={user} dbname={database} {settings} {more}".encode())
+    return pq.PGconn.connect(f"host='{socket_dir}' user={user} dbname={database} {settings} {more}".encode())
 
 
-def _slot(home: Path, database: str) -> tuple[IO[str], str]:
-    slot = (home / database).open("w")
+def _slot(socket_dir: Path, database: str) -> tuple[IO[str], str]:
+    slot = (socket_dir / database).open("w")
     fcntl.flock(slot, fcntl.LOCK_EX)
     return slot, database
 
 
-def _free_slots(home: Path) -> Iterator[tuple[IO[str], str]]:
+def _free_slots(socket_dir: Path) -> Iterator[tuple[IO[str], str]]:
     """Yields locked files, each with the name of the database that belongs to it."""
     for number in itertools.count():
-        slot = (home / f"mirror{number}").open("a")
+        slot = (socket_dir / f"mirror{number}").open("a")
         try:
             fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -275,11 +287,11 @@ def _free_slots(home: Path) -> Iterator[tuple[IO[str], str]]:
             yield slot, f"mirror{number}"
 
 
-def _create(home: Path, database: str) -> None:
+def _create(socket_dir: Path, database: str) -> None:
     """Tries to copy the template. Nobody else may be connected to it meanwhile."""
-    with (home / "template").open("w") as lock:
+    with (socket_dir / "template").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        connection = _connect(home, "postgres", "template1")
+        connection = _connect(socket_dir, "postgres", "template1")
         with suppress(psycopg.OperationalError):
             connection.exec_(f"CREATE DATABASE {database} STRATEGY file_copy".encode())
         connection.finish()

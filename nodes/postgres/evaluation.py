@@ -14,73 +14,73 @@ import msgspec
 import xxhash
 
 from nodes.core.engine import Evaluator
-from nodes.core.txn.evaluated import MAX_BYTES
-from nodes.postgres import filling
-from nodes.postgres.connection import Cells, Lost, Result, string
-from nodes.postgres.damage import report_damage
-from nodes.postgres.mirror import Mirror
+from nodes.core.limits import MAX_BYTES
+from nodes.postgres import loader
+from nodes.postgres.connection import Cells, PostgresLost, Result, quote_literal
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.loader import report_damage
 from nodes.postgres.rewriting import time_parameter
-from nodes.postgres.work import process, with_mirror
-from nodes.sql import text, types
-from nodes.sql.bound import Call
+from nodes.postgres.worker import process, with_database
+from nodes.sql import text
 from nodes.sql.gather import changes, indexes, rows
-from nodes.sql.gather.changes import Changed, Changes
-from nodes.sql.gather.constraints import Check
-from nodes.sql.gather.reads import Asker, Reading, by_keys
-from nodes.sql.gather.rows import Packed, Row
-from nodes.sql.plan import Stored
+from nodes.sql.gather.changes import Deltas, TableDelta
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TEXT, TableDef
-from nodes.sql.sequences import State, counter_of
+from nodes.sql.sequences import SequenceState, definition_of
+from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import Column
 from txstore.protocol.requests import Result as StatementResult
 
-MOST_CHANGED_ROWS, MOST_CHANGED_BYTES = 200_000, 5 * MAX_ROW_BYTES // 2  # of a page, or a statement without pages
+MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 200_000, 5 * MAX_ROW_BYTES // 2  # of a page, or a statement without pages
 
 
-class Evaluated(msgspec.Struct, array_like=True):
+class GatherResult(msgspec.Struct, array_like=True):
     """Holds what an evaluation found.
 
     `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
-    unless the `concerned` readings find new rows. `checks` follow the writes. `counters` has the state of each
+    unless the `dependent_reads` find new rows. `checks` follow the writes. `counters` has the state of each
     sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned. With
-    SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a reading to lock them.
+    SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a read to lock them.
     """
 
     result: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"\xc0"))
     row_count: int = 0
     steps: list[msgspec.Raw] = []
-    concerned: list[Reading] = []
-    checks: list[Check] = []
-    counters: list[State | None] = []
+    dependent_reads: list[ReadPlan] = []
+    checks: list[ConstraintCheck] = []
+    counters: list[SequenceState | None] = []
     error: ErrorInfo | None = None
     is_stale: bool = False
-    locked: dict[int, tuple[int, Reading]] = {}
+    locked: dict[int, tuple[int, ReadPlan]] = {}
     is_converted: bool = False  # a pass has copied rows, and changed their values
 
 
-class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
+class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     """Runs a statement on the `rows` of its tables. `counters` has the state of each of its sequences.
 
     `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
-    encoded Result `earlier`, if there is one. `past` is as in `with_mirror`. If it `is_dry`, nothing is to be
+    encoded Result `earlier`, if there is one. `past` is as in `with_database`. If it `is_dry_run`, nothing is to be
     written. With `explains`, the result is PostgreSQL's account of the run. `as_text` and `is_qualified` are
     as in `Statement`.
     """
 
-    answer: ClassVar[Any] = Evaluated
+    answer: ClassVar[Any] = GatherResult
 
-    asker: Asker
-    call: Call
+    read_context: ReadContext
+    call: GatherStatement
     columns: tuple[Column, ...]
-    rows: list[Packed]
-    counters: list[State]
+    rows: list[PackedRows]
+    counters: list[SequenceState]
     seed: bytes
     earlier: bytes = b""
     as_json: bool = False
-    is_dry: bool = False
+    is_dry_run: bool = False
     explains: bool = False
     past: int = 0
     as_text: bool = False
@@ -88,92 +88,94 @@ class Evaluate(msgspec.Struct, array_like=True, tag="gathered"):
     user: int = 0
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
 
-    def run(self, evaluator: Evaluator) -> Evaluated:
-        needs_lasting_ids = self.as_text and self.call.plan.reads_catalogs
-        with process.in_database_of(self.user, self.call.session) if needs_lasting_ids else nullcontext():
-            return with_mirror(evaluator, self.past, lambda mirror: _Evaluation(mirror, self).run())
+    def run(self, evaluator: Evaluator) -> GatherResult:
+        needs_stable_ids = self.as_text and self.call.plan.reads_catalogs
+        with process.in_database_of(self.user, self.call.session) if needs_stable_ids else nullcontext():
+            return with_database(evaluator, self.past, lambda database: _Evaluation(database, self).run())
 
 
 class _Evaluation:
-    def __init__(self, mirror: Mirror, work: Evaluate) -> None:
-        self._mirror, self._work, self._plan = mirror, work, work.call.plan
-        self._written = [] if work.is_dry else [self._plan.tables[at] for at in self._plan.written]
+    def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
+        self._database, self._work, self._plan = database, work, work.call.plan
+        self._written = [] if work.is_dry_run else [self._plan.tables[at] for at in self._plan.written]
         self._rows = [
             rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
-        self._added = MOST_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
+        self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
 
-    def run(self) -> Evaluated:
-        mirror, plan = self._mirror, self._plan
-        entries = [mirror.entries.table(name) for name, _, _ in self._work.call.entries]
+    def run(self) -> GatherResult:
+        database, plan = self._database, self._plan
+        entries = [database.entries.table(name) for name, _, _ in self._work.call.entries]
         if [(each.name, each.id, each.version) for each in entries if each] != self._work.call.entries:
-            return Evaluated(is_stale=True)
-        keys = [mirror.entries.named[each.key.name] for each in plan.references if each.detail.acts]
-        mirror.load([*filter(None, entries), *keys, *mirror.wanted(text.mentioned(plan.sql))])
+            return GatherResult(is_stale=True)
+        keys = [database.entries.named[each.key.name] for each in plan.references if each.detail.acts]
+        database.load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
         filled = {each.table.sql_name: len(own) for each, own in zip(plan.tables, self._rows, strict=True)}
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
         try:
             before = self._fill()
             found = self._execute(before)
-        except Lost:
+        except PostgresLost:
             raise
         except StoreError as error:
             error.info.detail.pop("position", None)
-            found = Evaluated(error=error.info)
+            found = GatherResult(error=error.info)
         finally:
             for stored in (plan.tables[at] for at in plan.written):
                 filled[stored.table.sql_name] += self._added
-            mirror.roll_back(filled)
-        if plan.sequences and before is not None and mirror.connection.is_open:
-            found.counters = counters(mirror, [sequence for sequence, _ in plan.sequences])
-        if found.error is not None and plan.resolves_conflicts and self._written and mirror.connection.is_open:
+            database.roll_back(filled)
+        if plan.sequences and before is not None and database.connection.is_open:
+            found.counters = counters(database, [sequence for sequence, _ in plan.sequences])
+        if found.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
             with suppress(BadRequest, ConstraintViolation):
-                found.concerned = self._rivals(filled)
+                found.dependent_reads = self._conflict_reads(filled)
         return found
 
-    def _rivals(self, filled: dict[str, int]) -> list[Reading]:
+    def _conflict_reads(self, filled: dict[str, int]) -> list[ReadPlan]:
         """A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts
         with. So the statement runs once more, only to list the rows that it wants to insert."""
-        connection, found = self._mirror.connection, list[Reading]()
+        connection, found = self._database.connection, list[ReadPlan]()
         try:
             self._fill()
             for at, each in enumerate(self._written):
-                connection.run(f"CALL txstore_divert({string(each.table.sql_name)}, 'txstore_new{at}')")
+                connection.run(f"CALL txstore_divert({quote_literal(each.table.sql_name)}, 'txstore_new{at}')")
             connection.execute(self._plan.sql, self._params(), MAX_BYTES)
-            filling.reset_times(connection, self._plan.times)
+            loader.reset_times(connection, self._plan.times)
             for at, each in enumerate(self._written):
                 table = msgspec.structs.replace(each.table, sql_name=f"txstore_new{at}")
-                (result,) = connection.run(f"{filling.selection(table, each.indexes)} LIMIT {MOST_CHANGED_ROWS}")
-                wanted = filling.found_in(result, table, each.indexes, set())
+                (result,) = connection.run(f"{loader.select_all_sql(table, each.indexes)} LIMIT {MAX_CHANGED_ROWS}")
+                candidates = loader.parse_rows(result, table, each.indexes, set())
                 if table.has_hidden_key:
-                    filling.number(table, wanted, self._work.seed)
-                wanted = [new for new in wanted if None not in rows.key_of(table, new.row)]
-                found += changes.rivals(self._work.asker, self._plan, each, _as_changes(each, [], wanted))
+                    loader.assign_hidden_keys(table, candidates, self._work.seed)
+                candidates = [new for new in candidates if None not in rows.key_of(table, new.row)]
+                found += changes.conflict_reads(
+                    self._work.read_context, self._plan, each, _as_changes(each, [], candidates)
+                )
         finally:
-            self._mirror.roll_back(filled)
-            self._mirror.roll_back()
+            self._database.roll_back(filled)
+            self._database.roll_back()
         return found
 
     def _params(self) -> list[str | None]:
         values = zip(self._plan.parameters, self._work.call.values, strict=False)
         return [
-            None if value is None else time_parameter(self._mirror.connection, type, types.printer(type)(value))
+            None if value is None else time_parameter(self._database.connection, type, types.printer(type)(value))
             for type, value in values
         ]
 
-    def _execute(self, before: list[Result]) -> Evaluated:
-        work, connection = self._work, self._mirror.connection
+    def _execute(self, before: list[Result]) -> GatherResult:
+        work, connection = self._work, self._database.connection
         free = self._unlocked()
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
         returned, count = connection.execute(sql, self._params(), MAX_BYTES)
         found = self._result(returned, count)
         found.locked = self._locked(free)
         if self._written:
-            filling.reset_times(connection, self._plan.times)
+            loader.reset_times(connection, self._plan.times)
             changed = self._changes(before)
-            found.concerned = changes.concerned(work.asker, self._plan, changed)
-            found.checks = changes.checks(work.asker, self._plan, changed)
-            found.steps = encoded_steps(work.asker, list(changed.values()))
+            found.dependent_reads = changes.dependent_reads(work.read_context, self._plan, changed)
+            found.checks = changes.checks(work.read_context, self._plan, changed)
+            found.steps = encoded_steps(work.read_context, list(changed.values()))
         return found
 
     def _unlocked(self) -> list[Result]:
@@ -182,22 +184,24 @@ class _Evaluation:
         if not plan.skipping:
             return []
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
-        script = ["SET LOCAL enable_nestloop = off", filling.setting_times(filling.STORED_TIMES)]
-        script += [f"{filling.selection(plan.tables[each.table].table, [])} WHERE xmax = '0'" for each in plan.skipping]
-        return self._mirror.connection.run("; ".join([*script, filling.setting_times(plan.times)]))
+        script = ["SET LOCAL enable_nestloop = off", loader.time_settings_sql(loader.STORED_TIMES)]
+        script += [
+            f"{loader.select_all_sql(plan.tables[each.table].table, [])} WHERE xmax = '0'" for each in plan.skipping
+        ]
+        return self._database.connection.run("; ".join([*script, loader.time_settings_sql(plan.times)]))
 
-    def _locked(self, free: list[Result]) -> dict[int, tuple[int, Reading]]:
+    def _locked(self, free: list[Result]) -> dict[int, tuple[int, ReadPlan]]:
         found = {}
         for scan, before, after in zip(self._plan.skipping, free, self._unlocked(), strict=True):
             table = self._plan.tables[scan.table].table
-            locked = filling.found_in(before, table, [], filling.places_in(after))
+            locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
-                filling.identify(table, locked, self._rows[scan.table])
-            asker = msgspec.structs.replace(self._work.asker, writes=scan.writes, wait=scan.wait)
+                loader.restore_hidden_keys(table, locked, self._rows[scan.table])
+            read_context = msgspec.structs.replace(self._work.read_context, writes=scan.writes, wait=scan.wait)
             peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
             chosen = {rows.key_of(table, each.row) for each in locked}
             keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
-            found[scan.table] = len(keys), Reading(asker, table, by_keys(asker, table, keys), "by key")
+            found[scan.table] = len(keys), ReadPlan(read_context, table, by_keys(read_context, table, keys), "by key")
         return found
 
     def _fill(self) -> list[Result]:
@@ -206,34 +210,38 @@ class _Evaluation:
         if not self._work.call.is_restore:
             with suppress(BadRequest, ConstraintViolation, NotSupported, TooLarge):
                 return self._try_to_fill(suspends=False)
-        self._mirror.roll_back()
+        self._database.roll_back()
         for stored, own in zip(self._plan.tables, self._rows, strict=True):
-            self._mirror.load(filling.named_in(self._mirror.entries, stored.table, own))
+            self._database.load(loader.named_in(self._database.entries, stored.table, own))
         try:
             return self._try_to_fill(suspends=True)
         except (BadRequest, TooLarge):
             for stored, own in zip(self._plan.tables, self._rows, strict=True):
-                report_damage(self._mirror, stored.table, own)
+                report_damage(self._database, stored.table, own)
             raise
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         plan, work = self._plan, self._work
-        fills = [filling.filling(each.table, own) for each, own in zip(plan.tables, self._rows, strict=True) if own]
-        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED", self._mirror.staging(each.table for each in self._written)]
-        script += [filling.suspending(each.table for each in plan.tables)] if suspends else []
+        fills = [loader.copy_in(each.table, own) for each, own in zip(plan.tables, self._rows, strict=True) if own]
+        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED", self._database.staging(each.table for each in self._written)]
+        script += [loader.suspend_rules_sql(each.table for each in plan.tables)] if suspends else []
         script += [statement for statement, _ in fills]
-        script += [filling.selection(each.table, each.indexes) for each in self._written]
+        script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
         if suspends and not work.call.is_restore:
-            script.append(filling.resuming([plan.tables[at].table for at in plan.written], plan.resolves_conflicts))
-        script += [filling.clock(work.call.values[-1], work.call.session, work.call.statement_us)]
+            script.append(
+                loader.resume_rules_sql([plan.tables[at].table for at in plan.written], plan.resolves_conflicts)
+            )
+        script += [loader.set_clock_sql(work.call.values[-1], work.call.session, work.call.statement_us)]
         script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
-        script += [setting([sequence for sequence, _ in plan.sequences], work.counters)] if plan.sequences else []
+        script += (
+            [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.counters)] if plan.sequences else []
+        )
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
-        script += [filling.avoiding_indexes(self._mirror.entries, [each.table for each in plan.tables])]
-        script += [filling.setting_times(plan.times)]
-        return self._mirror.connection.run("; ".join(script), [data for _, data in fills])
+        script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
+        script += [loader.time_settings_sql(plan.times)]
+        return self._database.connection.run("; ".join(script), [data for _, data in fills])
 
-    def _result(self, returned: Cells, count: int) -> Evaluated:
+    def _result(self, returned: Cells, count: int) -> GatherResult:
         work = self._work
         kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
         parsers = [types.result_parser(kind) for kind in kinds]
@@ -250,88 +258,95 @@ class _Evaluation:
         encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
         if len(encoded) > 2 * MAX_BYTES or (work.earlier and len(encoded) > MAX_BYTES):
             raise TooLarge(f"a result has at most {MAX_BYTES} bytes: ask for less at once")
-        return Evaluated(msgspec.Raw(encoded), result.row_count)
+        return GatherResult(msgspec.Raw(encoded), result.row_count)
 
-    def _changes(self, before: list[Result]) -> Changes:
-        connection = self._mirror.connection
+    def _changes(self, before: list[Result]) -> Deltas:
+        connection = self._database.connection
         sizes = " + ".join(  # a bare `t` would mean a column of that name
             f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {each.table.sql_name} AS t)"
             for each in self._written
         )
-        limit = MOST_CHANGED_ROWS + max(map(len, self._rows))
-        guard = f"WHERE (SELECT {sizes}) <= {MOST_CHANGED_BYTES}"
-        queries = [f"{filling.selection(each.table, each.indexes)} {guard} LIMIT {limit}" for each in self._written]
-        with filling.refusing_virtual_errors([each.table for each in self._written]):
+        limit = MAX_CHANGED_ROWS + max(map(len, self._rows))
+        guard = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES}"
+        queries = [f"{loader.select_all_sql(each.table, each.indexes)} {guard} LIMIT {limit}" for each in self._written]
+        with loader.refusing_virtual_errors([each.table for each in self._written]):
             after = connection.run("; ".join(queries))
         size = 0 if any(each.ntuples for each in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
-        if size > MOST_CHANGED_BYTES or any(each.ntuples >= limit for each in after):
+        if size > MAX_CHANGED_BYTES or any(each.ntuples >= limit for each in after):
             raise _too_many_changes()
-        found: Changes = {}
+        found: Deltas = {}
         self._added = 0
         for at, stored, old, new in zip(self._plan.written, self._written, before, after, strict=False):
             found |= self._compare(stored, self._rows[at], old, new)
         return found
 
-    def _compare(self, stored: Stored, gathered: list[Row], before: Result, after: Result) -> Changes:
+    def _compare(self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result) -> Deltas:
         """A changed row has another place in its table."""
         table = stored.table
-        removed = filling.found_in(before, table, stored.indexes, filling.places_in(after))
-        added = filling.found_in(after, table, stored.indexes, filling.places_in(before))
+        removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
+        added = loader.parse_rows(after, table, stored.indexes, loader.ctids_in(before))
         self._added += len(added)
         if not self._work.call.is_restore:
-            entries, new = self._mirror.entries, [each.row for each in added]
-            filling.refuse_new_names(entries, table, new, filling.named_in(entries, table, gathered))
-            filling.refuse_unreadable(self._mirror.connection, table)
+            entries, new = self._database.entries, [each.row for each in added]
+            loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
+            loader.refuse_unreadable(self._database.connection, table)
         if table.has_hidden_key:
-            filling.identify(table, removed, gathered)
-            filling.number(table, added, self._work.seed)
-            filling.keep_keys(self._mirror.connection, table, removed, added)
+            loader.restore_hidden_keys(table, removed, gathered)
+            loader.assign_hidden_keys(table, added, self._work.seed)
+            loader.keep_hidden_keys(self._database.connection, table, removed, added)
         return _as_changes(stored, removed, added)
 
 
-def _as_changes(stored: Stored, removed: list[filling.Found], added: list[filling.Found]) -> Changes:
+def _as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
     table = stored.table
-    found = {table.id: Changed(table, [each.row for each in removed], [each.row for each in added])}
+    found = {table.id: TableDelta(table, [each.row for each in removed], [each.row for each in added])}
     old, new = ([each.entries(table, stored.indexes) for each in some] for some in (removed, added))
     for at, index in enumerate(stored.indexes):
         gone, come = ([tuple(entry) for each in some if (entry := each[at]) is not None] for some in (old, new))
         same, detail = set(gone) & set(come), indexes.detail_of(index)
-        if detail.is_unique and not detail.is_exact:  # a new value with the same hash must still meet its rivals
+        # A new value with the same hash must still be checked for conflicts.
+        if detail.is_unique and not detail.is_exact:
             were, are = (
                 {tuple(own[at] or ()): [each.row[c] for c in detail.columns] for each, own in zip(*side, strict=True)}
                 for side in ((removed, old), (added, new))
             )
             same = {entry for entry in same if were[entry] == are[entry]}
-        found[index.id] = Changed(index, *([list(each) for each in some if each not in same] for some in (gone, come)))
+        found[index.id] = TableDelta(
+            index, *([list(each) for each in some if each not in same] for some in (gone, come))
+        )
     return found
 
 
-def encoded_steps(asker: Asker, changed: list[Changed]) -> list[msgspec.Raw]:
+def encoded_steps(read_context: ReadContext, changed: list[TableDelta]) -> list[msgspec.Raw]:
     """The gateway decodes one step at a time, so that its event loop is never busy for long."""
-    steps = [msgspec.msgpack.encode(step) for step in changes.steps(asker, changed)]
-    if sum(map(len, steps)) > MOST_CHANGED_BYTES:
+    steps = [msgspec.msgpack.encode(step) for step in changes.steps(read_context, changed)]
+    if sum(map(len, steps)) > MAX_CHANGED_BYTES:
         raise _too_many_changes()
     return [msgspec.Raw(step) for step in steps]
 
 
 def _too_many_changes() -> TooLarge:
-    words = f"this statement cannot run page by page, so it may change {MOST_CHANGED_ROWS} rows or"
-    return TooLarge(f"{words} {MOST_CHANGED_BYTES >> 20} MiB at most: split it into several statements")
+    message = f"this statement cannot run page by page, so it may change {MAX_CHANGED_ROWS} rows or"
+    return TooLarge(f"{message} {MAX_CHANGED_BYTES >> 20} MiB at most: split it into several statements")
 
 
-def setting(sequences: list[TableDef], states: list[State]) -> str:
+def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) -> str:
     """Returns the statements that give the sequences these states, and mark all sequences as unused."""
     script = []
     for sequence, state in zip(sequences, states, strict=True):
-        counter = counter_of(sequence)
-        within = min(max(state.last_value, counter.least), counter.most)  # version 0.3.0 did not check new limits
-        script.append(f"SELECT setval({string(sequence.sql_name)}, {within}, {state.is_called})")
+        definition = definition_of(sequence)
+        # Version 0.3.0 did not check new limits.
+        within = min(max(state.last_value, definition.min_value), definition.max_value)
+        script.append(f"SELECT setval({quote_literal(sequence.sql_name)}, {within}, {state.is_called})")
     return "; ".join([*script, "DISCARD SEQUENCES"])
 
 
-def counters(mirror: Mirror, sequences: list[TableDef]) -> list[State | None]:
-    """Returns the state of each sequence, or None if it is called and has been unused since its `setting`."""
+def counters(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
+    """Returns the state of each sequence, or None if it is called and has been unused since its `set_sequences_sql`."""
     state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
     state += " FROM pg_get_sequence_data({0})"
-    query = " UNION ALL ".join(state.format(string(each.sql_name)) for each in sequences)
-    return [State(int(last), is_called == "t") if last else None for last, is_called in mirror.connection.rows(query)]
+    query = " UNION ALL ".join(state.format(quote_literal(each.sql_name)) for each in sequences)
+    return [
+        SequenceState(int(last), is_called == "t") if last else None
+        for last, is_called in database.connection.rows(query)
+    ]

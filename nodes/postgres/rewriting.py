@@ -8,14 +8,15 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from nodes.postgres.connection import FIRST_USER_ID, Connection, string
+from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
 from nodes.sql.tree import Node
-from nodes.sql.types import is_built_in
+from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, StoreError
-from txstore.protocol.lexer import Token, tokens_of
+from txstore.protocol.classifier import DDL
+from txstore.protocol.lexer import Token, tokenize
 
-_TIME_WORDS = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
+_RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
 
@@ -30,14 +31,14 @@ _KEYWORDS = re.compile(
 _FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
 
 
-def with_calls(connection: Connection, given: text.Text) -> text.Text:
+def with_calls(connection: PostgresConnection, given: text.StatementText) -> text.StatementText:
     """Turns the keywords into calls. A call allows more than a keyword does, so PostgreSQL parses the text before that.
     It also finds the keywords that are no expressions, as in `SELECT 1 user`."""
     edits = _calls(given.sql)
     if edits and _syntax_error_at(connection, given.sql):
         return given  # running it reports the error
     while edits:
-        called = text.Text(given.sql, given.kind).edited(edits)
+        called = text.StatementText(given.sql, given.kind).edited(edits)
         if not (position := _syntax_error_at(connection, called.sql)):
             break
         del edits[max(0, sum(start < position for start, _ in called.shifts[0]) - 1)]
@@ -46,18 +47,18 @@ def with_calls(connection: Connection, given: text.Text) -> text.Text:
 
 def script_with_calls(script: str) -> str:
     """Version 0.3.0 has left some keywords in definitions. PostgreSQL has printed these, so all are expressions."""
-    return text.Text(script, text.DDL).edited(_calls(script)).sql
+    return text.StatementText(script, DDL).edited(_calls(script)).sql
 
 
 def script_with_keywords(script: str) -> str:
-    """Undoes the calls that only the mirror has, so that PostgreSQL can restore a dump."""
-    tokens, edits = tokens_of(script) if '"(' in script else [], []
+    """Undoes the calls that only the embedded database has, so that PostgreSQL can restore a dump."""
+    tokens, edits = tokenize(script) if '"(' in script else [], []
     for name, opening, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
-        word = name.word.strip('"')
-        is_call = opening.word == "(" and (following.word == ")" or following.word.isdigit())
+        word = name.text.strip('"')
+        is_call = opening.text == "(" and (following.text == ")" or following.text.isdigit())
         if is_call and name.end == opening.start and _KEYWORDS.fullmatch(word):
-            edits.append((Token("", name.start, following.end if following.word == ")" else name.end), word))
-    return text.Text(script, text.DDL).edited(edits).sql
+            edits.append((Token("", name.start, following.end if following.text == ")" else name.end), word))
+    return text.StatementText(script, DDL).edited(edits).sql
 
 
 def mentions_keywords(sql: str) -> bool:
@@ -65,16 +66,16 @@ def mentions_keywords(sql: str) -> bool:
 
 
 def _calls(sql: str) -> list[tuple[Token, str]]:
-    tokens = tokens_of(sql) if mentions_keywords(sql) else []
-    words = [*(token.word for token in tokens), ""]
+    tokens = tokenize(sql) if mentions_keywords(sql) else []
+    lexemes = [*(token.text for token in tokens), ""]
     return [
-        (token, f'"{token.word}"' + ("" if words[at + 1] == "(" else "()"))
+        (token, f'"{token.text}"' + ("" if lexemes[at + 1] == "(" else "()"))
         for at, token in enumerate(tokens)
-        if _KEYWORDS.fullmatch(token.word) and words[at - 1] not in ("as", ".")
+        if _KEYWORDS.fullmatch(token.text) and lexemes[at - 1] not in ("as", ".")
     ]
 
 
-def _syntax_error_at(connection: Connection, sql: str) -> int:
+def _syntax_error_at(connection: PostgresConnection, sql: str) -> int:
     """Returns the position of the first error, or 0. Outside a transaction, the savepoint fails without harm."""
     connection.send("SAVEPOINT parsing")
     position = 0
@@ -86,7 +87,7 @@ def _syntax_error_at(connection: Connection, sql: str) -> int:
     return position
 
 
-def time_literals(connection: Connection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
+def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
     """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
     `clock` has the statements that set the time and its zone."""
     types: dict[int, str] = {}  # by the offset of a constant
@@ -98,31 +99,31 @@ def time_literals(connection: Connection, sql: str, query: Node, clock: str) -> 
             types[int(constant["location"])] = type
     if not types:
         return []
-    suspects = [each for each in _strings(sql) if _TIME_WORDS.search(each.word) or _ESCAPED.search(each.word)]
+    suspects = [each for each in _strings(sql) if _RELATIVE_TIMES.search(each.text) or _ESCAPED.search(each.text)]
     literals = [(each, types[at]) for each in suspects if (at := len(sql[: each.start].encode())) in types]
     if not literals:
         return []
-    values = ", ".join([f"({each.word}, {type})" for each, type in literals])
+    values = ", ".join([f"({each.text}, {type})" for each, type in literals])
     changed = f"SELECT nullif(txstore_write_out(column1, column2), column1) FROM (VALUES {values})"
     texts = connection.rows(f"{clock}; {changed}")
-    return [(each, string(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
+    return [(each, quote_literal(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
 
 
-def ddl_time_literals(connection: Connection, sql: str) -> list[tuple[Token, str]]:
+def ddl_time_literals(connection: PostgresConnection, sql: str) -> list[tuple[Token, str]]:
     """Does the same for DDL, so that all its plans and pages get one time. DDL has no tree, so each word is tried."""
-    words = [
+    lexemes = [
         Token(word[0], *word.span())
-        for each in (_strings(sql) if _TIME_WORDS.search(sql) else [])
-        for word in _TIME_WORDS.finditer(sql, each.start, each.end)
+        for each in (_strings(sql) if _RELATIVE_TIMES.search(sql) else [])
+        for word in _RELATIVE_TIMES.finditer(sql, each.start, each.end)
     ]
     return [
-        (each, connection.rows(f"SELECT txstore_write_out({string(each.word)})")[0][0])
-        for each in words
+        (each, connection.rows(f"SELECT txstore_write_out({quote_literal(each.text)})")[0][0])
+        for each in lexemes
         if _has_invalid_time(connection, sql[: each.start] + _NO_TIME + sql[each.start :])
     ]
 
 
-def _has_invalid_time(connection: Connection, ddl: str) -> bool:
+def _has_invalid_time(connection: PostgresConnection, ddl: str) -> bool:
     """Only a literal fails, because without the clock a cast of such a word gives NULL."""
     connection.send("SAVEPOINT probe; SET LOCAL txstore.now = ''")
     try:
@@ -134,10 +135,10 @@ def _has_invalid_time(connection: Connection, ddl: str) -> bool:
     return False
 
 
-def time_parameter(connection: Connection, type: str, value: str) -> str:
+def time_parameter(connection: PostgresConnection, type: str, value: str) -> str:
     """Does the same for the text of a parameter, by the clock of the open transaction."""
-    if (type.startswith(("DATE", "TIME", "TS")) or not is_built_in(type)) and _TIME_WORDS.search(value):
-        return connection.rows(f"SELECT txstore_write_out({string(value)}, {string(type)})")[0][0]
+    if (type.startswith(("DATE", "TIME", "TS")) or not is_built_in(type)) and _RELATIVE_TIMES.search(value):
+        return connection.rows(f"SELECT txstore_write_out({quote_literal(value)}, {quote_literal(type)})")[0][0]
     return value
 
 
@@ -155,7 +156,7 @@ def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> li
 
 def _strings(sql: str) -> list[Token]:
     """Returns each string constant as one token, together with its U&, its further lines and its UESCAPE."""
-    tokens, letters = tokens_of(sql), {"u": "u", "&": "&", "uescape": "e"}
-    kinds = "".join(["'" if each.word[-1] in "'$" else letters.get(each.word, " ") for each in tokens])
+    tokens, letters = tokenize(sql), {"u": "u", "&": "&", "uescape": "e"}
+    kinds = "".join(["'" if each.text[-1] in "'$" else letters.get(each.text, " ") for each in tokens])
     spans = [(tokens[each.start()].start, tokens[each.end() - 1].end) for each in re.finditer("(u&)?'+(e')?", kinds)]
     return [Token(sql[start:end], start, end) for start, end in spans]

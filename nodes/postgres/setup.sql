@@ -1,4 +1,4 @@
--- Prepares the database from which each helper's database is copied (server.py).
+-- Prepares the database from which each worker's database is copied (server.py).
 -- Our own objects are in pg_catalog, so that tools do not show them. Those that change something are procedures:
 -- a user's statement can call any function, but CALL is refused.
 
@@ -14,7 +14,7 @@ DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target); BEGIN
         name, pg_get_function_arguments(target), pg_get_function_result(target), 'BEGIN ' || body || '; END');
 END $$;
 
--- Sizes and row counts are unknown. Tools ask for them when they list tables, and physical.py refuses other uses.
+-- Sizes and row counts are unknown. Tools ask for them when they list tables, and analysis.py refuses other uses.
 DO $$ DECLARE each regprocedure; BEGIN
     FOR each IN SELECT oid FROM pg_proc
         WHERE proname ~ '^pg_(((total_)?relation|table|indexes|database|tablespace)_size|stat_get_live_tuples)$'
@@ -81,7 +81,7 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
         ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) OR txstore_real_current_setting($1, $2) IS NULL THEN
             RETURN txstore_real_current_setting($1, $2);
         END IF;
-        RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/sql.md', $1)$b$);
+        RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/reference/sql.md', $1)$b$);
     CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY SELECT shown.*
         FROM txstore_real_pg_show_all_settings() AS s, json_extract_path_text(txstore_session(), 'settings', lower(s.name))
             AS own, json_populate_record(ROW(s.*)::pg_settings, json_build_object('setting', CASE
@@ -214,7 +214,7 @@ END $$;
 CREATE TABLE pg_catalog.txstore_held (name text PRIMARY KEY, held jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
 
--- Takes over a database, unless the session of a helper that was killed is still working in it.
+-- Takes over a database, unless the session of a worker that was killed is still working in it.
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
@@ -229,7 +229,7 @@ CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER 
 EXCEPTION WHEN lock_not_available THEN is_claimed := false;
 END $$;
 
--- txstore checks foreign keys, because the mirror lacks most rows. PostgreSQL only carries out their actions.
+-- txstore checks foreign keys, because this database lacks most rows. PostgreSQL only carries out their actions.
 CREATE PROCEDURE pg_catalog.txstore_disarm() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE each record; BEGIN
@@ -244,7 +244,7 @@ CREATE PROCEDURE pg_catalog.txstore_distrust() SECURITY DEFINER LANGUAGE sql
     $$ UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND oid >= 16384 $$;
 
 -- PostgreSQL accepts some foreign keys with a generic operator that it cannot check, such as one on varchar(3)[].
--- No mirror could load them, or even drop them. So this adds such `keys` once more, as a mirror will.
+-- No worker could load them, or even drop them. So this adds such `keys` once more, as a worker will.
 CREATE PROCEDURE pg_catalog.txstore_try_foreign_keys(keys oid[]) LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
     FOR each IN SELECT oid, conname, conrelid::regclass FROM pg_constraint WHERE oid = ANY(keys) AND EXISTS (
         SELECT FROM pg_operator AS o JOIN pg_type AS t ON t.oid = oprleft WHERE o.oid = ANY(conpfeqop) AND typtype = 'p')
@@ -340,7 +340,7 @@ CREATE FUNCTION pg_catalog.txstore_fingerprint(fields record) RETURNS text IMMUT
     SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS
     $$ BEGIN RETURN md5(fields::text); END $$;
 
--- Creates an index like the suspended one, which leaves out the values that are present, and so judges only new ones.
+-- Creates an index like the suspended one, which leaves out the values that are present, and so checks only new ones.
 -- A second one keeps the keys unique. If these are too long themselves, the engine does that, but ON CONFLICT fails.
 CREATE PROCEDURE pg_catalog.txstore_substitute(index pg_index, resolves_conflicts bool) LANGUAGE plpgsql AS $$
 DECLARE script text := pg_get_indexdef(index.indexrelid); condition text := pg_get_expr(index.indpred, index.indrelid);
@@ -499,7 +499,7 @@ CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json STABLE LANGUAGE pl
             WHERE e.oid = t.typelem)] FROM pg_type AS t WHERE t.oid = refobjid)) AS needed
     WHERE needed IS NOT NULL); END $$;
 
--- Describes an object for nodes/sql/ddl/described.py. `refused` names a feature of it that txstore does not have.
+-- Describes an object for nodes/sql/ddl/introspection.py. `refused` names a feature of it that txstore does not have.
 -- Planning its queries again for each object would take longer than running them.
 CREATE FUNCTION pg_catalog.txstore_describe(id oid, kind text) RETURNS json STABLE LANGUAGE plpgsql
     SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$

@@ -19,61 +19,63 @@ from typing import Any
 
 import msgspec
 
-from nodes.core.txn.shard import Shard
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.messages import NODE_CODE, LogReset, SegmentBoundaries, SegmentBoundary, decode_record, encode_record
 from nodes.replicas.interfaces import LocalNode, Replica
-from nodes.runtime.messages import NODE_CODE, Anew, Boundaries, Boundary, decode_record, encode_record
 from txstore.errors import Corrupt, SyncFailed
 
-LOOK_TICKS = 20
-REST_TICKS = 200  # a log that has not grown for this long is compacted early
-REST_ENTRIES = 50
-LAGGARD_FACTOR = 3  # a leader's log may grow to this multiple of the usual length for a lagging replica
-COPY_FACTOR = 30  # the same limit for a replica that is receiving a store and needs the entries after it
-URGED_LOOKS = 10  # a log that blocks a segment gets this many checks to compact before it is rewritten
-LIGHT_ENTRIES = 100  # a log with fewer entries is rewritten at once, if they are small
+CHECK_TICKS = 20
+IDLE_TICKS = 200  # a log that has not grown for this long is compacted early
+IDLE_ENTRIES = 50
+LAGGING_FACTOR = 3  # a leader's log may grow to this multiple of the usual length for a lagging replica
+SNAPSHOT_FACTOR = 30  # the same limit for a replica that is receiving a store and needs the entries after it
+GRACE_CHECKS = 10  # a log that blocks a segment gets this many checks to compact before it is rewritten
+SMALL_LOG_ENTRIES = 100  # a log with fewer entries is rewritten at once, if they are small
 
 
 class Compaction:
     """The driver calls `tick` every tick, and `records` in every turn after draining the logs. `boundaries` come from
     the journal. Without them, no segment could be released until the logs had dropped all recovered entries."""
 
-    def __init__(self, driver: LocalNode, own_records: Callable[[], list[bytes]], boundaries: list[Boundary]) -> None:
+    def __init__(
+        self, driver: LocalNode, own_records: Callable[[], list[bytes]], boundaries: list[SegmentBoundary]
+    ) -> None:
         self.driver = driver
         self.released = 0  # segments
         self._own_records = own_records  # the node's own records, which the journal must always contain
         self._boundaries = boundaries
         self._seen_segment = driver.journal.segment
         self._is_syncing = False
-        self._writing: Boundary | None = None  # the boundary to release once the replacement records are durable
+        self._writing: SegmentBoundary | None = None  # the boundary to release once the replacement records are durable
         self._is_written = False
-        self._looks = 0  # checks of the oldest boundary since the journal became too long
+        self._checks = 0  # checks of the oldest boundary since the journal became too long
         if self._seen_segment > (boundaries[-1].segment if boundaries else 1):
-            self._note_boundary()
+            self._record_boundary()
 
     def tick(self) -> None:
-        if self.driver.now % LOOK_TICKS:
+        if self.driver.now % CHECK_TICKS:
             return
         if self.driver.journal.segment != self._seen_segment:
-            self._note_boundary()
+            self._record_boundary()
         self._choose_segments()
-        self._look()
+        self._check_logs()
 
     # -- logs
 
-    def _look(self) -> None:
+    def _check_logs(self) -> None:
         """Compacts the logs that are ready, and syncs the store that has waited longest."""
         running = [group for group in self.driver.groups.values() if not group.stopped]
-        waiting = [group for group in running if not self._compacts(group) or self._spills(group)]
+        waiting = [group for group in running if not self._try_compact(group) or self._has_unsynced_spills(group)]
         if waiting and not self._is_syncing:
             self._sync(min(waiting, key=lambda group: group.sync_begun_at))
 
-    def _compacts(self, group: Replica) -> bool:
+    def _try_compact(self, group: Replica) -> bool:
         """Compacts the log if that is due. Returns False if the store has to be synced first."""
         held = group.applied_slot - group.log.first_slot + 1
-        kept = self._kept(group, held)
+        kept = self._entries_to_keep(group, held)
         if kept is None:
             return True
-        slot = min(group.applied_slot - kept, self._slowest(group, held))
+        slot = min(group.applied_slot - kept, self._slowest_slot(group, held))
         if slot < group.log.first_slot:
             return True
         if group.synced_slot >= slot:
@@ -82,14 +84,14 @@ class Compaction:
             self.driver.wake()
         return group.synced_slot >= slot
 
-    def _spills(self, group: Replica) -> bool:
+    def _has_unsynced_spills(self, group: Replica) -> bool:
         """Returns whether the store needs a sync because of a large transaction. Otherwise SQLite would checkpoint its
         many pages on the event loop (measured: 80 ms for each shard, and all shards at about the same time)."""
         if not isinstance(group.machine, Shard) or not group.machine.state.spilled:
             return False
-        return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= LOOK_TICKS
+        return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= CHECK_TICKS
 
-    def _kept(self, group: Replica, held: int) -> int | None:
+    def _entries_to_keep(self, group: Replica, held: int) -> int | None:
         """Returns how many applied entries the log should keep, or None if no compaction is due."""
         constants = self.driver.constants
         if self._blocks_journal(group):
@@ -99,23 +101,23 @@ class Compaction:
             return constants.kept_entries
         if group.grown_bytes >= constants.compact_bytes:
             return min(constants.kept_entries, held // 4)
-        if held > 2 * REST_ENTRIES and self.driver.now - group.applied_at >= REST_TICKS:
-            return REST_ENTRIES
+        if held > 2 * IDLE_ENTRIES and self.driver.now - group.applied_at >= IDLE_TICKS:
+            return IDLE_ENTRIES
         return None
 
-    def _slowest(self, group: Replica, held: int) -> int:
+    def _slowest_slot(self, group: Replica, held: int) -> int:
         """Returns the slot after which a leader keeps entries for its slowest replica, unless they are too many."""
         usual = self.driver.constants.compact_entries
-        if (copied := self._copied(group)) is not None:
-            return copied
-        if self._blocks_journal(group) or held >= LAGGARD_FACTOR * usual:
+        if (snapshot_slot := self._snapshot_slot(group)) is not None:
+            return snapshot_slot
+        if self._blocks_journal(group) or held >= LAGGING_FACTOR * usual:
             return group.applied_slot
         return min(group.log.progress().values(), default=group.applied_slot)
 
-    def _copied(self, group: Replica) -> int | None:
+    def _snapshot_slot(self, group: Replica) -> int | None:
         """Returns the slot of the oldest store copy in transit, as long as the log keeps the entries after it."""
         held = group.applied_slot - group.log.first_slot + 1
-        return group.transfer.oldest_slot() if held < COPY_FACTOR * self.driver.constants.compact_entries else None
+        return group.transfer.oldest_slot() if held < SNAPSHOT_FACTOR * self.driver.constants.compact_entries else None
 
     def _sync(self, group: Replica) -> None:
         group.flush()
@@ -135,19 +137,19 @@ class Compaction:
             elif store is group.store and not group.stopped:
                 group.synced_slot = max(group.synced_slot, slot or 0)
             if slot:
-                self._look()
+                self._check_logs()
 
         self.driver.read(store.sync, synced)
 
     # -- segments
 
-    def _note_boundary(self) -> None:
+    def _record_boundary(self) -> None:
         self._seen_segment = self.driver.journal.segment
         slots = {code: group.log.highest_slot for code, group in self.driver.groups.items()}
-        self._boundaries.append(Boundary(self._seen_segment, slots))
-        self.driver.keep(_record_of(self._boundaries))
+        self._boundaries.append(SegmentBoundary(self._seen_segment, slots))
+        self.driver.persist(_record_of(self._boundaries))
 
-    def _needs(self, group: Replica, boundary: Boundary) -> bool:
+    def _needs(self, group: Replica, boundary: SegmentBoundary) -> bool:
         return group.log.first_slot <= boundary.slots.get(group.code, 0)
 
     def _blocks_journal(self, group: Replica) -> bool:
@@ -161,21 +163,21 @@ class Compaction:
         if self._writing is not None:
             return
         groups = self.driver.groups.values()
-        heavy = [group for group in groups if not self._is_light(group)] if self._boundaries else []
-        free = [b for b in self._boundaries if not any(self._needs(group, b) for group in heavy)]
+        large = [group for group in groups if not self._is_small(group)] if self._boundaries else []
+        free = [b for b in self._boundaries if not any(self._needs(group, b) for group in large)]
         if free:
             self._writing = free[-1]
-        elif self._is_long() and all(self._copied(group) is None for group in heavy):
-            self._looks += 1
-            if self._looks > URGED_LOOKS:
+        elif self._is_long() and all(self._snapshot_slot(group) is None for group in large):
+            self._checks += 1
+            if self._checks > GRACE_CHECKS:
                 self._writing = self._boundaries[0]
         if self._writing is not None:
             self._is_written = False
             self.driver.wake()
 
-    def _is_light(self, group: Replica) -> bool:
+    def _is_small(self, group: Replica) -> bool:
         """Returns whether the log is so small that rewriting it is better than waiting for its compaction."""
-        is_short = group.log.last_slot - group.log.first_slot < LIGHT_ENTRIES
+        is_short = group.log.last_slot - group.log.first_slot < SMALL_LOG_ENTRIES
         return is_short and group.log.held_bytes() < self.driver.constants.light_bytes
 
     def records(self) -> list[bytes]:
@@ -186,21 +188,21 @@ class Compaction:
         found = [*self._own_records(), _record_of(self._after(self._writing))]
         found += self.driver.placement.records()
         for code, group in self.driver.groups.items():
-            is_anew = self._needs(group, self._writing)
-            records: list[Any] = group.log.state_records(entries=is_anew)
-            if is_anew:
-                records.insert(0, Anew())
+            is_rewritten = self._needs(group, self._writing)
+            records: list[Any] = group.log.state_records(entries=is_rewritten)
+            if is_rewritten:
+                records.insert(0, LogReset())
             found += [encode_record((code, record)) for record in records]
         return found
 
     def on_durable(self) -> None:
         boundary, self._writing = self._writing, None
         assert boundary is not None, "no replacement records were being written"
-        self._boundaries, self._looks = self._after(boundary), 0
+        self._boundaries, self._checks = self._after(boundary), 0
         self.driver.journal.release(boundary.segment)
         self.released = boundary.segment - 1
 
-    def _after(self, boundary: Boundary) -> list[Boundary]:
+    def _after(self, boundary: SegmentBoundary) -> list[SegmentBoundary]:
         return [each for each in self._boundaries if each.segment > boundary.segment]
 
 
@@ -213,12 +215,12 @@ def read_records(journal: Iterable[bytes]) -> dict[int, list[Any]]:
         except msgspec.ValidationError as error:
             advice = "start the version of txstore that wrote it"
             raise Corrupt(f"the journal has a record that this version does not know ({error}): {advice}") from error
-        if type(record) is Anew:
+        if type(record) is LogReset:
             found[code] = []
         else:
             found.setdefault(code, []).append(record)
     return found
 
 
-def _record_of(boundaries: list[Boundary]) -> bytes:
-    return encode_record((NODE_CODE, Boundaries(boundaries)))
+def _record_of(boundaries: list[SegmentBoundary]) -> bytes:
+    return encode_record((NODE_CODE, SegmentBoundaries(boundaries)))

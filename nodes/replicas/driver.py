@@ -15,48 +15,458 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
-from nodes.constants import Constants
-from nodes.core.engine import Decisions, Engine, Store, Stores
-from nodes.core.founding import Founding
-from nodes.core.host import GATEWAY
-from nodes.core.membership import Joined
-from nodes.core.oracle import TimestampDesk, TimestampReply
+from nodes.constants import SYSTEM_SHARD, Constants
+from nodes.core.bootstrap import ClusterIdentity
+from nodes.core.engine import DecisionStore, Engine, Store, StoreBlocked, StoreManager
+from nodes.core.entry import Entry
+from nodes.core.host import GATEWAY, StateMachine
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Members, ReplicaAdded, decode_members, newer
+from nodes.core.oracle import TimestampBatcher, TimestampResponse
 from nodes.core.paxos.replica import PaxosReplica
 from nodes.core.raft.replica import RaftReplica
-from nodes.core.replicated_log import TICK_MS, LogEffects, NewReplica, Point, Timing
-from nodes.core.txn.coordinator import Coordinator
-from nodes.core.txn.shard import Shard
-from nodes.core.work import Then, Work
-from nodes.gateway.catalog import Catalog
+from nodes.core.replicated_log import TICK_MS, LogEffects, LogFactory, LogPosition, NotLeader, ReplicatedLog, Timing
+from nodes.core.txn.coordinator.state_machine import Coordinator
+from nodes.core.txn.entries import is_spill
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.core.work import CorruptionDetected, Work, WorkCallback
+from nodes.environment import Environment, JournalWriter, Network
+from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.gateway import Gateway
-from nodes.replicas.building import Builder
-from nodes.replicas.clock import Clock
+from nodes.messages import (
+    CONSISTENCY_MESSAGES,
+    GATEWAY_CODE,
+    LOG_MESSAGES,
+    SNAPSHOT_MESSAGES,
+    TAKE_OVERS,
+    AdminRequest,
+    MembersAnnouncement,
+    MoveLeaderRequest,
+    MoveLeaderResponse,
+    SegmentBoundary,
+    encode_record,
+)
+from nodes.recorders.activity import (
+    BECAME_LEADER,
+    CLOCK_SET,
+    REPLICA_REBUILT,
+    REPLICA_STOPPED,
+    STEPPED_DOWN,
+    EventLog,
+    RequestCounters,
+)
+from nodes.recorders.lock_waits import LockWaits
+from nodes.recorders.trace import TraceRecorder
+from nodes.replicas.clock import SlewingClock
 from nodes.replicas.compaction import Compaction
-from nodes.replicas.disk_watch import DiskWatch
-from nodes.replicas.group import Group
-from nodes.replicas.placement import SYSTEM, Placement
-from nodes.replicas.router import Router, place
-from nodes.reports.activity import CLOCK_SET, Changes, Counts
-from nodes.reports.trace import Trace
-from nodes.runtime.messages import GATEWAY_CODE, LOG_MESSAGES, Boundary, MembersAre, encode_record
-from nodes.runtime.world import JournalWriter, Network, World
-from txstore.errors import ReplicaStopped, Unavailable
+from nodes.replicas.consistency_check import ConsistencyChecker
+from nodes.replicas.disk_monitor import DiskMonitor
+from nodes.replicas.loader import ReplicaLoader
+from nodes.replicas.placement import Placement
+from nodes.replicas.rebalance import LeaderRebalancer
+from nodes.replicas.router import Router, initial_placement
+from nodes.replicas.snapshot_transfer import SnapshotTransfer
+from txstore.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError, Unavailable
 from txstore.protocol import ids
+from txstore.protocol.ids import node_name
 
+FOLLOWER_BATCH = 64  # entries
+# Writing the largest row blocks the event loop for up to 0.3 s (measured), so a node's followers apply one large entry
+# at a time, with heartbeats in between.
+LARGE_ENTRY_BYTES, PAUSE_TICKS = 4 << 20, 3
+HANDOVERS_KEPT = 64  # remembered handover requests
 ORACLE_GROUP = "c1"
 REPEAT_TIMESTAMP_TICKS = 6
 MAX_ROUNDS = 64
 
 
-class _Held(NamedTuple):
+class Group:
+    """Connects one replica's log with its state machine. It is the machine's `Host`, and applies the log's effects.
+
+    Nothing waits for a follower to apply entries, so it collects them until the next tick. Batches are cheaper, and
+    follower reads then flush the store at most once per tick. It applies only one spill of a large transaction in
+    each turn of the event loop, however far it is behind.
+
+    *Invariants*: the machine leads once the leader's first own entry is applied. When the log changes its epoch or
+    leader, the machine stops leading before it sees another message. It proposes only in the epoch that it serves.
+
+    `code` identifies the group on the wire and in the journal. The driver sets `machine` after construction.
+    """
+
+    machine: StateMachine
+
+    def __init__(
+        self,
+        driver: Driver,
+        name: str,
+        code: int,
+        configuration: Configuration,
+        log: ReplicatedLog,
+        store: Store,
+        stores: StoreManager,
+        damage: str = "",
+    ) -> None:
+        self.driver = driver
+        self.group = name
+        self.code = code
+        self.configuration = configuration  # the newest members that are known to be chosen
+        self.log = log
+        self.store = store
+        self.transfer = SnapshotTransfer(self, stores, driver.boot << 40)
+        self.consistency = ConsistencyChecker(self)
+        self.lock_waits = LockWaits(self, driver.counts.lock_waits, driver.env.monotonic_ms)
+        self.elections_won = 0
+        self.node = driver.node
+        self.served_epoch = 0
+        self._own_epoch = 0  # the epoch that this replica leads, once one of its entries is applied
+        self.applied_slot = self.synced_slot = store.applied
+        self.sync_begun_at = 0  # the tick of the last sync of the store
+        self.applied_at = 0  # the tick when entries were last applied
+        self.grown_bytes = 0  # the size of the entries applied since the last compaction
+        self.rebalancer = LeaderRebalancer(driver.constants.rebalance_after_ms // TICK_MS)
+        self.stopped = ""
+        self._damage = damage  # why the replica has lost its previous store
+        self._tried: dict[tuple[int, int], int] = {}  # the epoch in which each handover request was tried
+        self._recovered_slot = log.last_slot
+        self._waiting: list[Entry] = []  # chosen entries that a follower applies by the next tick
+        self._is_apply_due = False
+        self._confirms: dict[int, Callable[[bool], None]] = {}
+        self._next_token = 0
+
+    # -- Host of the machine
+
+    @property
+    def constants(self) -> Constants:
+        return self.driver.constants
+
+    @property
+    def now(self) -> int:
+        return self.driver.now
+
+    @property
+    def clock_ms(self) -> int:
+        return self.log.majority_clock_ms
+
+    @property
+    def refusal(self) -> ErrorInfo | None:
+        return self.driver.disk.refusal
+
+    @property
+    def preferred(self) -> int:
+        """Returns the node that should lead: the first voter that is not leaving the cluster."""
+        leaving, voters = self.driver.placement.membership.leaving, self.configuration.members.voters
+        if not leaving:
+            return voters[0]
+        return next((node for node in voters if node not in leaving), voters[0])
+
+    @property
+    def leader(self) -> int:
+        return self.log.leader or 0
+
+    def propose(self, data: bytes) -> bool:
+        try:
+            self.log.propose(data, self.served_epoch)
+        except NotLeader:
+            return False
+        self._touch()
+        return True
+
+    def confirm(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
+        self._next_token += 1
+        self._confirms[self._next_token] = callback
+        self.log.confirm(self._next_token, is_read)
+        self._touch()
+
+    def timestamp(self, callback: Callable[[int], None]) -> None:
+        self.driver.timestamp(callback)
+
+    def send(self, node: int, target: str, message: Any) -> None:
+        self.driver.send(node, target, message)
+
+    def to_leader(self, group: str, message: Any) -> None:
+        self.driver.to_leader(group, message)
+
+    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        self.driver.read(job, callback)
+
+    def work(self, work: Work, user: int, timeout_ms: int, callback: WorkCallback) -> Callable[[], None]:
+        store = self.store
+
+        def answered(result: Any, error: StoreError | None) -> None:
+            if self.stopped:
+                return
+            try:
+                callback(result, error)
+            except ReplicaStopped as stopped:
+                self.fail(stopped)
+            if isinstance(error, CorruptionDetected):
+                self.fail_if_damaged(store, StoreDamaged(error.damage))
+            self.driver.wake()
+
+        return self.driver.env.work(store, work, user, timeout_ms, answered)
+
+    def trace_event(self, step: str, txn: bytes, detail: Any = None) -> None:
+        """Notes a step, except while entries are replayed after a restart, which would give it the wrong time."""
+        if self.applied_slot >= self._recovered_slot:
+            self.driver.trace.add_event(step, txn, self.group, detail)
+            self.lock_waits.on_step(self.machine, step, txn, detail)
+
+    # -- driven by the node
+
+    def receive_log(self, sender: int, message: Any) -> None:
+        if type(message) in TAKE_OVERS and self.refusal:
+            self.log.decline(sender)  # a node that refuses writes must not take over
+            self._touch()
+            return
+        self.log.receive(sender, message)
+        self.follow_leadership()
+
+    def receive(self, sender: int, message: Any) -> None:
+        """Handles every message that is not for the log."""
+        kind = type(message)
+        if kind in SNAPSHOT_MESSAGES:
+            self.transfer.receive(sender, message)
+        elif kind in CONSISTENCY_MESSAGES:
+            self.consistency.receive(sender, message)
+        elif kind is MoveLeaderRequest:
+            self.on_move_leader(message)
+        elif kind is AdminRequest:
+            self.driver.placement.on_admin_request(self, message)
+        else:
+            self.machine.receive(sender, message)
+
+    def flush(self) -> None:
+        """Writes the applied entries to the store, unless it is blocked. Stops the replica if the write fails."""
+        try:
+            with suppress(StoreBlocked):
+                self.machine.flush()
+        except ReplicaStopped as error:
+            self.fail(error)
+
+    def on_durable(self, write_seq: int) -> None:
+        self.log.on_durable(write_seq)
+        self.follow_leadership()
+
+    def on_peer_lost(self, peer: int) -> None:
+        self.log.on_peer_lost(peer)
+        if peer == self.preferred:
+            self.rebalancer.on_unreachable()
+        self.follow_leadership()
+
+    def tick(self, clock_ms: int) -> None:
+        self.log.tick(clock_ms)
+        self.follow_leadership()
+        self._serve()
+        preferred = self.preferred if self.served_epoch else self.node
+        if preferred != self.node:
+            is_heard = self.log.is_heard(preferred)
+            is_caught_up = self.log.is_caught_up(preferred) and not self.transfer.lacks_store(preferred)
+            if self.rebalancer.tick(is_heard, is_caught_up, self.machine.has_open_txns):
+                self.transfer_leadership(preferred)
+        self._is_apply_due = bool(self._waiting)
+        self.machine.tick()
+        self.transfer.tick()
+        self.consistency.tick()
+        self.lock_waits.tick(self.machine)
+
+    def replace(self, store: Store, epoch: int) -> None:
+        """Switches to a store copied from the leader of `epoch`, and rebuilds the state machine from it."""
+        assert not self.served_epoch, "a serving leader must not replace its store"
+        assert store.applied > self.delivered_slot, "the new store must have applied more entries"
+        if self.log.lacks_store:
+            self.driver.events.record(REPLICA_REBUILT, self.node, self.group)
+        self.store = store
+        self.applied_slot = self.synced_slot = store.applied
+        self._waiting, self._is_apply_due = [], False  # the new store already contains these entries
+        self.log.install(LogPosition(store.applied, store.epoch), epoch, store.configuration)
+        self.driver.build_machine(self)
+        if store.configuration is not None:
+            self._adopt_members(store.configuration)
+        self._touch()
+
+    def change(self, members: Members) -> None:
+        """Proposes new members. Raises NotLeader or ChangeRefused."""
+        self.log.change(members, self.served_epoch)
+        self._touch()
+
+    def _adopt_members(self, configuration: Configuration) -> None:
+        """Adopts members that are chosen and applied."""
+        self.configuration = newer(self.configuration, configuration)
+        self.driver.placement.update_members(self.group, self.configuration)
+
+    def compact(self, slot: int) -> None:
+        self.log.compact(slot)
+        self._touch()
+
+    def transfer_leadership(self, to: int | None = None) -> None:
+        """Hands over to `to`. The default is the preferred leader if it is caught up, or else the most up-to-date
+        peer."""
+        preferred = self.preferred
+        if to is None and preferred != self.node and self.log.is_caught_up(preferred):
+            to = preferred
+        self.machine.flush_proposals()
+        self.log.transfer(to)
+        self._touch()
+
+    def on_move_leader(self, message: MoveLeaderRequest) -> None:
+        """Handles a handover request, which the gateway repeats until the new leader answers. Each request is tried in
+        only one epoch, so a successor that fails to take over interrupts the group only briefly."""
+        answer = MoveLeaderResponse(message.number, self.group, self.leader)
+        request_key = (message.gateway, message.number)
+        successor = node_name(message.to)
+        if not self.served_epoch:
+            self.send(message.gateway, GATEWAY, answer)
+        elif message.to == self.node:
+            self.confirm(lambda confirmed: self._report_leadership(message, confirmed))
+        elif self._tried.get(request_key) == self.served_epoch:
+            if self.log.is_caught_up(message.to):
+                self.transfer_leadership(message.to)  # no answer yet, because the successor may still take over
+        elif request_key in self._tried:
+            answer.refusal = f"{successor} did not take {self.group} over from n{self.node}"
+            self.send(message.gateway, GATEWAY, answer)
+        elif message.to in self.configuration.members.voters and self.log.is_caught_up(message.to):
+            self._tried[request_key] = self.served_epoch
+            if len(self._tried) > HANDOVERS_KEPT:
+                del self._tried[next(iter(self._tried))]
+            self.transfer_leadership(message.to)
+        else:
+            answer.refusal = f"{successor} is behind or does not answer n{self.node}, which leads {self.group}"
+            self.send(message.gateway, GATEWAY, answer)
+
+    def _report_leadership(self, message: MoveLeaderRequest, confirmed: bool) -> None:
+        answer = MoveLeaderResponse(message.number, self.group, self.leader, self.served_epoch, leads=confirmed)
+        self.send(message.gateway, GATEWAY, answer)
+
+    def needs_drain(self) -> bool:
+        """Returns whether `drain` or `apply_effects` has anything to do."""
+        return self._is_apply_due or self.log.needs_drain()
+
+    @property
+    def delivered_slot(self) -> int:
+        """Returns the last slot that the log has delivered, which may not be applied yet."""
+        return self._waiting[-1].slot if self._waiting else self.applied_slot
+
+    def _touch(self) -> None:
+        """Marks the log as possibly needing a drain. The driver checks only marked groups."""
+        self.driver.touched[self] = None
+
+    def follow_leadership(self) -> None:
+        """Stops serving if an event in the log has ended the served leadership."""
+        self._touch()
+        if self.served_epoch and not (self.log.leads and self.log.epoch == self.served_epoch):
+            self._stop_serving()
+
+    def _stop_serving(self) -> None:
+        self.served_epoch = self._own_epoch = 0
+        self.driver.events.record(STEPPED_DOWN, self.node, self.group)
+        self.machine.step_down()
+
+    @property
+    def stop_reason(self) -> str:
+        """Returns why the replica has stopped or is waiting for a store, or "" if it is running."""
+        if self.stopped or not self.log.lacks_store:
+            return self.stopped
+        return f"{self._damage or 'its store is lost'}; it waits for a copy of the leader's"
+
+    def fail(self, error: ReplicaStopped) -> None:
+        """Stops the replica after an error of its store, and restarts it if the store is damaged."""
+        if self.stopped:
+            return
+        self.stop(str(error))
+        if isinstance(error, StoreDamaged):
+            self.driver.loader.rebuild(self)
+
+    def fail_if_damaged(self, store: Store, error: BaseException | None) -> None:
+        """Fails the replica if a thread or worker has found its current store damaged."""
+        if isinstance(error, StoreDamaged) and store is self.store:
+            self.fail(error)
+
+    def stop(self, why: str) -> None:
+        """Stops the replica for good. It stops leading, and is never driven again."""
+        self.stopped = why
+        if self.served_epoch:
+            self._stop_serving()
+        driver = self.driver
+        driver.router.remove_local(self.group)
+        driver.log.critical("replica of %s stopped: %s", self.group, why)
+        driver.events.record(REPLICA_STOPPED, self.node, self.group, why)
+
+    def apply_effects(self, effects: LogEffects) -> None:
+        """Applies the delivered entries, and only then confirms the reads, which may depend on them."""
+        if effects.entries or self._is_apply_due:
+            self._waiting += effects.entries
+            if self._must_apply():
+                self._apply(self._take_waiting())
+            else:
+                self._is_apply_due = False  # the next tick sets it again
+        for token, confirmed in effects.reads:
+            callback = self._confirms.pop(token, None)
+            if callback is not None:
+                callback(confirmed and self.served_epoch != 0)
+
+    def _must_apply(self) -> bool:
+        """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
+        if self.log.leads or self.group == "s0":
+            return True
+        is_due = self._is_apply_due or len(self._waiting) >= FOLLOWER_BATCH
+        return is_due and self.driver.now >= self.driver.followers_apply_at
+
+    def _take_waiting(self) -> list[Entry]:
+        """Returns the entries to apply now. A serving leader takes all, because its reads depend on them."""
+        waiting, self._is_apply_due = self._waiting, False
+        end = len(waiting)
+        if not self.served_epoch:
+            ends = (
+                at for at, each in enumerate(waiting, 1) if is_spill(each.data) or len(each.data) > LARGE_ENTRY_BYTES
+            )
+            end = next(ends, end)
+            if len(waiting[end - 1].data) > LARGE_ENTRY_BYTES:
+                self.driver.followers_apply_at = self.driver.now + PAUSE_TICKS
+        self._waiting = waiting[end:]
+        if self._waiting:
+            self.driver.env.call_soon(self._apply_more)
+        return waiting[:end]
+
+    def _apply_more(self) -> None:
+        self._is_apply_due = bool(self._waiting)
+        self._touch()
+        self.driver.wake()
+
+    def _apply(self, entries: list[Entry]) -> None:
+        self.machine.apply(entries)
+        for entry in entries:
+            if entry.data.startswith(CONFIG_CHANGE_PREFIX):
+                self._adopt_members(Configuration(entry.slot, decode_members(entry.data)))
+        self.applied_slot = entries[-1].slot
+        self.applied_at = self.now
+        self.grown_bytes += sum([len(entry.data) for entry in entries])
+        if self.log.leads and any(entry.epoch == self.log.epoch for entry in entries):
+            self._own_epoch = self.log.epoch
+        self._serve()
+
+    def _serve(self) -> None:
+        """Starts serving once an entry of the epoch that this replica leads is applied."""
+        if not self.served_epoch and self.log.leads and self._own_epoch == self.log.epoch:
+            try:
+                self.machine.flush()  # a store that has lost commits must not lead, and writing to it reveals that
+            except StoreBlocked:
+                return  # a later tick tries again
+            self.served_epoch = self.log.epoch
+            self.rebalancer.begin(self.log.handed_over)
+            self.machine.lead()
+            self.elections_won += 0 if self.log.handed_over else 1
+            self.driver.events.record(BECAME_LEADER, self.node, self.group)
+
+
+class _AwaitingSync(NamedTuple):
     """These effects wait until the journal has synced `ticket`."""
 
     ticket: int
     promises: list[tuple[int, int, Any]]
-    marks: list[tuple[Group, int]]
-    thens: list[Callable[[], None]]
+    write_seqs: list[tuple[Group, int]]
+    callbacks: list[Callable[[], None]]
 
 
 class Driver:
@@ -65,85 +475,81 @@ class Driver:
     def __init__(
         self,
         node: int,
-        founding: Founding,
+        cluster_identity: ClusterIdentity,
         boot: int,
         records: dict[int, list[Any]],
-        stores: Stores,
-        world: World,
+        stores: StoreManager,
+        env: Environment,
         journal: JournalWriter,
         network: Network,
         log: logging.Logger,
         timing: Timing | None = None,
         constants: Constants | None = None,
         own_records: Callable[[], list[bytes]] = list,
-        boundaries: Sequence[Boundary] = (),
+        boundaries: Sequence[SegmentBoundary] = (),
     ) -> None:
         self.node, self.boot = node, boot
-        self.cluster_id = founding.cluster_id
-        self.shards, self.replicas = founding.shards, founding.replicas
+        self.cluster_id = cluster_identity.cluster_id
+        self.shards, self.replicas = cluster_identity.shards, cluster_identity.replicas
         self.constants = constants or Constants()
-        self.rng = world.rng
+        self.rng = env.rng
         self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
-        self.world, self.journal, self.network, self.log = world, journal, network, log
-        founded = place(len(founding.incarnations), founding.shards, founding.replicas)
-        self.coordinators = sum(name[0] == "c" for name in founded)
-        self.router = Router(founded)
-        self.placement = Placement(self, founded, founding.incarnations)
+        self.env, self.journal, self.network, self.log = env, journal, network, log
+        initial_members = initial_placement(len(cluster_identity.incarnations), self.shards, self.replicas)
+        self.coordinators = sum(name[0] == "c" for name in initial_members)
+        self.router = Router(initial_members)
+        self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.stores = stores
-        self.builder, self._timing = Builder(self), timing or Timing()
-        self.desk = TimestampDesk(node, boot)
-        self.trace = Trace(node, world.clock_us)
-        self.counts: Counts = Counts()
-        self.changes = Changes(node, boot, world.steady_ms)
-        self.clock = Clock(world, self._on_clock_set)
-        self.disk = DiskWatch(self)
+        self.loader, self._timing = ReplicaLoader(self), timing or Timing()
+        self.timestamps = TimestampBatcher(node, boot)
+        self.trace = TraceRecorder(node, env.clock_us)
+        self.counts: RequestCounters = RequestCounters()
+        self.events = EventLog(node, boot, env.monotonic_ms)
+        self.clock = SlewingClock(env, self._on_clock_jump)
+        self.disk = DiskMonitor(self)
         self.groups: dict[int, Group] = {}
         self.touched: dict[Group, None] = {}  # the groups that may need a drain, in order
         self._outgoing: dict[int, list[tuple[int, Any]]] = {}
         self._local: deque[tuple[int, Any]] = deque()
         self._records: list[bytes] = []
         self._promises: list[tuple[int, int, Any]] = []
-        self._marks: list[tuple[Group, int]] = []
-        self._thens: list[Callable[[], None]] = []
-        self._held: deque[_Held] = deque()
+        self._write_seqs: list[tuple[Group, int]] = []
+        self._callbacks: list[Callable[[], None]] = []
+        self._awaiting_sync: deque[_AwaitingSync] = deque()
         self._is_turn_due = False
         self.catalog = Catalog()
-        for name in self.placement.held(records):
-            self.builder.build(name, records.get(ids.group_code(name), []))
+        for name in self.placement.local_groups(records):
+            self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
         self.compaction = Compaction(self, own_records, list(boundaries))
 
     @property
     def is_ready(self) -> bool:
         """Returns whether the node can serve requests. A joining node has no catalog until it has a replica of `s0`."""
-        system = self.groups.get(ids.group_code(SYSTEM))
-        is_founder = self.node in self.placement.founded[SYSTEM]
-        return system is not None and (is_founder or system.applied_slot > 0) and not system.log.lacks_store
-
-    @property
-    def is_upgraded(self) -> bool:
-        return self.network.is_upgraded
+        system = self.groups.get(ids.group_code(SYSTEM_SHARD))
+        is_initial_node = self.node in self.placement.initial_members[SYSTEM_SHARD]
+        return system is not None and (is_initial_node or system.applied_slot > 0) and not system.log.lacks_store
 
     def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None:
         """Starts a replica from its store and its journal records. `damage` says why it has lost its last store."""
-        core: NewReplica = PaxosReplica if name[0] == "c" else RaftReplica
+        core: LogFactory = PaxosReplica if name[0] == "c" else RaftReplica
         known = self.placement.configuration_of(name, store, records)
         eager = known.members.voters[0] == self.node
-        log = core(self.node, known, records, self.rng, self._timing, eager, Point(store.applied, store.epoch))
+        log = core(self.node, known, records, self.rng, self._timing, eager, LogPosition(store.applied, store.epoch))
         for _ in range(self.now % self._timing.heartbeat):
-            log.tick(self.clock.shown_ms)  # all replicas of a node send their heartbeats in the same tick
+            log.tick(self.clock.last_ms)  # all replicas of a node send their heartbeats in the same tick
         group = Group(self, name, ids.group_code(name), known, log=log, store=store, stores=self.stores, damage=damage)
-        self.placement.know(name, known)
+        self.placement.update_members(name, known)
         self.build_machine(group)
         self.groups[group.code] = group
         self.touched[group] = None
         self.router.add_local(name, lambda: log.leader or 0)
 
-    def join(self, code: int, joined: Joined) -> None:
+    def join(self, code: int, joined: ReplicaAdded) -> None:
         """Starts an empty replica of a group that has added this node. `joined` is already in the journal."""
         name = ids.group_name(code)
         self.stores.drop(name, None)
-        self.builder.build(name, [joined])
+        self.loader.build(name, [joined])
         self.log.info("%s: this node has started a replica", name)
 
     def remove_replica(self, code: int) -> None:
@@ -152,14 +558,14 @@ class Driver:
     def build_machine(self, group: Group) -> None:
         """Builds the group's state machine from its store."""
         if group.group[0] == "c":
-            group.machine = Coordinator(cast(Decisions, group.store), group, group.group == ORACLE_GROUP)
+            group.machine = Coordinator(cast(DecisionStore, group.store), group, group.group == ORACLE_GROUP)
             return
         engine = cast(Engine, group.store)
         group.machine = Shard(engine, group)
-        if group.group == SYSTEM and not group.log.lacks_store:  # without a store, the old catalog stays in use
+        if group.group == SYSTEM_SHARD and not group.log.lacks_store:  # without a store, the old catalog stays in use
             self.catalog.read_from(engine)
 
-    # -- services for the gateway (`Surroundings`) and the groups
+    # -- services for the gateway (`ClientEnvironment`) and the groups
 
     def send(self, node: int, target: str, message: Any) -> None:
         self._send(node, GATEWAY_CODE if target == GATEWAY else ids.group_code(target), message)
@@ -191,39 +597,39 @@ class Driver:
 
     def applied_slot(self, group: str) -> int:
         here = self.groups.get(ids.group_code(group))
-        return -1 if here is None or here.why_stopped else here.applied_slot
+        return -1 if here is None or here.stop_reason else here.applied_slot
 
-    def silence_of(self, group: str) -> str:
-        return self.router.silence_of(group, self.node, self.network.is_connected)
+    def explain_timeout(self, group: str) -> str:
+        return self.router.explain_timeout(group, self.node, self.network.is_connected)
 
-    def on_hint(self, group: str, refused_by: int, leader: int) -> None:
-        self.router.on_hint(group, refused_by, leader)
+    def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
+        self.router.on_leader_hint(group, refused_by, leader)
 
     def clock_ms(self) -> int:
-        return self.world.clock_ms()
+        return self.env.clock_ms()
 
-    def note(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
-        self.trace.note_at_gateway(step, txn, group, detail)
+    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+        self.trace.record_gateway_event(step, txn, group, detail)
 
-    def timestamp(self, then: Callable[[int], None]) -> None:
-        self.desk.ask(then)
+    def timestamp(self, callback: Callable[[int], None]) -> None:
+        self.timestamps.enqueue(callback)
         self.wake()
 
-    def read(self, job: Callable[[], Any], then: Callable[[Any, BaseException | None], None]) -> None:
+    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         def answered(result: Any, error: BaseException | None) -> None:
-            then(result, error)
+            callback(result, error)
             self.wake()
 
-        self.world.in_thread(job, answered)
+        self.env.in_thread(job, answered)
 
-    def work(self, work: Work, user: int, deadline: int, then: Then) -> Callable[[], None]:
-        system = self.groups.get(ids.group_code(SYSTEM))
-        if system is None or system.why_stopped:
-            why = "it has no replica" if system is None else system.why_stopped  # as when it joins or leaves
-            words = f"n{self.node} cannot work on this now ({SYSTEM}: {why}); nothing happened"
-            self.world.call_soon(lambda: then(None, Unavailable(words)))
+    def work(self, work: Work, user: int, deadline: int, callback: WorkCallback) -> Callable[[], None]:
+        system = self.groups.get(ids.group_code(SYSTEM_SHARD))
+        if system is None or system.stop_reason:
+            why = "it has no replica" if system is None else system.stop_reason  # as when it joins or leaves
+            message = f"n{self.node} cannot work on this now ({SYSTEM_SHARD}: {why}); nothing happened"
+            self.env.call_soon(lambda: callback(None, Unavailable(message)))
             return lambda: None
-        return system.work(work, user, max(1, deadline - self.now) * TICK_MS, then)
+        return system.work(work, user, max(1, deadline - self.now) * TICK_MS, callback)
 
     # -- events
 
@@ -234,15 +640,15 @@ class Driver:
 
     def on_durable(self, ticket: int) -> None:
         """Releases the effects that waited for the journal to sync `ticket`."""
-        while self._held and self._held[0].ticket <= ticket:
-            held = self._held.popleft()
+        while self._awaiting_sync and self._awaiting_sync[0].ticket <= ticket:
+            held = self._awaiting_sync.popleft()
             for node, code, message in held.promises:
                 self._send(node, code, message)
-            for group, mark in held.marks:
+            for group, write_seq in held.write_seqs:
                 if not group.stopped:
-                    group.on_durable(mark)
-            for then in held.thens:
-                then()
+                    group.on_durable(write_seq)
+            for callback in held.callbacks:
+                callback()
         self.wake()
 
     def on_peer_lost(self, peer: int) -> None:
@@ -255,36 +661,36 @@ class Driver:
     def tick(self) -> None:
         self.now += 1
         clock_ms = self.clock.read_ms()
-        self.counts.roll(self.world.steady_ms())
+        self.counts.roll(self.env.monotonic_ms())
         for group in self.groups.values():
             if not group.stopped:
                 try:
                     group.tick(clock_ms)
                 except ReplicaStopped as error:
                     group.fail(error)
-        for request in self.desk.repeat(self.now, REPEAT_TIMESTAMP_TICKS):
+        for request in self.timestamps.overdue(self.now, REPEAT_TIMESTAMP_TICKS):
             self.to_leader(ORACLE_GROUP, request)
         self.gateway.tick()
         self.placement.tick()
         self.compaction.tick()
-        self.builder.tick()
+        self.loader.tick()
         self.wake()
 
-    def _on_clock_set(self, by_ms: int) -> None:
+    def _on_clock_jump(self, by_ms: int) -> None:
         self.log.warning("the clock of n%d was set by %+.1f s", self.node, by_ms / 1_000)
-        self.changes.note(CLOCK_SET, self.node, words=f"by {by_ms / 1_000:+,.1f} s")
+        self.events.record(CLOCK_SET, self.node, message=f"by {by_ms / 1_000:+,.1f} s")
 
-    def keep(self, record: bytes, then: Callable[[], None] | None = None) -> None:
-        """Journals a record in the next turn, and calls `then` once it is durable."""
+    def persist(self, record: bytes, callback: Callable[[], None] | None = None) -> None:
+        """Journals a record in the next turn, and calls `callback` once it is durable."""
         self._records.append(record)
-        if then is not None:
-            self._thens.append(then)
+        if callback is not None:
+            self._callbacks.append(callback)
         self.wake()
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Hands over all leaderships, for example before a planned shutdown."""
         for group in self.groups.values():
-            group.hand_over()
+            group.transfer_leadership()
         self.wake()
 
     # -- a turn
@@ -292,18 +698,18 @@ class Driver:
     def wake(self) -> None:
         if not self._is_turn_due:
             self._is_turn_due = True
-            self.world.call_soon(self.turn)
+            self.env.call_soon(self.turn)
 
     def turn(self) -> None:
         """Delivers local messages and drains the logs until nothing is left. Then sends frames and submits records."""
         self._is_turn_due = True  # this turn also handles the work that arises during it
         rounds = 0
-        while rounds < MAX_ROUNDS and (self._deliver_local() or self._flush_desk() or self._drain_groups()):
+        while rounds < MAX_ROUNDS and (self._deliver_local() or self._flush_timestamps() or self._drain_groups()):
             rounds += 1
         self.network.flush()  # a client gets its attempt's id before any of the attempt is written or sent
         if rounds < MAX_ROUNDS and (states := self.compaction.records()):
             self._records += states
-            self._thens.append(self.compaction.on_durable)
+            self._callbacks.append(self.compaction.on_durable)
         self._send_all()
         self._submit()  # comes last, because the journal's thread would compete with this one
         self._is_turn_due = False
@@ -320,13 +726,13 @@ class Driver:
 
     def _deliver(self, sender: int, code: int, message: Any) -> None:
         if code == GATEWAY_CODE:
-            if type(message) is TimestampReply:
-                self.desk.on_reply(message)
+            if type(message) is TimestampResponse:
+                self.timestamps.on_response(message)
             else:
                 self.gateway.receive(sender, message)
             return
-        if type(message) is MembersAre:
-            self.placement.on_members_are(code, message)
+        if type(message) is MembersAnnouncement:
+            self.placement.on_announcement(code, message)
             return
         group = self.groups.get(code)
         if group is None or group.stopped:
@@ -339,10 +745,10 @@ class Driver:
         except ReplicaStopped as error:
             group.fail(error)
 
-    def _flush_desk(self) -> bool:
-        if not self.desk.is_gathering:
+    def _flush_timestamps(self) -> bool:
+        if not self.timestamps.has_queued:
             return False
-        request = self.desk.flush(self.now)
+        request = self.timestamps.flush(self.now)
         assert request is not None, "a desk with callers must produce a request"
         self.to_leader(ORACLE_GROUP, request)
         return True
@@ -354,24 +760,24 @@ class Driver:
         for group in touched:
             if not group.stopped and group.needs_drain():
                 is_busy = True
-                self._carry_out(group, group.log.drain())
+                self._apply_effects(group, group.log.drain())
         return is_busy
 
-    def _carry_out(self, group: Group, effects: LogEffects) -> None:
+    def _apply_effects(self, group: Group, effects: LogEffects) -> None:
         code = group.code
         for record in effects.records:
             self._records.append(encode_record((code, record)))
-        if effects.mark:
-            self._marks.append((group, effects.mark))
+        if effects.write_seq:
+            self._write_seqs.append((group, effects.write_seq))
         for node, message in effects.sends:
             self._send(node, code, message)
-        for node, message in effects.promises:
-            if effects.mark:
+        for node, message in effects.sends_after_sync:
+            if effects.write_seq:
                 self._promises.append((node, code, message))
             else:
                 self._send(node, code, message)  # the log itself holds back promises that need an earlier mark
         try:
-            group.carry_out(effects)
+            group.apply_effects(effects)
         except ReplicaStopped as error:
             group.fail(error)
         if group.group == "s0" and effects.entries:
@@ -381,8 +787,8 @@ class Driver:
         if self._records:
             self.journal.append(self._records)
             ticket = self.journal.submit()
-            self._held.append(_Held(ticket, self._promises, self._marks, self._thens))
-            self._records, self._promises, self._marks, self._thens = [], [], [], []
+            self._awaiting_sync.append(_AwaitingSync(ticket, self._promises, self._write_seqs, self._callbacks))
+            self._records, self._promises, self._write_seqs, self._callbacks = [], [], [], []
 
     def _send_all(self) -> None:
         outgoing, self._outgoing = self._outgoing, {}

@@ -2,7 +2,7 @@
 
 Each leader announces its group's members to all nodes, periodically and when a change is settled. A new member then
 starts a replica, a former member deletes its own, and every node updates its routing. Each leader also moves its group
-step by step towards the operator's orders in the roster of `s0` (nodes/core/membership.py).
+step by step towards the goals in the membership of `s0` (nodes/core/membership.py).
 
 *Invariants*: a replica is started or deleted only after the journal has recorded that. It starts with an empty store.
 An older membership entry never overrides a newer one.
@@ -15,28 +15,28 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from nodes.constants import SYSTEM_SHARD
 from nodes.core.engine import Store
 from nodes.core.host import GATEWAY
 from nodes.core.membership import (
     ChangeRefused,
+    ClusterMembership,
     Configuration,
-    Joined,
-    Left,
     Members,
-    Roster,
-    founded,
+    ReplicaAdded,
+    ReplicaRemoved,
+    apply_command,
+    initial_configuration,
     newer,
-    next_roster_step,
+    next_membership_step,
     next_step,
 )
 from nodes.core.replicated_log import NotLeader
-from nodes.core.roster import apply_order
+from nodes.messages import AdminRequest, AdminResponse, MembersAnnouncement, encode_record
 from nodes.replicas.interfaces import LocalNode, Replica
-from nodes.runtime.messages import CarryOut, MembersAre, RosterIs, encode_record
 from txstore.errors import StoreError
 from txstore.protocol import ids
 
-SYSTEM = "s0"
 ANNOUNCE_TICKS = 100
 HAND_OVER_TICKS = 40
 STEP_TICKS = 10
@@ -44,28 +44,30 @@ LEFT = "this node has left the group"
 
 
 class Placement:
-    """`founded` maps each group to its nodes at the founding."""
+    """`initial_members` maps each group to its nodes at bootstrap."""
 
-    def __init__(self, driver: LocalNode, founding: dict[str, tuple[int, ...]], founders: Iterable[int]) -> None:
+    def __init__(
+        self, driver: LocalNode, initial_voters: dict[str, tuple[int, ...]], initial_nodes: Iterable[int]
+    ) -> None:
         self.driver = driver
         self.left: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
-        self.founded = founding
-        self._founders = tuple(founders)
-        self._known = {name: founded(*nodes) for name, nodes in founding.items()}
-        self._announced: dict[str, tuple[int, int]] = {}  # each group's last announced (slot, roster slot)
-        self._settled: dict[str, MembersAre] = {}  # the newest announcements since startup, including our own
-        self._joining: dict[int, Joined] = {}
+        self.initial_members = initial_voters
+        self._initial_nodes = tuple(initial_nodes)
+        self._known = {name: initial_configuration(*nodes) for name, nodes in initial_voters.items()}
+        self._announced: dict[str, tuple[int, int]] = {}  # each group's last announced (slot, membership slot)
+        self._settled: dict[str, MembersAnnouncement] = {}  # the newest announcements since startup, including our own
+        self._joining: dict[int, ReplicaAdded] = {}
         self._tried: dict[int, int] = {}  # maps a group code to the tick of its last handover
-        self._hand_overs = 0
-        self._heard_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
+        self._handovers = 0
+        self._connected_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
 
-    def held(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
+    def local_groups(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
         """Yields the groups that have a replica on this node, according to the journal."""
-        for name, nodes in self.founded.items():
+        for name, nodes in self.initial_members.items():
             code = ids.group_code(name)
-            changes = [record for record in records.get(code, ()) if isinstance(record, Joined | Left)]
+            changes = [record for record in records.get(code, ()) if isinstance(record, ReplicaAdded | ReplicaRemoved)]
             last = changes[-1] if changes else None
-            if isinstance(last, Left):
+            if isinstance(last, ReplicaRemoved):
                 self.left[code] = last.slot
                 self.driver.stores.drop(name, None)  # the node may have stopped before it deleted the store
             elif last is not None or self.driver.node in nodes:
@@ -74,30 +76,30 @@ class Placement:
     # -- queries
 
     @property
-    def roster(self) -> Roster:
-        """Returns the roster from the newest members of `s0` that this node knows."""
-        return self._known[SYSTEM].members.roster
+    def membership(self) -> ClusterMembership:
+        """Returns the membership from the newest members of `s0` that this node knows."""
+        return self._known[SYSTEM_SHARD].members.membership
 
     @property
-    def roster_slot(self) -> int:
-        """Returns the slot of `s0` that set the known roster."""
-        return self._known[SYSTEM].slot
+    def membership_slot(self) -> int:
+        """Returns the slot of `s0` that set the known membership."""
+        return self._known[SYSTEM_SHARD].slot
 
     def records(self) -> list[bytes]:
         """Returns the records that the journal must keep for groups that this node has left or is joining."""
-        gone = [encode_record((code, Left(slot))) for code, slot in self.left.items()]
+        gone = [encode_record((code, ReplicaRemoved(slot))) for code, slot in self.left.items()]
         return gone + [encode_record((code, joined)) for code, joined in self._joining.items()]
 
     def nodes(self) -> tuple[int, ...]:
         """Returns all nodes of the cluster."""
-        joined = [facts.number for facts in self.roster.joined]
-        return tuple(node for node in (*self._founders, *joined) if node not in self.roster.gone)
+        joined = [descriptor.number for descriptor in self.membership.joined]
+        return tuple(node for node in (*self._initial_nodes, *joined) if node not in self.membership.removed)
 
     def configuration_of(self, group: str, store: Store, records: Iterable[Any]) -> Configuration:
         """Returns the newest members in this node's store and journal."""
-        known = store.configuration or founded(*self.founded[group])
+        known = store.configuration or initial_configuration(*self.initial_members[group])
         for record in records:
-            if isinstance(record, Joined):
+            if isinstance(record, ReplicaAdded):
                 known = newer(known, record.configuration)
         return known
 
@@ -108,35 +110,35 @@ class Placement:
     def all_members(self) -> dict[str, Members]:
         return {group: known.members for group, known in self._known.items()}
 
-    def know(self, group: str, configuration: Configuration) -> None:
+    def update_members(self, group: str, configuration: Configuration) -> None:
         """Adopts chosen members if they are newer, and passes them to the router and, for `s0`, to the network."""
         if configuration.slot <= self._known[group].slot:
             return
         self._known[group] = configuration
         self.driver.router.on_members(group, configuration.members.voters)
-        if group == SYSTEM:
-            self.driver.network.on_roster(self.roster)
-            self._heard_slot = configuration.slot  # nodes in later entries are passed to the network again
-        self.driver.log.info("%s: members are %s", group, words_of(configuration.members))
+        if group == SYSTEM_SHARD:
+            self.driver.network.on_membership(self.membership)
+            self._connected_slot = configuration.slot  # nodes in later entries are passed to the network again
+        self.driver.log.info("%s: members are %s", group, describe_members(configuration.members))
 
     # -- announcing members
 
-    def _hear_of_joining(self) -> None:
+    def _connect_to_joining(self) -> None:
         """Connects to nodes as soon as the log of `s0` names them, because choosing that entry may need their votes."""
-        group = self.driver.groups.get(ids.group_code(SYSTEM))
+        group = self.driver.groups.get(ids.group_code(SYSTEM_SHARD))
         named = group.log.configuration if group is not None else None
-        if named is not None and named.slot > self._heard_slot:
-            self._heard_slot = named.slot
-            self.driver.network.on_roster(replace(self.roster, joined=named.members.roster.joined))
+        if named is not None and named.slot > self._connected_slot:
+            self._connected_slot = named.slot
+            self.driver.network.on_membership(replace(self.membership, joined=named.members.membership.joined))
 
     def tick(self) -> None:
-        self._hear_of_joining()
+        self._connect_to_joining()
         now = self.driver.now
         for group in list(self.driver.groups.values()):
             if not group.served_epoch or group.stopped:
                 continue
-            is_news = self._announced.get(group.group) != (group.configuration.slot, self.roster_slot)
-            if (is_news or (now + group.code) % ANNOUNCE_TICKS == 0) and self._is_settled(group):
+            has_changed = self._announced.get(group.group) != (group.configuration.slot, self.membership_slot)
+            if (has_changed or (now + group.code) % ANNOUNCE_TICKS == 0) and self._is_settled(group):
                 self._announce(group)
             if (now + group.code) % STEP_TICKS == 0:
                 self._step(group)
@@ -146,17 +148,17 @@ class Placement:
 
     def _announce(self, group: Replica) -> None:
         """Sends the members to all nodes, including former members, which have to delete their replicas."""
-        self._announced[group.group] = (group.configuration.slot, self.roster_slot)
-        self._settled[group.group] = message = MembersAre(*group.configuration, self.roster_slot)
+        self._announced[group.group] = (group.configuration.slot, self.membership_slot)
+        self._settled[group.group] = message = MembersAnnouncement(*group.configuration, self.membership_slot)
         for node in dict.fromkeys((*self.nodes(), *group.configuration.members.former)):
             if node != self.driver.node:
                 self.driver.send(node, group.group, message)
 
-    def on_members_are(self, code: int, message: MembersAre) -> None:
+    def on_announcement(self, code: int, message: MembersAnnouncement) -> None:
         name = ids.group_name(code)
         if name not in self._known:
             return
-        self.know(name, Configuration(message.slot, message.members))
+        self.update_members(name, Configuration(message.slot, message.members))
         if name not in self._settled or self._settled[name].slot <= message.slot:
             self._settled[name] = message
         is_member = self.driver.node in message.members.all
@@ -166,17 +168,17 @@ class Placement:
         elif group is not None and not is_member and group.configuration.slot <= message.slot:
             self._leave(group, message.slot)  # a removal is final, even if an unchosen entry still names this node
 
-    def _begin(self, code: int, message: MembersAre) -> None:
+    def _begin(self, code: int, message: MembersAnnouncement) -> None:
         if code in self._joining:
             return
-        joined = self._joining[code] = Joined(message.slot, message.members)
+        joined = self._joining[code] = ReplicaAdded(message.slot, message.members)
 
         def durable() -> None:
             del self._joining[code]
             if code not in self.driver.groups:
                 self.driver.join(code, joined)
 
-        self.driver.keep(encode_record((code, joined)), durable)
+        self.driver.persist(encode_record((code, joined)), durable)
 
     def _leave(self, group: Replica, slot: int) -> None:
         driver, store = self.driver, group.store
@@ -186,40 +188,42 @@ class Placement:
         driver.remove_replica(group.code)
         self.left[group.code] = slot
         drop = driver.stores.drop
-        driver.keep(
-            encode_record((group.code, Left(slot))),
+        driver.persist(
+            encode_record((group.code, ReplicaRemoved(slot))),
             lambda: driver.read(lambda: drop(group.group, store), lambda _, error: None),
         )
 
     # -- changing members
 
     def _step(self, group: Replica) -> None:
-        leaving = self.roster.leaving | dict.fromkeys(self.roster.gone, 0)
+        leaving = self.membership.leaving | dict.fromkeys(self.membership.removed, 0)
         if self.driver.node in leaving:
-            self._hand_over(group, leaving)
-        members, roster_slot = group.configuration.members, self.roster_slot
-        if members.roster_slot > roster_slot:
-            return  # an earlier leader knew a newer roster
-        if group.group == SYSTEM:
-            step = next_roster_step(members, len(self.founded[SYSTEM]), group.log.is_near, self._is_free)
+            self._transfer_leadership(group, leaving)
+        members, membership_slot = group.configuration.members, self.membership_slot
+        if members.membership_slot > membership_slot:
+            return  # an earlier leader knew a newer membership
+        if group.group == SYSTEM_SHARD:
+            step = next_membership_step(
+                members, len(self.initial_members[SYSTEM_SHARD]), group.log.is_caught_up, self._is_free
+            )
         else:
-            most = len(self.founded[group.group])
-            step = next_step(members, leaving, most, lambda: self._choose(members), group.log.is_near)
+            max_voters = len(self.initial_members[group.group])
+            step = next_step(members, leaving, max_voters, lambda: self._choose(members), group.log.is_caught_up)
         if step is not None and self.driver.node in step.voters and self._reaches_majority(group, step):
-            self._change_if_settled(group, replace(step, roster_slot=roster_slot))
+            self._change_if_settled(group, replace(step, membership_slot=membership_slot))
 
     def _reaches_majority(self, group: Replica, members: Members) -> bool:
         """Without a reachable majority of the new members, a change could be neither finished nor undone."""
         heard = [node for node in members.voters if node == self.driver.node or group.log.is_heard(node)]
         return len(heard) >= members.quorum
 
-    def on_order(self, group: Replica, message: CarryOut) -> None:
-        """Carries out an operator's order on the leader of `s0`. It is confirmed only once its entry is chosen."""
-        answer = RosterIs(message.number, group.leader)
+    def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
+        """Carries out an admin command on the leader of `s0`. It is confirmed only once its entry is chosen."""
+        answer = AdminResponse(message.number, group.leader)
         if group.served_epoch:
-            answer.roster = group.configuration.members.roster
+            answer.membership = group.configuration.members.membership
             try:
-                wanted = apply_order(group.configuration.members, message.order, self.nodes(), self.driver.replicas)
+                wanted = apply_command(group.configuration.members, message.order, self.nodes(), self.driver.replicas)
             except StoreError as error:
                 answer.error, wanted = error.info, None
             if wanted is not None:
@@ -238,41 +242,41 @@ class Placement:
         except (ChangeRefused, NotLeader) as error:
             self.driver.log.info("%s: the members cannot be changed now: %s", group.group, error)
 
-    def _hand_over(self, group: Replica, leaving: dict[int, int]) -> None:
+    def _transfer_leadership(self, group: Replica, leaving: dict[int, int]) -> None:
         """A leaving node hands over every group that another replica can lead."""
         if self.driver.now - self._tried.get(group.code, -HAND_OVER_TICKS) < HAND_OVER_TICKS:
             return
         voters = group.configuration.members.voters
-        heirs = [node for node in voters if node not in leaving and group.log.is_near(node)]
-        if heirs:
+        successors = [node for node in voters if node not in leaving and group.log.is_caught_up(node)]
+        if successors:
             self._tried[group.code] = self.driver.now
-            self._hand_overs += 1
-            group.hand_over(heirs[self._hand_overs % len(heirs)])  # rotates, in case a successor does not take over
+            self._handovers += 1
+            group.transfer_leadership(successors[self._handovers % len(successors)])  # the last one may have failed
 
     def _is_free(self, node: int) -> bool:
         """Returns whether `node` is in no group except `s0`. Only announcements since startup count, and only from
-        leaders with an up-to-date roster, because any other leader might still add the node."""
-        for name in self._known.keys() - {SYSTEM}:
+        leaders with an up-to-date membership, because any other leader might still add the node."""
+        for name in self._known.keys() - {SYSTEM_SHARD}:
             message = self._settled.get(name)
-            if message is None or message.roster_slot < self.roster_slot or node in message.members.all:
+            if message is None or message.membership_slot < self.membership_slot or node in message.members.all:
                 return False
         return True
 
     def _choose(self, members: Members) -> int:
         """Returns the eligible node with the fewest replicas, or 0. Prefers reachable nodes, but waits for an
         unreachable one rather than leaving the group with fewer replicas for good."""
-        taken = set(members.all + members.former) | set(self.roster.leaving)
+        taken = set(members.all + members.former) | set(self.membership.leaving)
         free = [node for node in self.nodes() if node not in taken]
-        return min(free, key=lambda node: (not self._is_reached(node), self._replicas_at(node), node), default=0)
+        return min(free, key=lambda node: (not self._is_reachable(node), self._replicas_at(node), node), default=0)
 
-    def _is_reached(self, node: int) -> bool:
+    def _is_reachable(self, node: int) -> bool:
         return node == self.driver.node or self.driver.network.is_connected(node)
 
     def _replicas_at(self, node: int) -> int:
         return sum(node in known.members.all for known in self._known.values())
 
 
-def words_of(members: Members) -> str:
+def describe_members(members: Members) -> str:
     voters = ", ".join(map(ids.node_name, members.voters))
     learners = ", ".join(map(ids.node_name, members.learners))
     return f"{voters} (learning: {learners})" if learners else voters

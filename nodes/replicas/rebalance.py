@@ -1,45 +1,46 @@
 """Decides when a leader returns its group to the preferred leader (docs/architecture/3-replicated-logs.md).
 
-A replica that was elected while the preferred leader was away hands back once that node has been *near* (reachable and
-almost caught up) for a while. After a deliberate handover, by an operator or a node that is low on disk space, the
+A replica that was elected while the preferred leader was away hands back once that node has been reachable and
+almost caught up for a while. After a deliberate handover, by an operator or a node that is low on disk space, the
 leadership stays where it is until the preferred leader has been away.
 
 The wait doubles after each return, so a preferred leader that keeps stalling gets the group less and less often. A
-handover aborts open interactive transactions, so they extend the wait, but only by PATIENCE: there may always be one.
+handover aborts open interactive transactions, so they extend the wait, but only by OPEN_TXN_GRACE: there may always be
+one.
 """
 
 from __future__ import annotations
 
-MAX_DOUBLED = 64
-PATIENCE = 12  # in multiples of `after`
+MAX_BACKOFF_FACTOR = 64
+OPEN_TXN_GRACE = 12  # in multiples of `after`
 
 
-class Rebalance:
+class LeaderRebalancer:
     """Each replica keeps one instance across all its leaderships. Times are in ticks."""
 
     def __init__(self, after: int) -> None:
         self._after = self._wait = max(1, after)
-        self._near = 0  # how long the preferred leader has been near since it was last away
+        self._caught_up_ticks = 0  # how long the preferred leader has been caught up since it was last away
         self._is_due = False  # the preferred leader was away, or this leadership did not begin with a handover
 
     def begin(self, handed_over: bool) -> None:
         """Starts a leadership. `handed_over` means that another leader asked for it."""
-        self._near, self._is_due = 0, not handed_over
+        self._caught_up_ticks, self._is_due = 0, not handed_over
 
-    def on_away(self) -> None:
+    def on_unreachable(self) -> None:
         """Notes that the preferred leader is silent or disconnected."""
-        self._near, self._is_due = 0, True
+        self._caught_up_ticks, self._is_due = 0, True
 
-    def tick(self, is_heard: bool, is_near: bool, holds_open: bool) -> bool:
+    def tick(self, is_heard: bool, is_caught_up: bool, has_open_txns: bool) -> bool:
         """Returns whether to hand over to the preferred leader now. A tick in which that node answers but lags neither
-        counts nor resets the wait. `holds_open` means that interactive transactions are open."""
+        counts nor resets the wait. `has_open_txns` means that interactive transactions are open."""
         if not is_heard:
-            self.on_away()
-        elif is_near:
-            self._near += 1
-        patience = PATIENCE * self._after if holds_open else 0
-        if not (is_near and self._is_due and self._near >= self._wait + patience):
+            self.on_unreachable()
+        elif is_caught_up:
+            self._caught_up_ticks += 1
+        grace = OPEN_TXN_GRACE * self._after if has_open_txns else 0
+        if not (is_caught_up and self._is_due and self._caught_up_ticks >= self._wait + grace):
             return False
-        self._near = 0
-        self._wait = min(self._wait * 2, self._after * MAX_DOUBLED)
+        self._caught_up_ticks = 0
+        self._wait = min(self._wait * 2, self._after * MAX_BACKOFF_FACTOR)
         return True

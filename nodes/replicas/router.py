@@ -37,16 +37,16 @@ class Router:
         local = self._local.get(group)
         return local() if local is not None else self._guess.get(group, 0)
 
-    def silence_of(self, group: str, node: int, is_connected: Callable[[int], bool]) -> str:
+    def explain_timeout(self, group: str, node: int, is_connected: Callable[[int], bool]) -> str:
         """Explains why `node` got no answer from the group's leader."""
         if leader := self.leader_of(group):
             return f"{group} did not answer ({node_name(leader)} seems to lead it)"
         voters = self.members.get(group, ())
-        away = [voter for voter in voters if voter != node and not is_connected(voter)]
-        missing = f", of which {node_name(node)} does not reach {_names(away)}" if away else ""
+        unreachable = [voter for voter in voters if voter != node and not is_connected(voter)]
+        missing = f", of which {node_name(node)} does not reach {_names(unreachable)}" if unreachable else ""
         return f"{group} has no leader that {node_name(node)} knows of; it is on {_names(voters)}{missing}"
 
-    def on_hint(self, group: str, refused_by: int, leader: int) -> None:
+    def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         """Updates the guess after `refused_by` has answered that it does not lead. `leader` is its hint, or 0."""
         nodes = self.members.get(group)
         if nodes is None or group in self._local or self._guess[group] != refused_by:
@@ -56,15 +56,15 @@ class Router:
 
     def on_peer_lost(self, peer: int) -> None:
         for group in self._guess:
-            self.on_hint(group, peer, 0)
+            self.on_leader_hint(group, peer, 0)
 
 
 def _names(nodes: Iterable[int]) -> str:
     return ", ".join(map(node_name, sorted(nodes)))
 
 
-def place(nodes: int, shards: int, replicas: int) -> dict[str, tuple[int, ...]]:
-    """Maps each group to its founding nodes, with the preferred leader first. `s0` is on up to five nodes. The shards
+def initial_placement(nodes: int, shards: int, replicas: int) -> dict[str, tuple[int, ...]]:
+    """Maps each group to its initial nodes, with the preferred leader first. `s0` is on up to five nodes. The shards
     and the coordinator groups (three, or one per node if there are fewer) are placed round-robin."""
 
     def ring(start: int, count: int) -> tuple[int, ...]:

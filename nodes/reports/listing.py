@@ -8,34 +8,34 @@ from __future__ import annotations
 import bisect
 import heapq
 
-from nodes.gateway.catalog import Catalog
-from nodes.gateway.surroundings import Surroundings
-from nodes.sql.ddl.older import adapted
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.host import GatewayHost
+from nodes.sql.ddl.legacy import adapted
 from nodes.sql.keys import slots_of_shard
-from nodes.sql.schema import TABLE, ColumnDef, Index, TableDef
-from nodes.sql.types import to_client
-from txstore.protocol.messages import AskTables
-from txstore.protocol.requests import Definition, Shard, Table, TableColumn
+from nodes.sql.schema import TABLE, ColumnDef, IndexDef, TableDef
+from nodes.sql.values.types import to_client
+from txstore.protocol.messages import TablesRequest
+from txstore.protocol.requests import SchemaObject, ShardInfo, TableColumn, TableInfo
 
 MAX_TABLES = 500
 PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
 
 
-def tables(catalog: Catalog, asked: AskTables) -> list[Table]:
+def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
     """Returns the requested page of the catalog, with at most MAX_TABLES tables."""
-    if asked.name:
-        found = catalog.users.get(asked.name)
+    if request.name:
+        found = catalog.users.get(request.name)
         return [] if found is None else [_table(found)]
     names = list(catalog.users)
-    first = bisect.bisect_right(names, asked.after)
-    page = names[first : first + max(0, min(asked.most, MAX_TABLES))]
+    first = bisect.bisect_right(names, request.after)
+    page = names[first : first + max(0, min(request.limit, MAX_TABLES))]
     return [_table(catalog.users[name]) for name in page]
 
 
-def definitions(catalog: Catalog, after: int) -> list[Definition]:
+def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
     """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
     later = [each for each in catalog.objects if each.id > after]
-    page, characters = list[Definition](), 0
+    page, characters = list[SchemaObject](), 0
     for entry in heapq.nsmallest(MAX_TABLES, later, key=lambda each: each.id):
         page.append(_definition(adapted(entry)))
         characters += len(page[-1].script)
@@ -44,32 +44,32 @@ def definitions(catalog: Catalog, after: int) -> list[Definition]:
     return page
 
 
-def _definition(entry: TableDef) -> Definition:
-    kind = "primary key" if isinstance(entry.detail, Index) and entry.detail.is_primary else entry.kind
+def _definition(entry: TableDef) -> SchemaObject:
+    kind = "primary key" if isinstance(entry.detail, IndexDef) and entry.detail.is_primary else entry.kind
     has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
     shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
     needs = list(entry.needs)
-    return Definition(entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by)
+    return SchemaObject(entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by)
 
 
-def shards(around: Surroundings) -> list[Shard]:
+def shards(host: GatewayHost) -> list[ShardInfo]:
     """Returns every shard, `s0` first."""
-    numbers = range(1, around.shards + 1)
-    slots = {f"s{number}": [slots_of_shard(number, around.shards)] for number in numbers}
-    return [_shard(name, owned, around) for name, owned in {"s0": [], **slots}.items()]
+    numbers = range(1, host.shards + 1)
+    slots = {f"s{number}": [slots_of_shard(number, host.shards)] for number in numbers}
+    return [_shard(name, owned, host) for name, owned in {"s0": [], **slots}.items()]
 
 
-def _shard(name: str, slots: list[tuple[int, int]], around: Surroundings) -> Shard:
-    return Shard(name, slots, list(around.members_of(name)), around.leader_of(name))
+def _shard(name: str, slots: list[tuple[int, int]], host: GatewayHost) -> ShardInfo:
+    return ShardInfo(name, slots, list(host.members_of(name)), host.leader_of(name))
 
 
-def _table(table: TableDef) -> Table:
+def _table(table: TableDef) -> TableInfo:
     names = [column.name for column in table.columns]
     columns = [_column(table.columns[at]) for at in table.visible]
     primary_key, shard_by = (
         [] if table.has_hidden_key else [names[at] for at in key] for key in (table.primary_key, table.shard_by)
     )
-    return Table(table.name, table.version, columns, primary_key, shard_by, [check.name for check in table.checks])
+    return TableInfo(table.name, table.version, columns, primary_key, shard_by, [check.name for check in table.checks])
 
 
 def _column(column: ColumnDef) -> TableColumn:

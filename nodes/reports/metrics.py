@@ -14,12 +14,11 @@ from prometheus_client import PROCESS_COLLECTOR
 
 from nodes import compiled
 from nodes.network.transport import Transport
-from nodes.replicas.driver import Driver
-from nodes.replicas.group import Group
-from nodes.reports.lock_waits import participant_of
-from nodes.reports.status import doubts_of
+from nodes.recorders.lock_waits import participant_of
+from nodes.replicas.driver import Driver, Group
+from nodes.reports.status import in_doubt_summary
 from nodes.storage.journal import Journal
-from nodes.workers.pool import Helpers
+from nodes.workers.pool import WorkerPool
 from txstore.protocol.ids import node_name
 from txstore.protocol.samples import Histogram, Sample, sample, with_label
 from txstore.version import VERSION
@@ -30,14 +29,14 @@ USUAL_CAUSES = ("wounded", "timed_out")  # Prometheus misses the first events of
 class NodeMetrics:
     """`boot` counts the starts of the node. Its ticker fills `loop_delays`."""
 
-    def __init__(self, node: int, boot: int, journal: Journal, transport: Transport, helpers: Helpers) -> None:
+    def __init__(self, node: int, boot: int, journal: Journal, transport: Transport, workers: WorkerPool) -> None:
         self.loop_delays = Histogram()
         self._node, self._boot = node, boot
-        self._journal, self._transport, self._helpers = journal, transport, helpers
+        self._journal, self._transport, self._workers = journal, transport, workers
         self._started_at = time.monotonic()
 
     def collect(self, driver: Driver | None) -> list[Sample]:
-        """Returns all samples, each with the label `node`. `driver` is None until the cluster is founded."""
+        """Returns all samples, each with the label `node`. `driver` is None until the cluster is bootstrapped."""
         found = [sample("txstore_node_ready", int(driver is not None and driver.is_ready))]
         found += [*self._of_process(), *_of_journal(self._journal)]
         if driver is not None:
@@ -56,8 +55,8 @@ class NodeMetrics:
         yield sample("txstore_network_received_bytes_total", transport.received_bytes)
         for peer in transport.peers():
             yield sample("txstore_peer_connected", int(transport.is_connected(peer)), peer=node_name(peer))
-        yield sample("txstore_helpers_busy", self._helpers.count_busy())
-        yield sample("txstore_helper_tasks_waiting", self._helpers.count_waiting())
+        yield sample("txstore_helpers_busy", self._workers.count_busy())
+        yield sample("txstore_helper_tasks_waiting", self._workers.count_waiting())
         yield from self.loop_delays.samples("txstore_event_loop_delay_seconds")
         for family in PROCESS_COLLECTOR.collect():
             for each in family.samples:
@@ -86,10 +85,10 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
         yield sample("txstore_aborts_total", counts.causes[cause], cause=cause)
     yield sample("txstore_transactions_open", len(gateway.reads.running), kind="read")
     yield sample("txstore_transactions_open", len(gateway.attempts.running), kind="write")
-    yield sample("txstore_transactions_open", len(gateway.sessions.open), kind="interactive")
+    yield sample("txstore_transactions_open", len(gateway.interactive.open), kind="interactive")
     yield sample("txstore_sql_plans_total", gateway.statements.plans.misses)
     yield sample("txstore_sql_plans_cached", gateway.statements.plans.count())
-    yield sample("txstore_disk_refuses_writes", int(bool(driver.disk.trouble)))
+    yield sample("txstore_disk_refuses_writes", int(bool(driver.disk.write_error)))
 
 
 def _of_locks(driver: Driver) -> Iterator[Sample]:
@@ -106,7 +105,7 @@ def _of_locks(driver: Driver) -> Iterator[Sample]:
     yield sample("txstore_locks_held", held)
     yield sample("txstore_lock_waiters", waiters)
     yield from driver.counts.lock_waits.samples("txstore_lock_wait_seconds")
-    doubts = doubts_of(driver)
+    doubts = in_doubt_summary(driver)
     yield sample("txstore_in_doubt_transactions", doubts["count"])
     yield sample("txstore_in_doubt_oldest_seconds", doubts["oldest_ms"] / 1_000)
 
@@ -115,7 +114,7 @@ def _of_replica(group: Group) -> list[Sample]:
     log, path = group.log, group.store.path
     found = [
         sample("txstore_replica_is_leader", int(group.served_epoch != 0)),
-        sample("txstore_replica_is_stopped", int(bool(group.why_stopped))),
+        sample("txstore_replica_is_stopped", int(bool(group.stop_reason))),
         sample("txstore_replica_epoch", log.epoch),
         sample("txstore_replica_elections_won_total", group.elections_won),
         sample("txstore_replica_stores_received_total", group.transfer.installed),

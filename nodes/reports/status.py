@@ -21,7 +21,7 @@ Only a wide status has `nodes`, other nodes' groups, `per_second` (second, commi
 - `nodes` omits waiting and gone nodes. `since_ms` is when a node connected or, if it is down, was last heard. `boot`
   counts its starts. `refusal` says why its disk makes it refuse writes. `clock_ahead_ms` is its clock's offset from the
   answering node's, accurate to half a round trip. The last six fields are null for a node that is down.
-- `upgraded` says whether the answering node may write the formats that are new in its version (docs/upgrading.md).
+- `upgraded` is always true. The SQL servers of early builds of 0.3.0 wait for it.
 - `waiting` has the number, address and incarnation of each node that asks to join. `leaving` pairs a node with its
   successor, or with 0 for any node with room.
 - A group's `leader` is null until it has applied its own first entry. `members` are the voters. `compared_ago_ms` is
@@ -31,7 +31,7 @@ Only a wide status has `nodes`, other nodes' groups, `per_second` (second, commi
   `stores_taken_over` counts the store copies that it received because it could not catch up from the log.
 - `oldest_ms` is the age of the oldest transaction in doubt at any serving leader.
 - Journal segments up to `released` are deleted, at the latest when the next segment begins.
-- `requests` and `aborts` (by cause, see nodes/gateway/refusals.py) count since each answering node started.
+- `requests` and `aborts` (by cause, see nodes/gateway/base/errors.py) count since each answering node started.
 """
 
 from __future__ import annotations
@@ -40,12 +40,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from nodes.core.membership import Members, NodeFacts
+from nodes.core.membership import Members, NodeDescriptor
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.shard import Shard
-from nodes.replicas.driver import Driver
-from nodes.replicas.group import Group
-from nodes.reports.activity import merged_changes, merged_series
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.recorders.activity import merged_events, merged_series
+from nodes.replicas.driver import Driver, Group
 from nodes.storage.journal import Journal
 from txstore.protocol.ids import node_name
 
@@ -55,7 +54,7 @@ COMPARED = ("compared_ago_ms", "whole_compared_ago_ms")
 Status = dict[str, Any]
 
 
-def of_nothing() -> Status:
+def before_bootstrap() -> Status:
     """Returns the status of a node that is not part of a cluster yet."""
     nothing = dict.fromkeys(REQUESTS, 0)
     return {
@@ -74,15 +73,15 @@ def of_node(driver: Driver, wide: bool) -> Status:
     live = len(driver.gateway.attempts.running) + len(driver.gateway.reads.running)
     own = {
         "groups": [_of_group(group) for group in driver.groups.values()],
-        "in_doubt": doubts_of(driver),
+        "in_doubt": in_doubt_summary(driver),
         "requests": dict(zip(REQUESTS, (live, *driver.counts.totals), strict=True)),
         "aborts": dict(sorted(driver.counts.causes.items())),
-        "refusal": driver.disk.trouble,
+        "refusal": driver.disk.write_error,
     }
     if not wide:
         return own
-    ahead_ms = driver.world.clock_ms() - driver.world.steady_ms()
-    return own | {"per_second": driver.counts.series(ahead_ms), "changes": driver.changes.listed(ahead_ms)}
+    ahead_ms = driver.env.clock_ms() - driver.env.monotonic_ms()
+    return own | {"per_second": driver.counts.series(ahead_ms), "changes": driver.events.listed(ahead_ms)}
 
 
 def of_journal(journal: Journal, released: int) -> Status:
@@ -100,14 +99,14 @@ def _of_group(group: Group) -> Status:
     role = "leader" if group.served_epoch else "candidate" if log.leads else "follower"
     replica = {
         "node": group.node,
-        "role": "stopped" if group.why_stopped else role,
+        "role": "stopped" if group.stop_reason else role,
         "applied_slot": group.applied_slot,
         "chosen_slot": log.chosen_slot,
         "last_slot": log.last_slot,
         "lag": max(0, log.chosen_slot - group.applied_slot),
         "first_slot": log.first_slot,
         "stores_taken_over": group.transfer.installed,
-        "stopped": group.why_stopped,
+        "stopped": group.stop_reason,
     }
     return {
         "group": group.group,
@@ -116,8 +115,8 @@ def _of_group(group: Group) -> Status:
         "epoch": log.epoch,
         "members": list(group.configuration.members.voters),
         "learners": list(group.configuration.members.learners),
-        "compared_ago_ms": _ago_ms(group, group.comparison.compared_at),
-        "whole_compared_ago_ms": _ago_ms(group, group.comparison.whole_at),
+        "compared_ago_ms": _ago_ms(group, group.consistency.compared_at),
+        "whole_compared_ago_ms": _ago_ms(group, group.consistency.fully_compared_at),
         "replicas": [replica],
     }
 
@@ -126,12 +125,12 @@ def _ago_ms(group: Group, tick: int | None) -> int | None:
     return None if tick is None else (group.now - tick) * TICK_MS
 
 
-def doubts_of(driver: Driver) -> dict[str, int]:
+def in_doubt_summary(driver: Driver) -> dict[str, int]:
     """Returns `count` and `oldest_ms` of the transactions that are in doubt at this node's leaders."""
     leaderships = [
-        group.machine.leading.doubts
+        group.machine.leadership.resolver
         for group in driver.groups.values()
-        if isinstance(group.machine, Shard) and group.machine.leading is not None
+        if isinstance(group.machine, Shard) and group.machine.leadership is not None
     ]
     oldest = max((doubts.oldest_ticks() for doubts in leaderships), default=0)
     return {"count": sum(len(doubts) for doubts in leaderships), "oldest_ms": oldest * TICK_MS}
@@ -152,7 +151,7 @@ def merged(
             "up": number in statuses,
             "error": "" if number in statuses else "did not answer",
             "since_ms": since_ms[number],
-            **_facts(statuses.get(number)),
+            **_node_details(statuses.get(number)),
         }
         for number, (host, port) in sorted(addresses.items())
     ]
@@ -165,26 +164,26 @@ def merged(
     requests = [status["requests"] for status in statuses.values()]
     changes = {node: _changes_by_our_clock(status) for node, status in statuses.items()}
     return {
-        **_merged_roster(statuses, set(addresses)),
+        **_merged_membership(statuses, set(addresses)),
         "nodes": nodes,
         "groups": groups,
         "in_doubt": in_doubt,
         "requests": {name: sum(counts.get(name, 0) for counts in requests) for name in REQUESTS},
         "aborts": _merged_counts([status.get("aborts", {}) for status in statuses.values()]),
         "per_second": merged_series(map(_seconds_by_our_clock, statuses.values())),
-        "changes": merged_changes(changes),
+        "changes": merged_events(changes),
     }
 
 
-def _seconds_by_our_clock(answer: Status) -> list[list[int]]:
+def _seconds_by_our_clock(response: Status) -> list[list[int]]:
     """Shifts a node's series to our clock, because its own may be wrong."""
-    ahead_s = round(answer.get("clock_ahead_ms", 0) / 1_000)
-    return [[second - ahead_s, *counts] for second, *counts in answer["per_second"]]
+    ahead_s = round(response.get("clock_ahead_ms", 0) / 1_000)
+    return [[second - ahead_s, *counts] for second, *counts in response["per_second"]]
 
 
-def _changes_by_our_clock(answer: Status) -> list[dict[str, Any]]:
-    ahead_ms = answer.get("clock_ahead_ms", 0)
-    return [{**change, "at_ms": change["at_ms"] - ahead_ms} for change in answer["changes"]]
+def _changes_by_our_clock(response: Status) -> list[dict[str, Any]]:
+    ahead_ms = response.get("clock_ahead_ms", 0)
+    return [{**change, "at_ms": change["at_ms"] - ahead_ms} for change in response["changes"]]
 
 
 def _merged_counts(counts: list[dict[str, int]]) -> dict[str, int]:
@@ -194,23 +193,23 @@ def _merged_counts(counts: list[dict[str, int]]) -> dict[str, int]:
     return dict(sorted(total.items()))
 
 
-def waiting_entry(facts: NodeFacts) -> tuple[int, str, str]:
+def waiting_entry(descriptor: NodeDescriptor) -> tuple[int, str, str]:
     """Returns the entry in `waiting` for a node that asks to join."""
-    return facts.number, f"{facts.host}:{facts.port}", facts.incarnation.hex()
+    return descriptor.number, f"{descriptor.host}:{descriptor.port}", descriptor.incarnation.hex()
 
 
-def newcomer(statuses: Iterable[Status], node: int) -> NodeFacts | None:
+def joining_node(statuses: Iterable[Status], node: int) -> NodeDescriptor | None:
     """Returns the facts of a joining node, or None if it has contacted none of these nodes."""
     for status in statuses:
         for number, address, incarnation in status["waiting"]:
             if number == node:
                 host, _, port = address.rpartition(":")
-                return NodeFacts(number, bytes.fromhex(incarnation), host, int(port))
+                return NodeDescriptor(number, bytes.fromhex(incarnation), host, int(port))
     return None
 
 
-def _merged_roster(statuses: dict[int, Status], known: set[int]) -> Status:
-    """Merges the nodes' views of the roster. A gone node stays gone; for leaving nodes, the leader of `s0` wins."""
+def _merged_membership(statuses: dict[int, Status], known: set[int]) -> Status:
+    """Merges the nodes' views of the membership. A gone node stays gone; for leaving nodes, the leader of `s0` wins."""
     by_knowledge = sorted(statuses.values(), key=_leads_system)
     gone = sorted({node for status in by_knowledge for node in status["gone"]})
     leaving = {node: successor for status in by_knowledge for node, successor in status["leaving"] if node not in gone}
@@ -231,17 +230,17 @@ def clock_ahead_ms(sent_ms: int, theirs_ms: int, received_ms: int) -> int:
     return theirs_ms - (sent_ms + received_ms) // 2
 
 
-def _facts(answer: Status | None) -> Status:
+def _node_details(response: Status | None) -> Status:
     """Returns the fields that only the node itself knows."""
-    if answer is None:
+    if response is None:
         return dict.fromkeys(("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms"))
     return {
-        "version": answer["version"],
-        "boot": answer["boot"],
-        "ready": answer["ready"],
-        "free_bytes": answer["journal"]["free_bytes"],
-        "refusal": answer.get("refusal", ""),
-        "clock_ahead_ms": answer.get("clock_ahead_ms", 0),
+        "version": response["version"],
+        "boot": response["boot"],
+        "ready": response["ready"],
+        "free_bytes": response["journal"]["free_bytes"],
+        "refusal": response.get("refusal", ""),
+        "clock_ahead_ms": response.get("clock_ahead_ms", 0),
     }
 
 

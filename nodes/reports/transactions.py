@@ -11,17 +11,17 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from nodes.recorders.trace import AttemptRecord, Rank
 from nodes.replicas.driver import Driver
-from nodes.reports import doubts
-from nodes.reports.trace import Rank, Record
+from nodes.reports import in_doubt
 from nodes.sql import keys
 from nodes.sql.schema import TableDef
-from nodes.sql.types import check_text, from_text
+from nodes.sql.values.types import check_text, from_text
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol import ids
-from txstore.protocol.requests import FILTERS, IN_DOUBT, MAX_TRANSACTIONS, SLOW, Fate, Step, Trace, Transaction
-from txstore.protocol.requests import Transactions as Page
-from txstore.protocol.workload import Search
+from txstore.protocol.requests import FILTERS, IN_DOUBT, MAX_TRANSACTIONS, SLOW, Trace, TraceStep, TxnStatus, TxnSummary
+from txstore.protocol.requests import TxnSummaryPage as Page
+from txstore.protocol.workload import TxnSearch
 
 SEARCH_CHARACTERS = 200
 FIRST_PAGE: Rank = (1 << 80, b"")
@@ -47,15 +47,15 @@ def rank_of_cursor(after: str) -> Rank:
         raise BadRequest(f"after must be the `next` of a page, not {after[:80]!r}") from error
 
 
-def rank(transaction: Transaction, which: str) -> Rank:
-    """Works like `Record.rank`, except that transactions in doubt are listed oldest first."""
+def rank(transaction: TxnSummary, which: str) -> Rank:
+    """Works like `AttemptRecord.rank`, except that transactions in doubt are listed oldest first."""
     txn = ids.from_text(transaction.id)
     if which == IN_DOUBT:
         return -ids.time_of(txn), txn
     return (transaction.duration_us if which == SLOW else transaction.begun_us), txn
 
 
-def matcher(driver: Driver, which: str, search: Search) -> Callable[[Record], bool]:
+def matcher(driver: Driver, which: str, search: TxnSearch) -> Callable[[AttemptRecord], bool]:
     """Returns the test for records. Raises BadRequest for a search that no transaction can match."""
     if which == IN_DOUBT:
         raise BadRequest("transactions in doubt cannot be searched: use another filter", sqlstate="22023")
@@ -65,25 +65,25 @@ def matcher(driver: Driver, which: str, search: Search) -> Callable[[Record], bo
     if table is None and (search.table or search.key):
         missing = f"there is no table {search.table!r}" if search.table else "a search by key needs a table"
         raise BadRequest(missing, sqlstate="42P01")
-    words = re.compile(re.escape(search.statement.lower()))  # this takes linear time, whereas `in` can take quadratic
+    pattern = re.compile(re.escape(search.statement.lower()))  # this takes linear time, whereas `in` can take quadratic
     lock = None if table is None else hash((table.id, _key(table, search.key)))
-    return lambda record: (lock is None or lock in record.locks) and record.mentions(words)
+    return lambda record: (lock is None or lock in record.locks) and record.mentions(pattern)
 
 
 def _key(table: TableDef, text: str) -> bytes:
     types = [table.columns[number].type for number in table.primary_key]
     texts = next(csv.reader(check_text(text).splitlines(), skipinitialspace=True), [])
     if len(texts) > len(types):
-        words = f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}"
-        raise BadRequest(words, sqlstate="22023")
+        pattern = f"the key has {len(texts)} values, and the primary key of {table.name} has {len(types)}"
+        raise BadRequest(pattern, sqlstate="22023")
     values = [from_text(value, kind) for value, kind in zip(texts, types, strict=False)]
     return keys.encode(types[: len(values)], values) if values else b""
 
 
-def of_node(driver: Driver, which: str, limit: int, after: str, search: Search | None = None) -> list[Transaction]:
+def of_node(driver: Driver, which: str, limit: int, after: str, search: TxnSearch | None = None) -> list[TxnSummary]:
     """Returns up to `limit + 1` transactions after the cursor. The extra one shows that more follow."""
     if which == IN_DOUBT:
-        return _page(doubts.of_node(driver), which, limit + 1, rank_of_cursor(after))
+        return _page(in_doubt.of_node(driver), which, limit + 1, rank_of_cursor(after))
     try:
         matches = None if search is None else matcher(driver, which, search)
     except StoreError:  # the node that was asked has a newer or an older catalog
@@ -91,16 +91,16 @@ def of_node(driver: Driver, which: str, limit: int, after: str, search: Search |
     return driver.trace.transactions(which, limit + 1, rank_of_cursor(after), matches)
 
 
-def _page(found: list[Transaction], which: str, limit: int, after: Rank) -> list[Transaction]:
+def _page(found: list[TxnSummary], which: str, limit: int, after: Rank) -> list[TxnSummary]:
     ranked = sorted(((rank(one, which), one) for one in found), key=lambda pair: pair[0], reverse=True)
     return [one for place, one in ranked if place < after][:limit]
 
 
-def merged(answers: dict[int, Any], nodes: list[int], which: str, limit: int, after: str) -> Page:
-    """`answers` are NodeTransactionsAre, by node."""
-    found: dict[str, Transaction] = {}
-    for answer in answers.values():
-        for one in answer.transactions:
+def merged(responses: dict[int, Any], nodes: list[int], which: str, limit: int, after: str) -> Page:
+    """`responses` are NodeTransactionsResponse, by node."""
+    found: dict[str, TxnSummary] = {}
+    for response in responses.values():
+        for one in response.transactions:
             other = found.get(one.id)
             if other is None:
                 found[one.id] = one
@@ -110,20 +110,20 @@ def merged(answers: dict[int, Any], nodes: list[int], which: str, limit: int, af
                 other.begun_us = min(other.begun_us, one.begun_us)
     page = _page(list(found.values()), which, limit + 1, rank_of_cursor(after))
     following = f"{rank(page[limit - 1], which)[0]}.{page[limit - 1].id}" if len(page) > limit else ""
-    since = {node: answer.since_us for node, answer in sorted(answers.items())}
-    return Page(page[:limit], following, since, [node for node in nodes if node not in answers])
+    since = {node: response.since_us for node, response in sorted(responses.items())}
+    return Page(page[:limit], following, since, [node for node in nodes if node not in responses])
 
 
-def merged_steps(answers: dict[int, Any]) -> list[Step]:
+def merged_steps(responses: dict[int, Any]) -> list[TraceStep]:
     """Sorts the steps by time and removes duplicates, because a gateway may have copied another node's steps."""
-    every = (step for _, answer in sorted(answers.items()) for step in answer.steps)
+    every = (step for _, response in sorted(responses.items()) for step in response.steps)
     once = {(step.at_us, step.node, step.group, step.step, step.detail.get("group")): step for step in every}
     return sorted(once.values(), key=lambda step: step.at_us)
 
 
-def merged_trace(text: str, fate: Fate | None, answers: dict[int, Any], nodes: list[int]) -> Trace:
-    """`answers` are NodeTraceIs, by node."""
-    transaction = next((answer.transaction for answer in answers.values() if answer.transaction), None)
-    steps = merged_steps(answers)
-    since = {node: answer.since_us for node, answer in sorted(answers.items())}
-    return Trace(text, fate, transaction, steps, since, [node for node in nodes if node not in answers])
+def merged_trace(text: str, status: TxnStatus | None, responses: dict[int, Any], nodes: list[int]) -> Trace:
+    """`responses` are NodeTraceResponse, by node."""
+    transaction = next((response.transaction for response in responses.values() if response.transaction), None)
+    steps = merged_steps(responses)
+    since = {node: response.since_us for node, response in sorted(responses.items())}
+    return Trace(text, status, transaction, steps, since, [node for node in nodes if node not in responses])

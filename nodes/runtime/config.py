@@ -1,4 +1,4 @@
-"""Reads and checks a node's configuration, from a TOML file or the environment (docs/operations.md).
+"""Reads and checks a node's configuration, from a TOML file or the environment (docs/reference/configuration.md).
 
 node = 1                               its number among [nodes]
 listen = "127.0.0.1:7101"
@@ -8,7 +8,7 @@ shards = 6
 replicas = 3
 engine = "sqlite"
 metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
-[nodes]                                the founders, number -> address; any other node asks to join
+[nodes]                                the initial nodes, number -> address; any other node asks to join
 1 = "127.0.0.1:7101"
 [joined]                               optional: later members, which a joining node also contacts
 4 = "127.0.0.1:7104"
@@ -16,8 +16,8 @@ metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
 outcomes_kept_ms = 3600000
 advertise = "db4.example:7101"         optional: where others dial a joining node; defaults to `listen`
 
-VARIABLES has the names in the environment. There the founders form one list, `host:port,host:port`, numbered from 1,
-and constants cannot be set. A host is an address or a name, which is resolved at each dial.
+VARIABLES has the names in the environment. There the initial nodes form one list, `host:port,host:port`, numbered from
+1, and constants cannot be set. A host is an address or a name, which is resolved at each dial.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from typing import Any
 import msgspec
 
 from nodes.constants import Constants
-from txstore.protocol.credentials import Credentials, Secrets
+from txstore.protocol.credentials import NodeCredentials, Secrets
 from txstore.protocol.ids import MAX_NODE
 
-MAX_NODES = 5  # founders
+MAX_NODES = 5  # initial nodes
 MAX_SHARDS = 999
 NUMBERS = ("node", "shards", "replicas")
 VARIABLES = {
@@ -139,10 +139,10 @@ def _addresses(path: str, table: str, listed: Any) -> dict[int, tuple[str, int]]
     return {int(number): _address(path, address) for number, address in listed.items()}
 
 
-def _number(path: str, raw: dict[str, Any], name: str, most: int) -> int:
+def _number(path: str, raw: dict[str, Any], name: str, maximum: int) -> int:
     value = raw[name]
-    if type(value) is not int or not 1 <= value <= most:
-        raise ConfigError(f"{path}: {name} must be a number from 1 to {most}, not {value!r}")
+    if type(value) is not int or not 1 <= value <= maximum:
+        raise ConfigError(f"{path}: {name} must be a number from 1 to {maximum}, not {value!r}")
     return value
 
 
@@ -174,6 +174,6 @@ def _constants(path: str, raw: Any) -> Constants:
 
 def _secrets(folder: Path) -> Callable[[], Secrets]:
     try:
-        return Credentials(folder).read
+        return NodeCredentials(folder).read
     except (OSError, ValueError) as error:
         raise ConfigError(f"the credentials cannot be used: {error}") from error

@@ -23,7 +23,7 @@ _EARLY = 0.1  # a timer of the loop may fire early by this fraction of a tick
 
 
 class Ticker:
-    """Calls `tick(place)`, where place 0 is the heartbeat. `ticket` returns the journal's last ticket. `delays` records
+    """Calls `tick(phase)`, where place 0 is the heartbeat. `ticket` returns the journal's last ticket. `delays` records
     how late the loop wakes the ticker."""
 
     def __init__(

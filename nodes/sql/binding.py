@@ -12,19 +12,29 @@ from functools import lru_cache
 from itertools import chain, product
 from typing import Any
 
-from nodes.sql import keys, types
-from nodes.sql.bound import EXPLAINED, Bound, Call, Merge
-from nodes.sql.patience import check_copies
-from nodes.sql.plan import Insert, Plan, Route, Search, Texts
+from nodes.sql import keys
+from nodes.sql.plan import (
+    EXPLAIN_COLUMNS,
+    BoundStatement,
+    GatherStatement,
+    InsertPlan,
+    KeyRoute,
+    MergePlan,
+    Plan,
+    SearchPlan,
+    ShardSql,
+)
 from nodes.sql.schema import BYTEA, CATALOG_TABLE, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
 from nodes.sql.text import MAX_PARAMETERS
-from nodes.sql.texts import reader
+from nodes.sql.time_budget import check_copies
+from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
+from nodes.sql.values.text_format import reader
 from txstore.errors import BadRequest, ConstraintViolation, TooLarge
 from txstore.protocol.requests import Description, Params, Value
 
-MAX_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
-MAX_COMBINED = 100  # the same limit for combinations of several lists, where a short text can name many keys
+MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
+MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, where a short text can name many keys
 MAX_KEY_BYTES = 2_000  # such a key fits in an index of PostgreSQL; a longer one only if it can be compressed
 LONG_KEY = "long_key"  # marks the error after which an INSERT is planned again, for PostgreSQL to run it
 _MAX = (1 << 63) - 1
@@ -38,7 +48,7 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     return f"({current} UNION ALL {history})"
 
 
-class Arguments:
+class ParameterEncoder:
     """Checks a statement's parameters, and appends the transaction's time as one more."""
 
     __slots__ = ("encoders", "readers", "names", "has_bytes")
@@ -83,10 +93,10 @@ class Arguments:
 
 
 # Maps each shard that a statement touches to the locks that it needs there.
-Targets = dict[int, list[Lock]]
+LocksByShard = dict[int, list[Lock]]
 
 
-class Keys:
+class KeyLocator:
     """Locates rows. `named` lists column positions: the first `depth` columns of the primary key, and then the
     remaining columns of the shard key."""
 
@@ -119,20 +129,20 @@ class Keys:
         return locks
 
 
-class ByKey:
+class KeyRouter:
     """Routes a statement over one table: finds the lock-tree nodes that its WHERE names, and their shards.
 
     A node is the table (`depth` 0), a prefix of `depth` primary key columns, or a full key. Its ancestors get intention
-    locks. `named` is as in `Keys`; if it does not cover the shard key, the statement goes to every shard.
+    locks. `named` is as in `KeyLocator`; if it does not cover the shard key, the statement goes to every shard.
     """
 
     __slots__ = ("every_shard", "intention", "is_narrow", "keys", "mode", "none", "parts", "point", "single", "table")
 
-    def __init__(self, table: TableDef, route: Route) -> None:
+    def __init__(self, table: TableDef, route: KeyRoute) -> None:
         named, depth, parts, intention, mode = route.named, route.depth, route.parts, route.intention, route.mode
         self.point = depth == len(table.primary_key)
         self.every_shard = not set(table.shard_by) <= set(named)
-        self.keys = Keys(table, named, depth)
+        self.keys = KeyLocator(table, named, depth)
         self.parts = parts
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
         self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
@@ -140,7 +150,7 @@ class ByKey:
         self.none = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
         self.table = self.none if depth else Lock(table.id, b"", mode)
 
-    def targets(self, pool: Sequence[Value], shards: int) -> Targets:
+    def targets(self, pool: Sequence[Value], shards: int) -> LocksByShard:
         if self.single is not None:
             values: Sequence[Value] = [pool[i] for i in self.single]
             return {1: [self.none]} if None in values else self._targets(values, shards)
@@ -153,7 +163,7 @@ class ByKey:
                     found.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
         return {shard: list(locks.values()) for shard, locks in found.items()} or {1: [self.none]}
 
-    def _targets(self, values: Sequence[Value], shards: int) -> Targets:
+    def _targets(self, values: Sequence[Value], shards: int) -> LocksByShard:
         """Routes one combination of values of the named columns."""
         if self.every_shard:
             locks = self.keys.locks(self.table, self.keys.path(values), self.intention, self.mode)
@@ -162,7 +172,7 @@ class ByKey:
         return {shard: self.keys.locks(self.table, path, self.intention, self.mode)}
 
 
-class OneShard:
+class FixedShardRouter:
     """Routes to a fixed shard: the system shard for catalog tables, or any shard for a SELECT without a table."""
 
     __slots__ = ("shard", "locks")
@@ -173,24 +183,26 @@ class OneShard:
         self.shard = shard
         self.locks = locks
 
-    def targets(self, pool: Sequence[Value], shards: int) -> Targets:
+    def targets(self, pool: Sequence[Value], shards: int) -> LocksByShard:
         return {self.shard: self.locks}
 
 
 class SearchBinder:
     """Binds a SELECT, an UPDATE or a DELETE. All its shards get the same SQL."""
 
-    def __init__(self, plan: Plan, search: Search, merge: Merge) -> None:
+    def __init__(self, plan: Plan, search: SearchPlan, merge: MergePlan) -> None:
         self._plan, self._search, self._merge = plan, search, merge
         self._writes = plan.kind != "select"
         table = search.table
         self._tables = [] if table is None else [(table.id, table.version)]
-        self.route: ByKey | OneShard = OneShard(1, [])
+        self.route: KeyRouter | FixedShardRouter = FixedShardRouter(1, [])
         if table is not None and search.route is not None:
             is_catalog = table.id == CATALOG_TABLE
-            self.route = OneShard(0, [Lock(table.id, b"", "S")]) if is_catalog else ByKey(table, search.route)
+            self.route = (
+                FixedShardRouter(0, [Lock(table.id, b"", "S")]) if is_catalog else KeyRouter(table, search.route)
+            )
 
-    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> Bound:
+    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
         search, merge = self._search, self._merge
         pool = values + search.constants if search.constants else values
         targets = self.route.targets(pool, shards)
@@ -200,7 +212,7 @@ class SearchBinder:
             limit, offset = _bounds(search.bounds, pool)
             values = [*values, limit, offset]
         if len(targets) > 1 and search.merged.current:
-            merge = Merge(merge.decode, search.merged.current, search.names, values[: search.merged.values])
+            merge = MergePlan(merge.decode, search.merged.current, search.names, values[: search.merged.values])
             if search.bounds is not None:
                 values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
         values, rows = values[: texts.values], search.locking
@@ -208,9 +220,9 @@ class SearchBinder:
             rows = RowLocks(rows.mode, rows.wait, rows.keys, limit)
             targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
         fragments = {shard: self._fragment(number, texts, values, locks, rows) for shard, locks in targets.items()}
-        return Bound(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
+        return BoundStatement(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
 
-    def _fragment(self, number: int, texts: Texts, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
+    def _fragment(self, number: int, texts: ShardSql, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
         sql, point = texts.current, self.route.point
         snapshot = texts.snapshot if rows is None else ""
         fragment = Fragment(
@@ -234,14 +246,14 @@ def _bounds(positions: tuple[int, int], pool: list[Value]) -> tuple[int, int]:
 class InsertBinder:
     """Binds an INSERT. RETURNING gives the rows in the order of VALUES."""
 
-    def __init__(self, plan: Plan, insert: Insert, merge: Merge) -> None:
+    def __init__(self, plan: Plan, insert: InsertPlan, merge: MergePlan) -> None:
         self._plan, self._insert, self._merge = plan, insert, merge
         self._table = table = insert.table
-        self._keys = Keys(table, table.primary_key, len(table.primary_key))
+        self._keys = KeyLocator(table, table.primary_key, len(table.primary_key))
         self._tables, self._above = [(table.id, table.version)], Lock(table.id, b"", "IX")
         self._head = insert_head(table)
 
-    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> Bound:
+    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
         insert, width = self._insert, len(self._table.columns)
         pool = values + insert.constants
         for computed in insert.computed:
@@ -263,16 +275,16 @@ class InsertBinder:
             shard: self._fragment(number, values, rows, list(locks_of[shard].values()))
             for shard, rows in values_of.items()
         }
-        merge = self._merge if len(fragments) == 1 else Merge(self._merge.decode, order=order)
-        return Bound("insert", fragments, merge, self._plan.columns, expect_rows)
+        merge = self._merge if len(fragments) == 1 else MergePlan(self._merge.decode, order=order)
+        return BoundStatement("insert", fragments, merge, self._plan.columns, expect_rows)
 
     def _key_of(self, row: list[Value]) -> list[Value]:
         table = self._table
         key = [row[at] for at in table.primary_key]
         if None in key:
-            words = f'null value in column "{table.columns[table.primary_key[key.index(None)]].name}"'
+            message = f'null value in column "{table.columns[table.primary_key[key.index(None)]].name}"'
             raise ConstraintViolation(
-                f'{words} of relation "{table.name}" violates not-null constraint', sqlstate="23502"
+                f'{message} of relation "{table.name}" violates not-null constraint', sqlstate="23502"
             )
         return key
 
@@ -302,37 +314,39 @@ class Binder:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.checked = -1  # the catalog version for which the plan was last found valid
-        self.arguments = Arguments(plan.parameters, plan.names, plan.times.zone)
+        self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times.zone)
         self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
-        self._merge = Merge(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
-        self.fast: SearchBinder | InsertBinder | None = None
-        if isinstance(plan.fast, Search):
-            self.fast = SearchBinder(plan, plan.fast, self._merge)
-        elif plan.fast is not None:
-            self.fast = InsertBinder(plan, plan.fast, self._merge)
+        self._merge = MergePlan(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
+        self.pushdown: SearchBinder | InsertBinder | None = None
+        if isinstance(plan.pushdown, SearchPlan):
+            self.pushdown = SearchBinder(plan, plan.pushdown, self._merge)
+        elif plan.pushdown is not None:
+            self.pushdown = InsertBinder(plan, plan.pushdown, self._merge)
 
     def bind(
         self, number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0, as_text: bool = False
-    ) -> Bound:
+    ) -> BoundStatement:
         """Binds for `shards` user shards. `now` is the transaction's time in microseconds since 1970. Raises
         BadRequest for missing or invalid parameters."""
         plan, values = self.plan, self.arguments.values(params, now, as_text)
-        if self.fast is not None:
-            bound = self.fast.bind(number, values, shards, expect_rows)
+        if self.pushdown is not None:
+            bound = self.pushdown.bind(number, values, shards, expect_rows)
         else:
-            bound = Bound(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
+            bound = BoundStatement(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
         if plan.gathered is not None:
-            bound.call = Call(plan.gathered, values, plan.entries)
+            bound.call = GatherStatement(plan.gathered, values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
         bound.zone = plan.times.zone
         return bound
 
-    def describe(self) -> Bound:
+    def describe(self) -> BoundStatement:
         """Returns a read that runs nothing. It waits for the newest catalog, because no shard checks its plan."""
         plan = self.plan
         reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
-        bound = Bound("select", {}, Merge(), EXPLAINED if plan.is_explained else plan.columns, -1, reads_only=True)
+        bound = BoundStatement(
+            "select", {}, MergePlan(), EXPLAIN_COLUMNS if plan.is_explained else plan.columns, -1, reads_only=True
+        )
         bound.text, bound.catalog = plan.text, 0
         bound.description = Description(plan.parameters, reads_catalogs, plan.type_ids)
         return bound

@@ -1,20 +1,20 @@
-"""Finds the catalog's entries by name, by the words of a statement, and by what they depend on."""
+"""Finds the catalog's entries by name, by the identifiers of a statement, and by what they depend on."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKey, TableDef
+from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKeyDef, TableDef
 
 
-class Entries:
+class Catalog:
     """Holds the entries of one catalog `version`. `named` and `numbered` find them by name and by id."""
 
     def __init__(self, version: int = 0, entries: Iterable[TableDef] = ()) -> None:
         self.version = version
         self.named: dict[str, TableDef] = {}
         self.numbered: dict[int, TableDef] = {}
-        self._by_word: dict[str, dict[str, None]] = {}
+        self._by_short_name: dict[str, dict[str, None]] = {}
         self._dependents: dict[str, dict[str, None]] = {}
         for entry in entries:
             self.put(entry)
@@ -23,7 +23,7 @@ class Entries:
         """Adds an entry, or replaces the one with its name."""
         self.remove(entry.name)
         self.named[entry.name] = self.numbered[entry.id] = entry
-        self._by_word.setdefault(entry.word or entry.name, {})[entry.name] = None
+        self._by_short_name.setdefault(entry.short_name or entry.name, {})[entry.name] = None
         for need in entry.needs:
             self._dependents.setdefault(need, {})[entry.name] = None
 
@@ -33,7 +33,7 @@ class Entries:
             if self.numbered.get(entry.id) is entry:
                 del self.numbered[entry.id]
             for lists, key in [
-                (self._by_word, entry.word or name),
+                (self._by_short_name, entry.short_name or name),
                 *((self._dependents, each) for each in entry.needs),
             ]:
                 lists.get(key, {}).pop(name, None)
@@ -43,8 +43,10 @@ class Entries:
     def table(self, name: str) -> TableDef | None:
         return self.named.get(name)
 
-    def mentioned(self, words: Iterable[str]) -> list[TableDef]:
-        return _ordered(self.named[name] for word in words for name in self._by_word.get(word, ()))
+    def mentioned(self, identifiers: Iterable[str]) -> list[TableDef]:
+        return _ordered(
+            self.named[name] for short_name in identifiers for name in self._by_short_name.get(short_name, ())
+        )
 
     def dependents(self, entry: TableDef) -> list[TableDef]:
         return _ordered(self.named[name] for name in self._dependents.get(entry.name, ()))
@@ -78,7 +80,7 @@ class Entries:
         if entry.kind == FOREIGN_KEY:
             return [self.named[entry.needs[0]]]
         keys = [key for key in self.foreign_keys(entry) if key.needs[1] == entry.name]
-        return [key for key in keys if isinstance(key.detail, ForeignKey) and key.detail.acts]
+        return [key for key in keys if isinstance(key.detail, ForeignKeyDef) and key.detail.acts]
 
 
 def closure(entries: Iterable[TableDef], follow: Callable[[TableDef], Iterable[TableDef]]) -> list[TableDef]:

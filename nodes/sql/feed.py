@@ -20,16 +20,16 @@ from nodes.sql.schema import (
     FIRST_ROWS,
     LAST_ROWS,
     UPSERTS,
+    FeedScan,
     Fragment,
-    Index,
-    Lifetime,
+    IndexDef,
     Lock,
     ShardRows,
-    Since,
     TableDef,
+    TableLifetime,
     literal,
 )
-from nodes.sql.types import to_client
+from nodes.sql.values.types import to_client
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.feed import Changes, RowChange
 from txstore.protocol.requests import Column, Value
@@ -41,7 +41,7 @@ _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str,
 _decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
 
-class Position(msgspec.Struct, array_like=True, frozen=True):
+class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
     """Follows all commits to the table with this id up to `ts`. With a `shard`, it also follows the changes of the
     commit `ts + 1` up to the row `key` there. The shards of UPSERTS are numbered after those of DELETES."""
 
@@ -56,32 +56,32 @@ class Position(msgspec.Struct, array_like=True, frozen=True):
         return f"{self.ts}_{self.table}_{self.shard}_{key}" if self.shard else f"{self.ts}_{self.table}"
 
 
-def read_position(text: str) -> Position | None:
+def read_position(text: str) -> FeedPosition | None:
     """Returns None if the text does not look like a position. Raises BadRequest for a garbled one."""
     if (found := _POSITION.fullmatch(text)) is None:
         return None
     try:
         key = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{found[4]}=="), type=list) if found[4] else []
     except (ValueError, TypeError, OverflowError, RecursionError):
-        raise garbled() from None
+        raise invalid_position() from None
     if not all(type(each) in (str, bytes, float) or (type(each) is int and each < 1 << 63) for each in key):
-        raise garbled()
-    return Position(int(found[1]), int(found[2]), int(found[3] or 0), key)
+        raise invalid_position()
+    return FeedPosition(int(found[1]), int(found[2]), int(found[3] or 0), key)
 
 
-def after_empty(page: msgspec.Raw) -> Position | None:
+def after_empty(page: msgspec.Raw) -> FeedPosition | None:
     """Returns the position of an encoded `Changes` that has no changes, although more are ready."""
     _, changes, _, position, has_more = _decode_page(page)
     return read_position(position) if has_more and memoryview(changes).nbytes == 1 else None
 
 
-def garbled() -> BadRequest:
+def invalid_position() -> BadRequest:
     return BadRequest("the position is garbled: send that of a page unchanged", sqlstate="22023")
 
 
-class Stream(NamedTuple):
+class FeedStream(NamedTuple):
     """Describes one `part` of an entry's changes, with the commits above `after` and up to `until`. `values` has the
-    engine's SQL for the `columns`, and `identity` is as in `Since`."""
+    engine's SQL for the `columns`, and `identity` is as in `FeedScan`."""
 
     table: TableDef
     part: int
@@ -103,15 +103,15 @@ class Stream(NamedTuple):
 class Lineage:
     """Knows which entries have held the rows of each table, as far as the history reaches."""
 
-    def __init__(self, lifetimes: list[Lifetime]) -> None:
+    def __init__(self, lifetimes: list[TableLifetime]) -> None:
         self._lifetimes = {each.table.id: each for each in lifetimes}
         self._primary_keys = {
             (each.table.needs[0], each.end): each.table.detail.columns
             for each in lifetimes
-            if isinstance(each.table.detail, Index) and each.table.detail.is_primary and not each.table.builder
+            if isinstance(each.table.detail, IndexDef) and each.table.detail.is_primary and not each.table.builder
         }
 
-    def since(self, table: TableDef, position: Position) -> list[Lifetime]:
+    def since(self, table: TableDef, position: FeedPosition) -> list[TableLifetime]:
         """Returns the table's entries back to the position, newest first. Raises SnapshotTooOld or BadRequest."""
         found = [self._lifetimes[table.id]]
         while found[-1].begin > position.ts or found[-1].table.id > position.table:
@@ -123,33 +123,33 @@ class Lineage:
             message = f"the position is older than {table.name} or its history, or it belongs to another table"
             raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")
         if len(position.key) not in (0, len(own[0].primary_key)):
-            raise garbled()
+            raise invalid_position()
         return found
 
-    def streams(self, table: TableDef, position: Position, ts: int) -> list[Stream]:
+    def streams(self, table: TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
         """Returns the streams between the position and `ts`, in order."""
-        found: list[Stream] = []
-        shown, places = table, list[int | str](table.visible)
+        found: list[FeedStream] = []
+        shown, positions = table, list[int | str](table.visible)
         newer: TableDef | None = None
-        for life in self.since(table, position):
-            entry, parts = life.table, []
+        for lifetime in self.since(table, position):
+            entry, parts = lifetime.table, []
             if newer is not None and newer.origin is not None and newer.origin.columns is not None:
-                places = [_in_origin(newer, newer.origin.columns, each) for each in places]
+                positions = [_in_origin(newer, newer.origin.columns, each) for each in positions]
             elif newer is not None:
-                shown, places = entry, list[int | str](entry.visible)
-                parts.append((LAST_ROWS, life.end - 1, life.end))
-            last = min(ts, life.end - 1) if life.end else ts
+                shown, positions = entry, list[int | str](entry.visible)
+                parts.append((LAST_ROWS, lifetime.end - 1, lifetime.end))
+            last = min(ts, lifetime.end - 1) if lifetime.end else ts
             kinds = (UPSERTS, DELETES) if entry.has_hidden_key else (ALL_CHANGES,)
-            parts += [(part, life.begin, last) for part in kinds]
+            parts += [(part, lifetime.begin, last) for part in kinds]
             if entry.origin is not None and entry.origin.columns is None:
-                parts.append((FIRST_ROWS, life.begin - 1, life.begin))
-            values = [each if isinstance(each, str) else entry.columns[each].sql for each in places]
-            key = self._primary_keys.get((entry.name, life.end), ())
-            identity = [places.index(at) for at in key] if all(at in places for at in key) else []
+                parts.append((FIRST_ROWS, lifetime.begin - 1, lifetime.begin))
+            values = [each if isinstance(each, str) else entry.columns[each].sql for each in positions]
+            key = self._primary_keys.get((entry.name, lifetime.end), ())
+            identity = [positions.index(at) for at in key] if all(at in positions for at in key) else []
             done = position.ts + int(position.shard > 0 and entry.id < position.table)
             for part, after, until in parts:
                 if max(after, done) < until <= ts:
-                    found.append(Stream(entry, part, after, until, columns_of(shown), values, identity))
+                    found.append(FeedStream(entry, part, after, until, columns_of(shown), values, identity))
             newer = entry
         return found[::-1]
 
@@ -158,10 +158,12 @@ def _in_origin(copy: TableDef, origins: tuple[int, ...], place: int | str) -> in
     """Returns a column's position before the copy, or else the SQL of the value that it has in older rows."""
     if isinstance(place, str):
         return place
-    return origins[place] if place < len(origins) and origins[place] >= 0 else literal(copy.columns[place].older_value)
+    return (
+        origins[place] if place < len(origins) and origins[place] >= 0 else literal(copy.columns[place].missing_value)
+    )
 
 
-def parts_for(stream: Stream, position: Position, shards: int, limit: int) -> dict[str, list[Fragment]]:
+def parts_for(stream: FeedStream, position: FeedPosition, shards: int, limit: int) -> dict[str, list[Fragment]]:
     """Each fragment names a lock on the whole table, so that its snapshot waits for the commits in flight."""
     table, reached = stream.table, (position.table, position.shard)
     keys = [table.columns[at].sql for at in table.primary_key]
@@ -170,7 +172,7 @@ def parts_for(stream: Stream, position: Position, shards: int, limit: int) -> di
         source = (table.id, stream.first_shard(shards) + shard)
         ts = max(stream.after, position.ts + int(position.shard > 0 and source < reached))
         key = position.key if source == reached and ts == position.ts else []
-        since = Since(
+        since = FeedScan(
             ts, key, table.physical, keys, stream.values, limit, PAGE_BYTES // shards, stream.part, stream.identity
         )
         parts[f"s{shard + 1}"] = [Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
@@ -181,8 +183,8 @@ def columns_of(table: TableDef) -> list[Column]:
     return [Column(table.columns[at].name, table.columns[at].type) for at in table.visible]
 
 
-class Answer(msgspec.Struct, array_like=True):
-    """Holds what one shard has of one stream. `table` and `shard` are as in `Position`."""
+class ShardChanges(msgspec.Struct, array_like=True):
+    """Holds what one shard has of one stream. `table` and `shard` are as in `FeedPosition`."""
 
     table: int
     shard: int
@@ -190,7 +192,7 @@ class Answer(msgspec.Struct, array_like=True):
     rows: msgspec.Raw
 
 
-class _Found(NamedTuple):
+class _RawChange(NamedTuple):
     source: int  # the number of its answer
     commit_ts: int
     key: list[Value]
@@ -207,10 +209,10 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
 
     table: int
     columns: list[Column]
-    answers: list[Answer]
+    answers: list[ShardChanges]
     ts: int
     limit: int
-    unread: Position | None = None
+    unread: FeedPosition | None = None
 
     @property
     def size(self) -> int:
@@ -219,25 +221,25 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     def run(self, evaluator: object = None) -> msgspec.Raw:
         taken, following = self._first_changes()
         if not following:
-            end = Position(self.ts, self.table)
+            end = FeedPosition(self.ts, self.table)
         elif not taken:
             assert self.unread is not None, "a shard that has more changes sends some"
             end = self.unread
         elif taken[0].commit_ts < following:
-            taken, end = [each for each in taken if each.commit_ts < following], Position(following - 1, self.table)
+            taken, end = [each for each in taken if each.commit_ts < following], FeedPosition(following - 1, self.table)
         else:
             last = self.answers[taken[-1].source]
-            end = Position(following - 1, last.table, last.shard, taken[-1].key)
+            end = FeedPosition(following - 1, last.table, last.shard, taken[-1].key)
         page = Changes(self.columns, self._paired(taken), end.ts, end.text, following > 0)
         return msgspec.Raw(msgspec.msgpack.encode(page))
 
-    def _first_changes(self) -> tuple[list[_Found], int]:
+    def _first_changes(self) -> tuple[list[_RawChange], int]:
         """Returns the changes that certainly come next, and the commit timestamp of the one after them, or 0."""
-        found = list[_Found]()
+        found = list[_RawChange]()
         frontier = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.answers))
         for source, answer in enumerate(self.answers):
             ((changes, following),) = _decode_rows(answer.rows)[0].rows
-            found += [_Found(source, *each) for each in changes]
+            found += [_RawChange(source, *each) for each in changes]
             frontier = min(frontier, (following, source)) if following else frontier
         found = [each for each in found if (each.commit_ts, each.source) <= frontier]
         found.sort(key=lambda each: each.commit_ts)
@@ -250,7 +252,7 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
                 size += each.size
         return found, frontier[0] if frontier[0] <= self.ts else 0
 
-    def _paired(self, taken: list[_Found]) -> list[RowChange]:
+    def _paired(self, taken: list[_RawChange]) -> list[RowChange]:
         """Makes one change of a commit's delete and insert that have the same primary key, but other hidden keys."""
         changes: dict[int, RowChange] = {}
         deleted: dict[tuple[Value, ...], int] = {}

@@ -18,8 +18,8 @@ from functools import lru_cache
 import xxhash
 
 from nodes.sql.schema import BOOLEAN, BYTEA, SHARD_SLOTS, UUID
-from nodes.sql.types import FLOATS, STORED_AS_INTEGERS, TEXTS
 from nodes.sql.values.doubles import NAN
+from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS, TEXTS
 from txstore.protocol.requests import Value
 
 _SIGN = 1 << 63

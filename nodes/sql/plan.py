@@ -1,7 +1,8 @@
-"""Defines plans as plain data, so that a helper process can make them and the node can keep them.
+"""Defines plans and bound statements as plain data, so that a worker process can send them to the node.
 
-PostgreSQL analyses a text once (nodes/postgres/analysis.py). A plan then says how the shards run the statement themselves
-(`fast`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the shards a scan.
+PostgreSQL analyses a text once (nodes/postgres/analysis.py). A plan then says how the shards run the statement
+themselves (`pushdown`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the
+shards a scan.
 
 A plan refers to values by their position in its *pool*: the parameters, the transaction's time, and its constants.
 """
@@ -12,13 +13,14 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import SKIP_LOCKED, WAIT, ForeignKey, RowLocks, TableDef
-from txstore.protocol.requests import DEFAULT_TIMES, Column, TimeSettings
+from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, TableDef
+from txstore.errors import ErrorInfo
+from txstore.protocol.requests import DEFAULT_TIMES, Column, Description, PageRequest, TimeSettings
 
-# -- the fast path
+# -- pushdown
 
 
-class Route(msgspec.Struct, array_like=True):
+class KeyRoute(msgspec.Struct, array_like=True):
     """Says which nodes of the lock tree a statement names, and so which shards it needs.
 
     `named` lists the first `depth` columns of the primary key, and then the other columns of the shard key if they are
@@ -32,7 +34,7 @@ class Route(msgspec.Struct, array_like=True):
     mode: str
 
 
-class Texts(msgspec.Struct, array_like=True):
+class ShardSql(msgspec.Struct, array_like=True):
     """Holds SQL for current rows and for a snapshot, the position of its WHERE, and how many values it takes."""
 
     current: str = ""
@@ -41,7 +43,7 @@ class Texts(msgspec.Struct, array_like=True):
     values: int = 0
 
 
-class Search(msgspec.Struct, array_like=True, tag="search"):
+class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     """Plans a SELECT, UPDATE or DELETE.
 
     A single shard runs `whole`. Several shards run `partial`, and the gateway runs `merged` over their rows, whose
@@ -49,11 +51,11 @@ class Search(msgspec.Struct, array_like=True, tag="search"):
     """
 
     table: TableDef | None
-    route: Route | None
+    route: KeyRoute | None
     constants: list[Any]
-    whole: Texts
-    partial: Texts
-    merged: Texts = msgspec.field(default_factory=Texts)
+    whole: ShardSql
+    partial: ShardSql
+    merged: ShardSql = msgspec.field(default_factory=ShardSql)
     names: tuple[str, ...] = ()
     bounds: tuple[int, int] | None = None
     locking: RowLocks | None = None
@@ -63,27 +65,27 @@ class Search(msgspec.Struct, array_like=True, tag="search"):
         return self.locking is not None and self.locking.wait == SKIP_LOCKED
 
 
-class Insert(msgspec.Struct, array_like=True, tag="insert"):
+class InsertPlan(msgspec.Struct, array_like=True, tag="insert"):
     """`rows` has a pool position for each column of each row. The values of `computed` follow the constants."""
 
     table: TableDef
     rows: list[list[int]]
     constants: list[Any]
-    computed: list[Texts]
-    returning: Texts
+    computed: list[ShardSql]
+    returning: ShardSql
 
 
 # -- gathered statements
 
 
-class Stored(msgspec.Struct, array_like=True):
+class IndexedTable(msgspec.Struct, array_like=True):
     """Holds a table and those of its indexes that have rows."""
 
     table: TableDef
     indexes: list[TableDef] = []
 
 
-class Equal(msgspec.Struct, array_like=True):
+class EqualityFilter(msgspec.Struct, array_like=True):
     """Says that a scan only needs rows in which the engine's expression `compared` has one of some values.
 
     These are the `constants`, the results of `computed`, the elements of the parameter `array`, or the values of the
@@ -94,18 +96,18 @@ class Equal(msgspec.Struct, array_like=True):
     type: str
     column: int
     constants: list[Any] = []
-    computed: Texts | None = None
+    computed: ShardSql | None = None
     array: int = -1
     source: tuple[int, int] | None = None
 
 
-class Range(msgspec.Struct, array_like=True):
+class RangeFilter(msgspec.Struct, array_like=True):
     compared: str
     operator: str
-    computed: Texts
+    computed: ShardSql
 
 
-class Order(msgspec.Struct, array_like=True):
+class SortKey(msgspec.Struct, array_like=True):
     column: int
     is_descending: bool
     nulls_first: bool
@@ -119,44 +121,44 @@ class Scan(msgspec.Struct, array_like=True):
     """
 
     table: int
-    equal: list[Equal] = []
+    equal: list[EqualityFilter] = []
     conjuncts: list[str] = []
-    ranges: list[Range] = []
+    ranges: list[RangeFilter] = []
     writes: bool = False
     wait: int = WAIT
 
 
-class First(msgspec.Struct, array_like=True):
+class TopN(msgspec.Struct, array_like=True):
     """Says that the first rows of `scan` in this `order` are enough, once the statement returns as many rows as its
     LIMIT. `limit` computes LIMIT and OFFSET. Unless the order `is_whole`, later sort keys decide between equal rows."""
 
     scan: int
-    order: list[Order]
+    order: list[SortKey]
     is_whole: bool
-    limit: Texts
+    limit: ShardSql
 
 
-class Stream(msgspec.Struct, array_like=True):
+class PagedScan(msgspec.Struct, array_like=True):
     """Says that a SELECT can run page by page over the rows of `scan` in this `order`, which has no ties."""
 
     scan: int
-    order: list[Order]
+    order: list[SortKey]
 
 
-class Reference(msgspec.Struct, array_like=True):
-    """Connects a foreign key with its tables, which are positions in `Gathered.tables`."""
+class ForeignKeyRef(msgspec.Struct, array_like=True):
+    """Connects a foreign key with its tables, which are positions in `GatherPlan.tables`."""
 
     key: TableDef
     child: int
     parent: int
 
     @property
-    def detail(self) -> ForeignKey:
-        assert isinstance(self.key.detail, ForeignKey), "a reference is a foreign key"
+    def detail(self) -> ForeignKeyDef:
+        assert isinstance(self.key.detail, ForeignKeyDef), "a reference is a foreign key"
         return self.key.detail
 
 
-class Gathered(msgspec.Struct, array_like=True):
+class GatherPlan(msgspec.Struct, array_like=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
     `rounds` lists the scans that are read together, in order. `written` lists the tables that may change, and
@@ -169,17 +171,17 @@ class Gathered(msgspec.Struct, array_like=True):
 
     sql: str
     parameters: list[str]
-    tables: list[Stored] = []
+    tables: list[IndexedTable] = []
     scans: list[Scan] = []
     rounds: list[list[int]] = []
-    first: First | None = None
+    first: TopN | None = None
     paged: int = -1
     written: list[int] = []
-    references: list[Reference] = []
+    references: list[ForeignKeyRef] = []
     resolves_conflicts: bool = False
     sequences: list[tuple[TableDef, int]] = []
     sets_sequences: bool = False
-    stream: Stream | None = None
+    stream: PagedScan | None = None
     may_replace_rows: bool = False
     reads_catalogs: bool = False
     times: TimeSettings = DEFAULT_TIMES
@@ -207,10 +209,120 @@ class Plan(msgspec.Struct, array_like=True):
     entries: list[tuple[str, int, int]] = []
     catalog: int = -1
     changed: list[str] = []
-    fast: Search | Insert | None = None
-    gathered: Gathered | None = None
+    pushdown: SearchPlan | InsertPlan | None = None
+    gathered: GatherPlan | None = None
     is_explained: bool = False
     is_reusable: bool = True
     constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
     times: TimeSettings = DEFAULT_TIMES
     type_ids: dict[int, int] = {}  # see `Description`
+
+
+# -- bound statements
+
+EXPLAIN_COLUMNS = (Column("QUERY PLAN", TEXT),)
+
+DecodedColumns = tuple[int, ...]
+"""Positions of the result columns that must be converted for the client (`types.decoder`)."""
+
+
+class MergePlan(msgspec.Struct, array_like=True):
+    """Describes how the shards' rows become one result.
+
+    If `sql` is empty, the rows are concatenated. Otherwise it runs with `params` over the table `gathered`, which has
+    all rows under the column `names`. For an INSERT, `order` lists each row's shard and its index on that shard.
+    """
+
+    decode: DecodedColumns = ()
+    sql: str = ""
+    names: tuple[str, ...] = ()
+    params: list[Any] = []
+    order: list[tuple[int, int]] | None = None
+
+
+class GatherStatement(msgspec.Struct, array_like=True):
+    """Holds a gathered statement with the `values` of its parameters, followed by the transaction's time. `entries` are
+    as in `Plan`. With a `page`, only that part of its result is wanted. The other fields are as in `Statement`."""
+
+    plan: GatherPlan
+    values: list[Any]
+    entries: list[tuple[str, int, int]]
+    page: PageRequest | None = None
+    is_restore: bool = False  # see `Statement`
+    statement_us: int = 0
+    session: str = ""
+    lock_timeout_ms: int = 0
+
+
+class BoundStatement(msgspec.Struct, array_like=True):
+    """A bound plan holds each shard's fragment (0 is `s0`) and says how to merge the answers.
+
+    `reads_only` comes from the plan, and `from_json`, `as_text` and `is_qualified` from the statement. `reserved_table`
+    names the changed table if that table is reserved for programs that hold the cluster secret. A statement with a
+    `call` is gathered, and its `fragments` are only the alternative.
+    """
+
+    kind: str
+    fragments: dict[int, Fragment]
+    merge: MergePlan
+    columns: tuple[Column, ...]
+    expect_rows: int
+    reads_only: bool = False
+    from_json: bool = False
+    reserved_table: str = ""
+    text: str = ""  # normalized, for the statistics
+    row_count: int = 0  # known after the merge
+    call: GatherStatement | None = None
+    is_explained: bool = False
+    catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
+    constraints: tuple[tuple[str, ...], bool] | None = None  # see `Plan`
+    as_text: bool = False
+    is_qualified: bool = False
+    description: Description | None = None  # the statement is only described
+    unlockable_table: str = ""  # it is a user's own statement, and reads this table, which users must not lock
+    zone: str = ""  # see `TimeSettings`
+
+    @property
+    def is_direct(self) -> bool:
+        """Returns whether running its fragments is all that it takes."""
+        return bool(self.fragments) and self.call is None and not self.is_explained
+
+    @property
+    def relies_on(self) -> list[int]:
+        """Returns the ids of the entries that it was planned with."""
+        if self.call is not None:
+            return [id for _, id, _ in self.call.entries]
+        return [id for fragment in self.fragments.values() for id, _ in fragment.tables]
+
+    def __post_init__(self) -> None:
+        if self.expect_rows >= 0 and len(self.fragments) == 1:
+            # A single shard checks the count itself, because it may commit before the gateway sees the rows.
+            (fragment,) = self.fragments.values()
+            fragment.expect_rows = self.expect_rows
+
+
+class PreparedRequest(msgspec.Struct, array_like=True):
+    """`error` says which statement cannot run, and why. With `may_be_stale`, a newer catalog might accept it. A worker
+    process returns the `plans` that the node should keep, by the number of their statement.
+
+    Many statements may have the same large plan, which the node's event loop must not decode for each of them. So
+    `pack` removes the repeats, and `same_plan_as` maps each such statement to the first one that has its plan."""
+
+    bounds: list[BoundStatement]
+    error: ErrorInfo | None = None
+    may_be_stale: bool = False
+    plans: dict[int, msgspec.Raw] = {}
+    same_plan_as: dict[int, int] = {}
+
+    def pack(self, same_plan_as: dict[int, int]) -> None:
+        self.same_plan_as = same_plan_as
+        for bound in [self.bounds[number] for number in same_plan_as]:
+            bound.columns = ()
+            if bound.call is not None:
+                bound.call.plan, bound.call.entries = GatherPlan("", []), []
+
+    def unpack(self) -> None:
+        for bound, first in [(self.bounds[number], self.bounds[first]) for number, first in self.same_plan_as.items()]:
+            bound.columns = first.columns
+            if bound.call is not None and first.call is not None:
+                bound.call.plan, bound.call.entries = first.call.plan, first.call.entries

@@ -7,16 +7,17 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from nodes.sql.binding import Binder
-from nodes.sql.bound import Bound, Prepared
-from nodes.sql.gather.pages import check_shard, wrong_cursor
-from nodes.sql.patience import TakesLong, length_of
+from nodes.sql.gather.pages import check_shard, invalid_cursor
+from nodes.sql.plan import BoundStatement, PreparedRequest
 from nodes.sql.schema import TableDef
-from nodes.sql.text import DDL, style_of
-from txstore.errors import BadRequest, NotSupported, StoreError, fault
+from nodes.sql.text import style_of
+from nodes.sql.time_budget import BudgetExceeded, length_of
+from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
+from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement, TimeSettings
 from txstore.protocol.workload import COORDINATION_TABLES
 
-KEPT = "txstore_"
+RESERVED_PREFIX = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
 contents. Everybody may read them."""
 
@@ -24,10 +25,10 @@ LONG_BYTES = 2 << 20
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-Key = tuple[str, int, bool, TimeSettings, bool]
+PlanKey = tuple[str, int, bool, TimeSettings, bool]
 
 
-class Catalog(Protocol):
+class CatalogLookup(Protocol):
     """Looks up entries at one catalog version. Every schema change increments the version."""
 
     version: int
@@ -35,7 +36,7 @@ class Catalog(Protocol):
     def table(self, name: str) -> TableDef | None: ...
 
 
-def key_of(statement: Statement) -> Key:
+def key_of(statement: Statement) -> PlanKey:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
     return statement.sql, style_of(statement.params), in_pages, statement.times, statement.is_qualified
@@ -54,20 +55,20 @@ class PlanCache:
         """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form."""
         self._size = size
         self._left = weight
-        self._plans: OrderedDict[Key, tuple[Binder, int]] = OrderedDict()
+        self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
         self.misses = 0
 
     def count(self) -> int:
         return len(self._plans)
 
-    def get(self, key: Key, catalog: Catalog) -> Binder | None:
+    def get(self, key: PlanKey, catalog: CatalogLookup) -> Binder | None:
         found = self._plans.get(key)
         if found is None or (found[0].checked != catalog.version and not _is_valid(found[0], catalog)):
             return None
         self._plans.move_to_end(key)
         return found[0]
 
-    def put(self, key: Key, binder: Binder, size: int) -> None:
+    def put(self, key: PlanKey, binder: Binder, size: int) -> None:
         self.misses += 1
         self._left += self._plans.pop(key, (binder, 0))[1]
         if binder.plan.is_reusable:
@@ -77,7 +78,7 @@ class PlanCache:
             self._left += self._plans.popitem(last=False)[1][1]
 
 
-def _is_valid(binder: Binder, catalog: Catalog) -> bool:
+def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
     for name, id, version in binder.plan.entries:
         entry = catalog.table(name)
         if entry is None or (entry.id, entry.version) != (id, version):
@@ -88,10 +89,12 @@ def _is_valid(binder: Binder, catalog: Catalog) -> bool:
     return True
 
 
-def prepare(statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: int, now_us: int) -> Prepared:
+def prepare(
+    statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: int, now_us: int
+) -> PreparedRequest:
     """`binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
-    returned in the result; only TakesLong is raised."""
-    bounds: list[Bound] = []
+    returned in the result; only BudgetExceeded is raised."""
+    bounds: list[BoundStatement] = []
     for number, statement in enumerate(statements):
         try:
             bounds.append(_bind(number, statement, binder_of(number), shards, now_us))
@@ -99,22 +102,22 @@ def prepare(statements: Sequence[Statement], binder_of: Callable[[int], Binder],
                 raise _mixed()
         except StoreError as error:
             # A query that follows a schema change cannot find what that would create.
-            told = _mixed() if bounds and bounds[0].kind == DDL and error.info.sqlstate in _UNDEFINED else error
-            told.info.statement = number
-            return Prepared([], told.info, may_be_stale(told))
-        except TakesLong:
+            reported = _mixed() if bounds and bounds[0].kind == DDL and error.info.sqlstate in _UNDEFINED else error
+            reported.info.statement = number
+            return PreparedRequest([], reported.info, may_be_stale(reported))
+        except BudgetExceeded:
             raise
         except Exception as error:  # a statement that triggers a planner bug must not crash the node
-            return Prepared([], fault(error).info)
-    return Prepared(bounds)
+            return PreparedRequest([], internal_error(error).info)
+    return PreparedRequest(bounds)
 
 
 def _mixed() -> NotSupported:
-    words = "schema changes and other statements in one transaction: send them in separate requests"
-    return NotSupported(words, sqlstate="25001")
+    message = "schema changes and other statements in one transaction: send them in separate requests"
+    return NotSupported(message, sqlstate="25001")
 
 
-def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us: int) -> Bound:
+def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us: int) -> BoundStatement:
     if statement.is_described:
         return binder.describe()
     if binder.arguments.has_bytes and not statement.from_json and not statement.as_text:
@@ -131,15 +134,15 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     if statement.page is not None and bound.call is not None and bound.call.plan.stream is not None:
         bound.call.page, bound.fragments = statement.page, {}
     elif statement.page is not None and statement.page.after:
-        raise wrong_cursor()
+        raise invalid_cursor()
     if bound.call is not None:
         bound.call.is_restore = statement.is_restore
     for name in binder.plan.changed:
-        if statement.is_restore or (name.startswith(KEPT) and not statement.of_program):
-            bound.kept = name
+        if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
+            bound.reserved_table = name
     for name, _, _ in binder.plan.entries:
-        if name in COORDINATION_TABLES and not statement.of_program:
-            bound.never_locked = name
+        if name in COORDINATION_TABLES and not statement.is_internal:
+            bound.unlockable_table = name
     return bound
 
 
@@ -148,15 +151,15 @@ def may_be_stale(error: StoreError) -> bool:
     return not error.info.retryable and not error.info.message.startswith("syntax error")
 
 
-def permit(kept: str, user: int) -> None:
+def check_reserved_table(reserved_table: str, user: int) -> None:
     """Refuses a change of a reserved table by a web server's `user`. User 0 is a program with the cluster secret."""
-    if kept and user:
-        raise BadRequest(f"permission denied for table {kept}", sqlstate="42501")
+    if reserved_table and user:
+        raise BadRequest(f"permission denied for table {reserved_table}", sqlstate="42501")
 
 
-def refuse_locks_on_own_tables(bounds: list[Bound], user: int) -> None:
+def refuse_locks_on_system_tables(bounds: list[BoundStatement], user: int) -> None:
     """Call it for statements that take locks. Raises NotSupported if a user reads one of COORDINATION_TABLES."""
     for number, bound in enumerate(bounds):
-        if user and bound.never_locked:
-            words = f"a read of {bound.never_locked} that takes locks, because it would stop everybody else"
-            raise NotSupported(f"{words}: ask in a read-only transaction", statement=number)
+        if user and bound.unlockable_table:
+            message = f"a read of {bound.unlockable_table} that takes locks, because it would stop everybody else"
+            raise NotSupported(f"{message}: ask in a read-only transaction", statement=number)

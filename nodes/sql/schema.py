@@ -73,7 +73,7 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
         return quote(self.stored_as or self.name)
 
     @property
-    def older_value(self) -> Any:
+    def missing_value(self) -> Any:
         return self.default if self.before is None else self.before[0]
 
 
@@ -94,7 +94,7 @@ class IndexKey(msgspec.Struct, array_like=True, frozen=True):
     column: int = -1
 
 
-class Index(msgspec.Struct, array_like=True, frozen=True, tag="index"):
+class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     """Describes an index. It has rows only if it has `keys` (nodes/sql/gather/indexes.py).
 
     `columns` are the positions of all columns that it depends on. A partial index has PostgreSQL's `condition`, whose
@@ -112,7 +112,7 @@ class Index(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     is_primary: bool = False
 
 
-class ForeignKey(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):
+class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):
     """Its entry needs the child table and then the parent table. Columns are positions. It `acts` if deleting or
     changing a parent does anything but NO ACTION."""
 
@@ -121,22 +121,22 @@ class ForeignKey(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"
     is_match_full: bool
     acts: bool
     timing: int
-    compared_as: tuple[str, ...] = ()  # the parent's types by `references.spelled_out`; older entries lack them
+    compared_as: tuple[str, ...] = ()  # the parent's types by `references.expand_type`; older entries lack them
 
 
-class Counter(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
+class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
     """Describes a sequence. `first` and `is_called` are its state until its row exists (sequences.py). A node takes
     `cache` values at a time."""
 
     first: int
     increment: int
-    least: int
-    most: int
+    min_value: int
+    max_value: int
     cache: int
     is_called: bool = False
 
 
-class Origin(msgspec.Struct, array_like=True, frozen=True):
+class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
     """Names the table that a copy or a TRUNCATE has replaced. If all rows have kept their values, `columns` has the old
     position of each column, or -1 for a new one."""
 
@@ -147,7 +147,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
 class TableDef(msgspec.Struct, array_like=True, frozen=True):
     """Describes an entry of the catalog. `primary_key` and `shard_by` hold positions in `columns`, in key order.
 
-    `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `word`.
+    `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `short_name`.
     `script` creates it in PostgreSQL as `sql_name`, after the entries that it `needs`. An entry without a `sql_name`
     was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a `builder` is
     still being filled for a schema change, and only that change knows it. A table gets a new `id` when it is
@@ -163,15 +163,15 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     shard_by: tuple[int, ...]
     checks: tuple[CheckDef, ...] = ()
     kind: str = TABLE
-    word: str = ""
+    short_name: str = ""
     sql_name: str = ""
     script: str = ""
     needs: tuple[str, ...] = ()
-    detail: Index | ForeignKey | Counter | None = None
+    detail: IndexDef | ForeignKeyDef | SequenceDef | None = None
     key_name: str = ""  # the constraint that a duplicate key violates
     complete_at: int = 0
     builder: str = ""
-    origin: Origin | None = None
+    origin: TableOrigin | None = None
     first_id: int = 0
 
     @property
@@ -187,7 +187,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     @property
     def is_stored_index(self) -> bool:
         """Returns whether this is an index with rows of its own. That of a table's own key has none."""
-        return isinstance(self.detail, Index) and bool(self.detail.keys)
+        return isinstance(self.detail, IndexDef) and bool(self.detail.keys)
 
     @property
     def unbounded_key(self) -> list[int]:
@@ -199,7 +199,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
         return self.columns[self.primary_key[0]].is_hidden
 
 
-class Lifetime(msgspec.Struct, frozen=True):
+class TableLifetime(msgspec.Struct, frozen=True):
     """Holds an entry's last definition, and the timestamps of its creation and its drop. `end` is 0 while it lives."""
 
     table: TableDef
@@ -231,7 +231,7 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
     dropped: tuple[int, ...] = ()
 
 
-# Version 0.2.0 writes the next three changes, so they are in older logs and come from older gateways.
+# No gateway sends the next three changes. The logs of a cluster that 0.3.0 has converted may still hold them.
 
 
 class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -297,9 +297,9 @@ ALL_CHANGES, DELETES, UPSERTS, FIRST_ROWS, LAST_ROWS = range(5)
 """These are the parts of a feed. The last two insert all rows of a new table, and delete those of a replaced one."""
 
 
-class Since(msgspec.Struct, array_like=True, frozen=True):
+class FeedScan(msgspec.Struct, array_like=True, frozen=True):
     """Asks a shard for the changes of a table that were committed after `ts`, except for those of the commit `ts + 1`
-    up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `most_bytes` and
+    up to `key`. Names are the engine's. It stops after `limit` changes, or when it has `max_bytes` and
     a whole transaction. `identity` has the positions in `columns` of a primary key that is not the engine's."""
 
     ts: int
@@ -308,7 +308,7 @@ class Since(msgspec.Struct, array_like=True, frozen=True):
     keys: list[str]
     columns: list[str]
     limit: int
-    most_bytes: int
+    max_bytes: int
     part: int = ALL_CHANGES
     identity: list[int] = []
 
@@ -329,9 +329,9 @@ class Fragment(msgspec.Struct, array_like=True):
     point: bool = False  # it reads or writes by full key only
     rows: RowLocks | None = None  # with SKIP_LOCKED and a `limit`, the last two parameters are LIMIT and OFFSET
     condition: tuple[int, int] = (0, 0)  # the start and end of the WHERE clause in `sql`, if it has one
-    also: tuple[tuple[int, int], ...] = ()  # like `tables`, for other entries that the plan relies on
+    dependencies: tuple[tuple[int, int], ...] = ()  # like `tables`, for other entries that the plan relies on
     is_narrow: bool = False  # it reads a key prefix, which usually has few rows
-    since: Since | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
+    since: FeedScan | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

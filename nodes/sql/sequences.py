@@ -10,19 +10,19 @@ from collections.abc import Sequence
 
 import msgspec
 
-from nodes.sql.schema import BIGINT, ColumnDef, Counter, TableDef
+from nodes.sql.schema import BIGINT, ColumnDef, SequenceDef, TableDef
 
 COLUMNS = tuple([ColumnDef(name, BIGINT, True) for name in ("one", "last_value", "is_called")])
 
 
-class State(msgspec.Struct, array_like=True, frozen=True):
+class SequenceState(msgspec.Struct, array_like=True, frozen=True):
     """Says how far a sequence has come. Unless it `is_called`, `last_value` is also its next value."""
 
     last_value: int
     is_called: bool
 
 
-class Update(msgspec.Struct, frozen=True):
+class SequenceUpdate(msgspec.Struct, frozen=True):
     """Changes the row of a sequence if the `condition` holds. The `values` are the parameters from `?2` on."""
 
     assignments: str
@@ -30,35 +30,35 @@ class Update(msgspec.Struct, frozen=True):
     condition: str = "1"
 
 
-def counter_of(sequence: TableDef) -> Counter:
-    assert isinstance(sequence.detail, Counter), "the entry is a sequence"
+def definition_of(sequence: TableDef) -> SequenceDef:
+    assert isinstance(sequence.detail, SequenceDef), "the entry is a sequence"
     return sequence.detail
 
 
-def initial(sequence: TableDef) -> State:
-    return State(counter_of(sequence).first, counter_of(sequence).is_called)
+def initial(sequence: TableDef) -> SequenceState:
+    return SequenceState(definition_of(sequence).first, definition_of(sequence).is_called)
 
 
-def after(sequence: TableDef, state: State, count: int) -> State:
+def after(sequence: TableDef, state: SequenceState, count: int) -> SequenceState:
     """Returns the state after `count` more values, or after as many as are left."""
-    increment = counter_of(sequence).increment
+    increment = definition_of(sequence).increment
     steps = min(count - 1 + state.is_called, (_end(sequence) - state.last_value) // increment)
-    return State(state.last_value + increment * max(steps, 0), True) if count else state
+    return SequenceState(state.last_value + increment * max(steps, 0), True) if count else state
 
 
-def distance(sequence: TableDef, start: State, end: State) -> int:
+def distance(sequence: TableDef, start: SequenceState, end: SequenceState) -> int:
     """Returns the number of values between two states."""
-    return (end.last_value - start.last_value) // counter_of(sequence).increment + end.is_called - start.is_called
+    return (end.last_value - start.last_value) // definition_of(sequence).increment + end.is_called - start.is_called
 
 
-def is_ahead(sequence: TableDef, state: State, other: State) -> bool:
-    increment = counter_of(sequence).increment
+def is_ahead(sequence: TableDef, state: SequenceState, other: SequenceState) -> bool:
+    increment = definition_of(sequence).increment
     return (state.last_value * increment, state.is_called) > (other.last_value * increment, other.is_called)
 
 
 def _end(sequence: TableDef) -> int:
-    counter = counter_of(sequence)
-    return counter.most if counter.increment > 0 else counter.least
+    definition = definition_of(sequence)
+    return definition.max_value if definition.increment > 0 else definition.min_value
 
 
 # -- the row
@@ -68,37 +68,37 @@ def keeps_only_next(sequence: TableDef) -> bool:
     return len(sequence.columns) < len(COLUMNS)
 
 
-def to_row(sequence: TableDef, state: State) -> list[int]:
+def to_row(sequence: TableDef, state: SequenceState) -> list[int]:
     """Returns the values of the columns after the key."""
     if not keeps_only_next(sequence):
         return [state.last_value, int(state.is_called)]
-    return [min(max(state.last_value + counter_of(sequence).increment * state.is_called, -(1 << 63)), (1 << 63) - 1)]
+    return [min(max(state.last_value + definition_of(sequence).increment * state.is_called, -(1 << 63)), (1 << 63) - 1)]
 
 
-def from_row(sequence: TableDef, row: Sequence[int]) -> State:
+def from_row(sequence: TableDef, row: Sequence[int]) -> SequenceState:
     if not keeps_only_next(sequence):
-        return State(row[0], bool(row[1]))
-    counter = counter_of(sequence)
-    if row[0] != counter.first and counter.least <= row[0] - counter.increment <= counter.most:
-        return State(row[0] - counter.increment, True)
-    within = min(max(row[0], counter.least), counter.most)
-    return State(within, within != row[0])
+        return SequenceState(row[0], bool(row[1]))
+    definition = definition_of(sequence)
+    if row[0] != definition.first and definition.min_value <= row[0] - definition.increment <= definition.max_value:
+        return SequenceState(row[0] - definition.increment, True)
+    within = min(max(row[0], definition.min_value), definition.max_value)
+    return SequenceState(within, within != row[0])
 
 
-def advancing(sequence: TableDef, count: int) -> Update:
+def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
     """Does to the row what `after` computes."""
-    increment = counter_of(sequence).increment
+    increment = definition_of(sequence).increment
     if keeps_only_next(sequence):
-        return Update('"next" = pg_int8("next" + ?2)', [count * increment])
+        return SequenceUpdate('"next" = pg_int8("next" + ?2)', [count * increment])
     steps = "max(0, min(?2 - 1 + is_called, (?4 - last_value) / ?3))"  # an overflow gives a large float, which loses
-    return Update(
+    return SequenceUpdate(
         f"last_value = last_value + ?3 * {steps}, is_called = 1", [count, increment, _end(sequence)], "?2 > 0"
     )
 
 
-def replacing(sequence: TableDef, state: State, only_ahead: bool) -> Update:
-    behind = "<" if counter_of(sequence).increment > 0 else ">"
+def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) -> SequenceUpdate:
+    behind = "<" if definition_of(sequence).increment > 0 else ">"
     if keeps_only_next(sequence):
-        return Update('"next" = ?2', to_row(sequence, state), f'"next" {behind} ?2' if only_ahead else "1")
+        return SequenceUpdate('"next" = ?2', to_row(sequence, state), f'"next" {behind} ?2' if only_ahead else "1")
     condition = f"last_value {behind} ?2 OR last_value = ?2 AND NOT is_called" if only_ahead else "1"
-    return Update("last_value = ?2, is_called = ?3", to_row(sequence, state), condition)
+    return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(sequence, state), condition)

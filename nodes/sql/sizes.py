@@ -12,12 +12,12 @@ import msgspec
 
 from nodes.sql.pushdown.expressions import joined
 from nodes.sql.schema import BOOLEAN, ColumnDef
-from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
+from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
 from txstore.errors import TooLarge
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 SAFE_BYTES = MAX_ROW_BYTES // 4  # a row with fewer bytes of texts is within the limit, whatever characters they have
-NARROW_BYTES = 2 << 10  # `counting` saves the call of a Python function for smaller rows
+NARROW_BYTES = 2 << 10  # `byte_limit_sql` saves the call of a Python function for smaller rows
 COUNT_BYTES = "count_bytes"
 
 _NUMBERS = frozenset((*STORED_AS_INTEGERS, *FLOATS, BOOLEAN))
@@ -45,7 +45,7 @@ def bytes_sql(columns: Iterable[ColumnDef]) -> str:
     )
 
 
-def counting(columns: Iterable[ColumnDef], max_bytes: int) -> str:
+def byte_limit_sql(columns: Iterable[ColumnDef], max_bytes: int) -> str:
     """Returns a condition that is true, but raises TooLarge once the statement has met `max_bytes` of wide rows."""
     size = bytes_sql(columns)
     return f"({size} < {NARROW_BYTES} OR {COUNT_BYTES}({size}, {max_bytes}))"

@@ -1,4 +1,4 @@
-"""Turns a client's text into the one that PostgreSQL gets, and finds out what kind of statement it is.
+"""Turns a client's text into the one that PostgreSQL gets, and refuses the commands that the store does not run.
 
 It only splits the text into tokens. It numbers `?` and `:name` parameters, and removes what PostgreSQL must not see:
 EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED.
@@ -10,26 +10,22 @@ import re
 from itertools import accumulate, groupby
 from typing import NamedTuple
 
-from nodes.sql import commands
-from nodes.sql.types import check_text
+from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.lexer import Token, name, tokens_of
+from txstore.protocol.classifier import DDL, command_name, is_supported_ddl
+from txstore.protocol.lexer import Token, name, tokenize
 from txstore.protocol.requests import Params
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
-NUMBERED, MARKS, NAMED = range(3)
-QUERY, DDL, CONSTRAINTS = "query", "ddl", "constraints"
+NUMBERED, QUESTION_MARKS, NAMED = range(3)
+QUERY, CONSTRAINTS = "query", "constraints"
 
-_WORD = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
+_IDENTIFIER = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
 _NUMBERED = re.compile(r"\$[0-9]+")
-_DDL = re.compile(
-    r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
-    r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
-)
 _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"])
 
 
-class Text(NamedTuple):
+class StatementText(NamedTuple):
     """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
     `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo
     the changes of length, for each round of edits."""
@@ -47,7 +43,7 @@ class Text(NamedTuple):
             position -= sum(grown for start, grown in shifts if start < position - 1)
         return position
 
-    def edited(self, edits: list[tuple[Token, str]]) -> Text:
+    def edited(self, edits: list[tuple[Token, str]]) -> StatementText:
         """Replaces these tokens of `sql`."""
         pieces, shifts, end, grown = [], [], 0, 0
         for token, new in sorted(edits, key=lambda edit: edit[0].start):
@@ -59,83 +55,83 @@ class Text(NamedTuple):
 
 def style_of(params: Params) -> int:
     """`?` and `:` also have a meaning in PostgreSQL, so they mark parameters only if the request has such ones."""
-    return NUMBERED if not params else NAMED if isinstance(params, dict) else MARKS
+    return NUMBERED if not params else NAMED if isinstance(params, dict) else QUESTION_MARKS
 
 
-def read(sql: str, style: int) -> Text:
+def read(sql: str, style: int) -> StatementText:
     """Raises BadRequest for a text that is too long, or that is a kind of statement which the store does not run."""
     if len(sql) > MAX_LENGTH:
         raise TooLarge(f"a statement has over {MAX_LENGTH} characters: send many rows in several statements")
-    tokens = _one_statement(tokens_of(check_text(sql)))
+    tokens = _one_statement(tokenize(check_text(sql)))
     skipped = _explain_length(tokens)
     edits = [(Token("", 0, tokens[skipped].start), "")] if skipped else []
     tokens = tokens[skipped:]
-    if [token.word for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
+    if [token.text for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
         edits.append((tokens.pop(1), ""))
     kind, listed, names = _kind(tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
-        return Text(sql[: tokens[-1].end], kind, listed=_constraint_names(tokens[2:-1]))
+        return StatementText(sql[: tokens[-1].end], kind, listed=_constraint_names(tokens[2:-1]))
     if kind == DDL:
         listed = _remove_own_clauses(tokens, edits)
     else:
         names = _number_parameters(sql, tokens, style, edits)
-    return Text(sql, kind, names, listed, bool(skipped)).edited(edits)
+    return StatementText(sql, kind, names, listed, bool(skipped)).edited(edits)
 
 
-def mentioned(sql: str) -> set[str]:
+def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
-    words = {name(bare) for _, bare in _WORD.findall(sql) if bare}
-    for token in tokens_of(sql) if '"' in sql else ():
-        if '"' in token.word:
-            words.update(name(f'"{quoted}"') for quoted, _ in _WORD.findall(token.word) if quoted)
-    return words | {word[1:] for word in words if word.startswith("_")}  # `_x` is the array of the type x
+    lexemes = {name(bare) for _, bare in _IDENTIFIER.findall(sql) if bare}
+    for token in tokenize(sql) if '"' in sql else ():
+        if '"' in token.text:
+            lexemes.update(name(f'"{quoted}"') for quoted, _ in _IDENTIFIER.findall(token.text) if quoted)
+    return lexemes | {lexeme[1:] for lexeme in lexemes if lexeme.startswith("_")}  # `_x` is the array of the type x
 
 
 def with_conflict_target(sql: str, target: str) -> str:
     """Replaces the parentheses after each ON CONFLICT that parameters follow."""
-    tokens = tokens_of(sql)
-    words = [token.word for token in tokens]
-    for at in reversed(range(2, len(words))):
-        if words[at - 2 : at + 1] == ["on", "conflict", "("] and any(map(_NUMBERED.fullmatch, words[at:])):
-            depths = list(accumulate([(word == "(") - (word == ")") for word in words[at:]]))
+    tokens = tokenize(sql)
+    lexemes = [token.text for token in tokens]
+    for at in reversed(range(2, len(lexemes))):
+        if lexemes[at - 2 : at + 1] == ["on", "conflict", "("] and any(map(_NUMBERED.fullmatch, lexemes[at:])):
+            depths = list(accumulate([(lexeme == "(") - (lexeme == ")") for lexeme in lexemes[at:]]))
             sql = sql[: tokens[at].start] + target + sql[tokens[at + depths.index(0)].end :]
     return sql
 
 
 def asks_to_analyze(sql: str) -> bool:
     """Returns whether an EXPLAIN has the option ANALYZE."""
-    tokens = tokens_of(sql)
-    options = " ".join([token.word for token in tokens[: _explain_length(tokens)]])
+    tokens = tokenize(sql)
+    options = " ".join([token.text for token in tokens[: _explain_length(tokens)]])
     return re.search(r"analy[sz]e(?! '?(false|off|0))", options) is not None
 
 
 def has_not_valid(sql: str) -> bool:
     """Returns whether a clause of a schema change is NOT VALID. Within parentheses, `valid` would be a column."""
     depth, before = 0, ""
-    for token in tokens_of(sql):
-        depth += (token.word == "(") - (token.word == ")")
-        if (before, token.word) == ("not", "valid") and not depth:
+    for token in tokenize(sql):
+        depth += (token.text == "(") - (token.text == ")")
+        if (before, token.text) == ("not", "valid") and not depth:
             return True
-        before = token.word
+        before = token.text
     return False
 
 
-def _creates_from_query(words: list[str]) -> bool:
+def _creates_from_query(lexemes: list[str]) -> bool:
     depth = 0
-    for word in words if words[:2] == ["create", "table"] else ():
-        depth += (word == "(") - (word == ")")
-        if word == "as" and not depth:
+    for lexeme in lexemes if lexemes[:2] == ["create", "table"] else ():
+        depth += (lexeme == "(") - (lexeme == ")")
+        if lexeme == "as" and not depth:
             return True
     return False
 
 
 def _one_statement(tokens: list[Token]) -> list[Token]:
-    while tokens and tokens[-1].word == ";":
+    while tokens and tokens[-1].text == ";":
         tokens.pop()
     if not tokens:
         raise BadRequest("the statement is empty", sqlstate="42601")
-    if any(token.word == ";" for token in tokens):
-        if tokens[0].word == "create":
+    if any(token.text == ";" for token in tokens):
+        if tokens[0].text == "create":
             _kind(tokens, False)  # this names a function or a rule, whose body may have several statements
         raise NotSupported("several statements in one text: send them as a list")
     return tokens
@@ -143,30 +139,32 @@ def _one_statement(tokens: list[Token]) -> list[Token]:
 
 def _explain_length(tokens: list[Token]) -> int:
     """Returns how many tokens belong to EXPLAIN and its options."""
-    words = [token.word for token in tokens[:50]]
-    if words[0] != "explain" or len(words) < 3:
+    lexemes = [token.text for token in tokens[:50]]
+    if lexemes[0] != "explain" or len(lexemes) < 3:
         return 0
-    at = words.index(")") + 1 if words[1] == "(" and ")" in words and words[2] not in ("select", "with") else 1
-    if {"json", "xml", "yaml"} & {word.strip("'") for word in words[:at]}:
+    at = lexemes.index(")") + 1 if lexemes[1] == "(" and ")" in lexemes and lexemes[2] not in ("select", "with") else 1
+    if {"json", "xml", "yaml"} & {lexeme.strip("'") for lexeme in lexemes[:at]}:
         raise NotSupported("a FORMAT of EXPLAIN other than TEXT")
-    while at < len(words) and words[at] in ("analyze", "analyse", "verbose"):
+    while at < len(lexemes) and lexemes[at] in ("analyze", "analyse", "verbose"):
         at += 1
     return min(at, len(tokens) - 1)
 
 
 def _kind(tokens: list[Token], is_explained: bool) -> str:
-    head = " ".join([token.word for token in tokens[:8]])
-    if _DDL.match(head) and not is_explained:
+    head = [token.text for token in tokens[:8]]
+    if is_supported_ddl(head) and not is_explained:
         return DDL
-    if head.startswith("set constraints ") and tokens[-1].word in ("deferred", "immediate") and not is_explained:
+    if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
-    if command := commands.name_of(head):
-        raise NotSupported(f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/sql.md lists the supported ones")
+    if command := command_name(head):
+        raise NotSupported(
+            f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/reference/sql.md lists the supported ones"
+        )
     return QUERY
 
 
 def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tuple[Token, str]]) -> list[str] | None:
-    numbered = [token.word[1:] for token in tokens if _NUMBERED.fullmatch(token.word)]
+    numbered = [token.text[1:] for token in tokens if _NUMBERED.fullmatch(token.text)]
     if wrong := [number for number in numbered if len(number) > 9 or int(number) > MAX_PARAMETERS]:
         sqlstate = "42601" if float(wrong[0]) >= 2**31 else "42P02"
         raise BadRequest(f"there is no parameter ${wrong[0]:.20}", sqlstate=sqlstate)
@@ -174,11 +172,11 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
         return None
     numbers: dict[str, int] = {}
     for token in tokens:
-        is_name = token.word[0] == ":" and token.word[1:].isidentifier()
-        if is_name if style == NAMED else token.word == "?":
+        is_name = token.text[0] == ":" and token.text[1:].isidentifier()
+        if is_name if style == NAMED else token.text == "?":
             key = sql[token.start + 1 : token.end] if is_name else str(token.start)
             edits.append((token, f" ${numbers.setdefault(key, len(numbers) + 1)} "))
-    if not numbers and any(token.word == "%" and sql.startswith(("s", "("), token.end) for token in tokens):
+    if not numbers and any(token.text == "%" and sql.startswith(("s", "("), token.end) for token in tokens):
         raise BadRequest("% does not mark a parameter here: write $1, ? or :name", sqlstate="42601")
     if len(numbers) > MAX_PARAMETERS:
         raise TooLarge(f"a statement has over {MAX_PARAMETERS} parameters")
@@ -187,23 +185,26 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
 
 def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
     """Returns the columns of SHARD BY. No index blocks writers, so CONCURRENTLY makes no difference."""
-    words = [token.word for token in tokens]
-    if _creates_from_query(words):
+    lexemes = [token.text for token in tokens]
+    if _creates_from_query(lexemes):
         raise NotSupported("CREATE TABLE AS: create the table, and then use INSERT … SELECT")
-    if words[:2] == ["comment", "on"] and words[2] in ("database", "rule"):
-        raise NotSupported(f"COMMENT ON {words[2].upper()}")
-    if words[:2] == ["create", "schema"] and {"create", "grant"} & set(words[2:]):
+    if lexemes[:2] == ["comment", "on"] and lexemes[2] in ("database", "rule"):
+        raise NotSupported(f"COMMENT ON {lexemes[2].upper()}")
+    if lexemes[:2] == ["create", "schema"] and {"create", "grant"} & set(lexemes[2:]):
         raise NotSupported("statements within CREATE SCHEMA: send them as a list")
-    if words[:2] == ["create", "schema"] and words[-3:-1] in (["schema", "authorization"], ["exists", "authorization"]):
+    if lexemes[:2] == ["create", "schema"] and lexemes[-3:-1] in (
+        ["schema", "authorization"],
+        ["exists", "authorization"],
+    ):
         raise NotSupported("CREATE SCHEMA AUTHORIZATION: name the schema")
-    if words[:3] == ["drop", "index", "concurrently"]:
-        cascades = words[-1] == "cascade" and words[-2] not in ("concurrently", "exists", ".")
-        if cascades or "," in words:
+    if lexemes[:3] == ["drop", "index", "concurrently"]:
+        cascades = lexemes[-1] == "cascade" and lexemes[-2] not in ("concurrently", "exists", ".")
+        if cascades or "," in lexemes:
             raise NotSupported("DROP INDEX CONCURRENTLY with CASCADE, or of several indexes")
-    edits += [(tokens[at], "") for at in (2, 3) if words[at - 1 : at + 1] == ["index", "concurrently"]]
-    for at in range(len(words) if words[:2] == ["create", "table"] else 0):
-        if words[at : at + 3] == [")", "shard", "by"]:
-            if words[at + 3 : at + 4] != ["("] or words[-1] != ")":
+    edits += [(tokens[at], "") for at in (2, 3) if lexemes[at - 1 : at + 1] == ["index", "concurrently"]]
+    for at in range(len(lexemes) if lexemes[:2] == ["create", "table"] else 0):
+        if lexemes[at : at + 3] == [")", "shard", "by"]:
+            if lexemes[at + 3 : at + 4] != ["("] or lexemes[-1] != ")":
                 raise BadRequest("SHARD BY takes a list of columns in parentheses", sqlstate="42601")
             edits.append((Token("", tokens[at + 1].start, tokens[-1].end), ""))
             return _name_list(tokens[at + 4 : -1])
@@ -212,15 +213,17 @@ def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> 
 
 def _constraint_names(tokens: list[Token]) -> tuple[str, ...]:
     """Returns each name with its schema in front, unless that is `public`. ALL has the empty name."""
-    words = [token.word for token in tokens]
-    if "&" in words:
+    lexemes = [token.text for token in tokens]
+    if "&" in lexemes:
         raise NotSupported("a name with Unicode escapes in SET CONSTRAINTS")
-    paths = [[name(word) for word in path if word != "."] for is_name, path in groupby(words, ",".__ne__) if is_name]
-    return ("",) if words == ["all"] else tuple([".".join(path[-2:]).removeprefix("public.") for path in paths])
+    paths = [
+        [name(lexeme) for lexeme in path if lexeme != "."] for is_name, path in groupby(lexemes, ",".__ne__) if is_name
+    ]
+    return ("",) if lexemes == ["all"] else tuple([".".join(path[-2:]).removeprefix("public.") for path in paths])
 
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:
-    words = [token.word for token in tokens]
-    if len(words) % 2 == 0 or set(words[1::2]) - {","} or not all(map(_WORD.fullmatch, words[::2])):
+    lexemes = [token.text for token in tokens]
+    if len(lexemes) % 2 == 0 or set(lexemes[1::2]) - {","} or not all(map(_IDENTIFIER.fullmatch, lexemes[::2])):
         raise BadRequest("syntax error in a list of names", sqlstate="42601")
-    return tuple([name(word) for word in words[::2]])
+    return tuple([name(lexeme) for lexeme in lexemes[::2]])

@@ -15,9 +15,8 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql import types
 from nodes.sql.schema import BOOLEAN, BYTEA, DATE, DOUBLE, INT, NUMERIC, REAL, SMALLINT, UUID
-from nodes.sql.values import doubles, moments, numerics
+from nodes.sql.values import datetimes, doubles, numerics, types
 from txstore.errors import NotSupported
 from txstore.protocol.requests import Value
 
@@ -120,11 +119,11 @@ def _length(datum: bytes) -> int:
 def _from_number(type: str, number: int) -> Value:
     if type == BOOLEAN:
         return bool(number)
-    if type not in types.MOMENTS:
+    if type not in types.DATETIMES:
         return number
     if abs(number) >= (1 << 8 * _BY_VALUE[type] - 1) - 1:
-        return moments.INFINITE["infinity" if number > 0 else "-infinity"]
-    return moments.check(number * (moments.DAY if type == DATE else 1) + _SINCE_2000)
+        return datetimes.INFINITE["infinity" if number > 0 else "-infinity"]
+    return datetimes.check(number * (datetimes.DAY if type == DATE else 1) + _SINCE_2000)
 
 
 def _numeric(content: bytes) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 
-class Files:
+class FileSystem:
     """Every method that touches the disk may raise OSError."""
 
     def start(self, run: Callable[[], None]) -> threading.Thread:

@@ -7,7 +7,7 @@ The caller appends records to a batch and submits it. A writer thread writes and
 everything that the ticket covers is synced. Nothing is written after a failed sync, because the kernel may have dropped
 the dirty pages, and a second sync would succeed without them. For the same reason, startup rewrites and syncs the last
 batch: the previous process may have ended before its sync. A full disk or a file that cannot be opened is not fatal.
-The writer retries the same bytes at the same offset, and `trouble` explains the delay.
+The writer retries the same bytes at the same offset, and `write_error` explains the delay.
 
 The caller names the first segment that it still needs (`release`). The next segment's header records that number, and
 once it is durable the older segments are deleted. A new segment starts early if that frees several old ones, because
@@ -29,35 +29,36 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nodes.storage.files import Files
+from nodes.storage.files import FileSystem
 from nodes.storage.segments import Segment, encode_batch, encode_header, oldest_needed
-from txstore.errors import PASSING, Corrupt, SyncFailed, Unavailable
+from txstore.errors import TRANSIENT_ERRNOS, Corrupt, SyncFailed, Unavailable
 from txstore.protocol.samples import Histogram
 
 SEGMENT_BYTES = 64 << 20
 # The file is extended with zeros in steps of this size. Measured on ext4 with 16 kB batches, an fdatasync takes 0.2-0.3
 # ms inside the file, and 0.4-0.65 ms if it moves the end or fills space from posix_fallocate.
-AHEAD_BYTES = 1 << 20
+PREALLOCATE_BYTES = 1 << 20
 
 MISSING = (
     "has promises of this node, which cannot take part without them. Put the file back (after a repair of the file "
-    "system it may be in lost+found), or replace the node: docs/operations.md, 'A journal segment is missing'"
+    "system it may be in lost+found), or replace the node: docs/how-to/troubleshooting.md, "
+    "'A journal segment is missing'"
 )
 
-GONE_SEGMENTS = 2  # a new segment starts as soon as this many old ones can be deleted
+MAX_OBSOLETE_SEGMENTS = 2  # a new segment starts as soon as this many old ones can be deleted
 RETRY_S = 0.1  # the pause after a write that found the disk full
 
 _CLOSE: tuple[list[bytes], int] = ([], 0)
 
 _NAME = re.compile(r"segment-([0-9]{12})")
-_BEGUN = re.compile(r"begun-([0-9]{12})")
+_MARKER = re.compile(r"begun-([0-9]{12})")
 
 
 class Journal:
     """Locks its directory, and raises Unavailable if another process holds it.
 
     The caller first consumes all of `replay`, and then calls `append` and `submit` from a single thread. The writer
-    thread calls `on_durable(ticket)` and `on_failure(error)`. After `on_failure` the process must exit. `trouble`
+    thread calls `on_durable(ticket)` and `on_failure(error)`. After `on_failure` the process must exit. `write_error`
     explains why writes are blocked, or is "".
     """
 
@@ -68,23 +69,23 @@ class Journal:
         on_durable: Callable[[int], None],
         on_failure: Callable[[BaseException], None],
         segment_bytes: int = SEGMENT_BYTES,
-        ahead_bytes: int = AHEAD_BYTES,
-        files: Files | None = None,
+        preallocate_bytes: int = PREALLOCATE_BYTES,
+        files: FileSystem | None = None,
     ) -> None:
         self.durable = 0  # the highest ticket that is durable
         self.syncs = 0  # how many batches were synced
         self.written_bytes = 0
         self.sync_times = Histogram()  # only metrics read the clock here, so the simulator stays deterministic
         self._writing_since = 0.0
-        self.trouble = ""
+        self.write_error = ""
         self._directory = directory
         self._on_durable = on_durable
         self._on_failure = on_failure
         self._segment_bytes = segment_bytes
-        self._ahead_bytes = ahead_bytes
-        self._files = files or Files()
+        self._preallocate_bytes = preallocate_bytes
+        self._files = files or FileSystem()
         # The thread that calls `append` and `submit` owns these.
-        self._gathering: list[bytes] = []
+        self._batch: list[bytes] = []
         self._ticket = 0
         # This queue passes (records, ticket) to the writer. Ticket 0 stops the writer.
         self._submitted: queue.SimpleQueue[tuple[list[bytes], int]] = queue.SimpleQueue()
@@ -96,7 +97,7 @@ class Journal:
         self._fd = -1
         self._end = 0
         self._written = 0  # batches or zeros fill the file up to this offset
-        self._is_begun = False  # part of the next batch may already be in the file
+        self._is_partly_written = False  # part of the next batch may already be in the file
         self._is_closing = threading.Event()
         self._writer: threading.Thread | None = None
         self._lock_fd = self._lock_directory()
@@ -124,16 +125,16 @@ class Journal:
     def append(self, records: list[bytes]) -> None:
         """Adds records to the current batch."""
         assert self._writer is not None, "the journal must be replayed before it is appended to"
-        self._gathering.extend(records)
+        self._batch.extend(records)
 
     def submit(self) -> int:
         """Hands the batch to the writer and returns its ticket. For an empty batch it returns the previous ticket, for
         which `on_durable` may already have been called (see `durable`)."""
-        if not self._gathering:
+        if not self._batch:
             return self._ticket
         self._ticket += 1
-        self._submitted.put((self._gathering, self._ticket))
-        self._gathering = []
+        self._submitted.put((self._batch, self._ticket))
+        self._batch = []
         return self._ticket
 
     @property
@@ -192,7 +193,7 @@ class Journal:
         self._needed = self._find_needed(numbers)
         self._oldest = min([*numbers, self._needed])
         last = numbers[-1] if numbers else 0
-        begun = self._numbers(_BEGUN)[-1:]  # checked first, because only the newest segment knows which are needed
+        begun = self._numbers(_MARKER)[-1:]  # checked first, because only the newest segment knows which are needed
         for number in (*begun, *range(self._needed, last + 1)):
             if number not in numbers:
                 raise Corrupt(f"journal segment {number} is missing: {self._path(number)} {MISSING}")
@@ -219,14 +220,14 @@ class Journal:
         self._files.write(self._fd, segment.last_written(), segment.last_start)
         self._files.sync_file(self._fd)
         self._files.sync_directory(self._directory)
-        self._note_begun(segment.number)
+        self._write_marker(segment.number)
 
     # -- the writer
     def _run(self) -> None:
         try:
             while work := self._take():
                 records, ticket = work
-                while not self._can_write(records):
+                while not self._try_write(records):
                     if self._wait():
                         return
                 self.durable = ticket
@@ -245,20 +246,20 @@ class Journal:
             records, ticket = records + more, newer
         return (records, ticket) if ticket else None
 
-    def _can_write(self, records: list[bytes]) -> bool:
+    def _try_write(self, records: list[bytes]) -> bool:
         """Writes the batch. Returns False after a failure that can be retried."""
         self._writing_since = began = time.monotonic()
         try:
             self._write_batch(records)
         except OSError as error:
-            if isinstance(error, SyncFailed) or error.errno not in PASSING:
+            if isinstance(error, SyncFailed) or error.errno not in TRANSIENT_ERRNOS:
                 raise
-            self.trouble = f"{error.strerror} ({self._directory})"
+            self.write_error = f"{error.strerror} ({self._directory})"
             return False
         finally:
             self._writing_since = 0.0
         self.sync_times.observe(time.monotonic() - began)
-        self.trouble = ""
+        self.write_error = ""
         return True
 
     def _wait(self) -> bool:
@@ -270,10 +271,10 @@ class Journal:
         if self._wants_segment(len(batch)):
             self._begin_segment(self._number + 1)
             batch = encode_batch(records, self._sequence, self._number)
-        self._is_begun = True
+        self._is_partly_written = True
         self._written = self._write(self._fd, batch, self._end, self._written)
         self._sync(self._files.sync_data, self._fd)
-        self._is_begun = False
+        self._is_partly_written = False
         self._end += len(batch)
         self.syncs += 1
         self._sequence += 1
@@ -281,9 +282,9 @@ class Journal:
 
     def _wants_segment(self, size: int) -> bool:
         """A partly written batch must stay in its segment, or its remains would look like damage."""
-        if self._is_begun or not self._has_batches():
+        if self._is_partly_written or not self._has_batches():
             return False
-        return self._end + size > self._segment_bytes or self._count_obsolete() >= GONE_SEGMENTS
+        return self._end + size > self._segment_bytes or self._count_obsolete() >= MAX_OBSOLETE_SEGMENTS
 
     def _count_obsolete(self) -> int:
         """Returns how many segments the next header would allow to be deleted."""
@@ -301,7 +302,7 @@ class Journal:
             written = self._write(fd, header, 0, 0)
             self._sync(self._files.sync_file, fd)
             self._sync(self._files.sync_directory, self._directory)
-            self._note_begun(number)
+            self._write_marker(number)
         except OSError:
             self._files.close(fd)
             raise
@@ -310,15 +311,15 @@ class Journal:
         self._fd, self._number, self._end, self._written = fd, number, len(header), written
         self._remove_old(needed)
 
-    def _note_begun(self, newest: int) -> None:
+    def _write_marker(self, newest: int) -> None:
         """Records that this segment is durable, so that a later start notices if it is missing."""
-        known = self._numbers(_BEGUN)
+        known = self._numbers(_MARKER)
         if known == [newest]:
             return
-        self._files.close(self._files.open(self._begun(newest)))
+        self._files.close(self._files.open(self._marker_path(newest)))
         for number in known:
             if number != newest:
-                self._files.remove(self._begun(number))
+                self._files.remove(self._marker_path(number))
         self._sync(self._files.sync_directory, self._directory)
 
     def _remove_old(self, needed: int) -> None:
@@ -334,7 +335,7 @@ class Journal:
         """Writes `data`, padded with zeros to a full step if it passes `written`. Returns the new `written`."""
         end = start + len(data)
         if end > written:
-            written = -(-end // self._ahead_bytes) * self._ahead_bytes
+            written = -(-end // self._preallocate_bytes) * self._preallocate_bytes
             data += bytes(written - end)
         self._files.write(fd, data, start)
         return written
@@ -347,7 +348,7 @@ class Journal:
                 raise  # The directory could not be opened: nothing was synced, so nothing was lost.
             raise SyncFailed(error.errno, error.strerror) from error
 
-    def _begun(self, number: int) -> Path:
+    def _marker_path(self, number: int) -> Path:
         return self._directory / f"begun-{number:012}"
 
     def _path(self, number: int) -> Path:

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodes.sql.bound import Bound, Merge
-from nodes.sql.patience import TakesLong
+from nodes.sql.plan import BoundStatement, MergePlan
 from nodes.sql.schema import ShardRows, quote
-from nodes.sql.texts import written
-from nodes.sql.types import to_client
-from nodes.sql.values.functions import scratch
-from nodes.storage.sqlite.connection import collected
-from txstore.errors import ExpectationFailed, StoreError, fault
+from nodes.sql.time_budget import BudgetExceeded
+from nodes.sql.values.functions import scratch_connection
+from nodes.sql.values.text_format import format_rows
+from nodes.sql.values.types import to_client
+from nodes.storage.sqlite.connection import collect_rows
+from txstore.errors import ExpectationFailed, StoreError, internal_error
 from txstore.protocol.requests import Result, Value
 
 
-def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> list[Result]:
+def results_of(bounds: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
     """Returns each statement's result from the shards' rows. Raises StoreError for the first statement that fails or
     misses its `expect_rows`."""
     found: list[dict[int, ShardRows]] = [{} for _ in bounds]
@@ -29,24 +29,24 @@ def results_of(bounds: Sequence[Bound], rows: dict[str, list[ShardRows]]) -> lis
         for shard in bound.fragments:
             found[number][shard] = next(remaining[f"s{shard}"])
         try:
-            results.append(expected(bound, merge(bound, found[number])))
+            results.append(check_row_count(bound, merge(bound, found[number])))
         except StoreError as error:
             error.info.statement = number
             raise
-        except TakesLong:
+        except BudgetExceeded:
             raise
         except Exception as error:  # Users' values can cause any error here.
-            raise fault(error) from error
+            raise internal_error(error) from error
     return results
 
 
-def expected(bound: Bound, result: Result) -> Result:
+def check_row_count(bound: BoundStatement, result: Result) -> Result:
     if 0 <= bound.expect_rows != result.row_count:
         raise ExpectationFailed.of_rows(bound.expect_rows, result.row_count)
     return result
 
 
-def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
+def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     """Merges one statement's fragments. Raises StoreError if the remaining query fails or its result is too large."""
     plan = bound.merge
     if len(rows) == 1:
@@ -59,13 +59,13 @@ def merge(bound: Bound, rows: dict[int, ShardRows]) -> Result:
         found = _joined(plan, rows)
         count = sum(answer.row_count for answer in rows.values())
     if bound.as_text:
-        found = written(found, [column.type for column in bound.columns], bound.zone)
+        found = format_rows(found, [column.type for column in bound.columns], bound.zone)
     elif plan.decode:
-        found = [_given(row, bound) for row in found]
+        found = [_to_client_row(row, bound) for row in found]
     return Result(list(bound.columns), found, count)
 
 
-def _given(row: list[Value], bound: Bound) -> list[Value]:
+def _to_client_row(row: list[Value], bound: BoundStatement) -> list[Value]:
     """Converts a row for the client. Works on a copy, because the shard may still hold the original."""
     row = list(row)
     for position in bound.merge.decode:
@@ -73,22 +73,22 @@ def _given(row: list[Value], bound: Bound) -> list[Value]:
     return row
 
 
-def _joined(plan: Merge, rows: dict[int, ShardRows]) -> list[list[Value]]:
+def _joined(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
     if plan.order is not None and any(answer.rows for answer in rows.values()):
-        return collected(rows[shard].rows[place] for shard, place in plan.order)
-    return collected(row for shard in sorted(rows) for row in rows[shard].rows)
+        return collect_rows(rows[shard].rows[place] for shard, place in plan.order)
+    return collect_rows(row for shard in sorted(rows) for row in rows[shard].rows)
 
 
-def _query(plan: Merge, rows: dict[int, ShardRows]) -> list[list[Value]]:
-    connection = scratch()
+def _query(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
+    connection = scratch_connection()
     names = ", ".join(quote(name) for name in plan.names)
-    marks = ", ".join("?" * len(plan.names))
+    placeholders = ", ".join("?" * len(plan.names))
     connection.execute(f"CREATE TABLE gathered ({names})")
     cursor = connection.cursor()
     try:
         every = [row for shard in sorted(rows) for row in rows[shard].rows]
-        connection.executemany(f"INSERT INTO gathered VALUES ({marks})", every)
-        return collected(cursor.execute(plan.sql, tuple(plan.params)))
+        connection.executemany(f"INSERT INTO gathered VALUES ({placeholders})", every)
+        return collect_rows(cursor.execute(plan.sql, tuple(plan.params)))
     finally:
         cursor.close(True)  # a result that is too large is not read to its end
         connection.execute("DROP TABLE gathered")

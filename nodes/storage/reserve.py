@@ -5,7 +5,7 @@ prepared transactions, the oracle and compaction, and for flushing recent writes
 placeholder file next to the journal, and deletes it when almost no other space is left.
 
 *Invariant*: even if five nodes on one disk release their reserves, the freed space does not admit new writes.
-*Left out*: quotas and other write errors, which the writer detects (`Journal.trouble`, `Store.trouble`).
+*Left out*: quotas and other write errors, which the writer detects (`Journal.write_error`, `Store.write_error`).
 """
 
 from __future__ import annotations
@@ -15,42 +15,42 @@ from contextlib import suppress
 from pathlib import Path
 
 LOW_BYTES = 512 << 20
-LOW_PART = 4  # on a small disk, a node refuses writes when less than a quarter is free
+LOW_DIVISOR = 4  # on a small disk, a node refuses writes when less than a quarter is free
 RESERVE_BYTES = 32 << 20
-RESERVE_PART = 8  # the reserve is at most an eighth of the low-space threshold
+RESERVE_DIVISOR = 8  # the reserve is at most an eighth of the low-space threshold
 
 MIB = 1 << 20
 
 
-class Reserve:
+class DiskReserve:
     """Checks the disk on construction, because the node may need the reserve in order to start."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._file = directory / "reserve"
         self._is_low = False
-        self.look()
+        self.check()
 
-    def look(self) -> str:
+    def check(self) -> str:
         """Releases or restores the reserve as needed. Returns why new writes are refused, or "" if there is room."""
         disk = os.statvfs(self._directory)
         if disk.f_flag & os.ST_RDONLY:
             return f"the disk of {self._directory} is read-only"
         free, size = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
-        low = min(LOW_BYTES, size // LOW_PART)
-        reserve = min(RESERVE_BYTES, low // RESERVE_PART)
+        low = min(LOW_BYTES, size // LOW_DIVISOR)
+        reserve = min(RESERVE_BYTES, low // RESERVE_DIVISOR)
         is_held = self._file.exists()
         if is_held and free < reserve:
             self._release()
         elif not is_held and free >= low + reserve:
             self._allocate(reserve)
-        least = low if is_held else low + reserve
-        again = least + reserve  # the margin keeps a compaction from lifting the refusal for just a moment
-        self._is_low = free < (again if self._is_low else least)
+        threshold = low if is_held else low + reserve
+        resume_at = threshold + reserve  # the margin keeps a compaction from lifting the refusal for just a moment
+        self._is_low = free < (resume_at if self._is_low else threshold)
         if not self._is_low:
             return ""
-        words = f"the disk of {self._directory} has {free / MIB:,.0f} MiB free"
-        return f"{words}; make room there: from {again / MIB:,.0f} MiB on, the node takes writes again"
+        message = f"the disk of {self._directory} has {free / MIB:,.0f} MiB free"
+        return f"{message}; make room there: from {resume_at / MIB:,.0f} MiB on, the node takes writes again"
 
     def _allocate(self, size: int) -> None:
         try:

@@ -89,7 +89,7 @@ class Segment:
             body = memoryview(self._data)[self.end + _OVERHEAD_BYTES : self.end + length]
             self.last_start, self.end, self.next_sequence = self.end, self.end + length, self.next_sequence + 1
             yield self._decode(body)
-        self._judge_rest()
+        self._check_tail()
 
     def last_written(self) -> bytes:
         """Returns the last batch or the header. Only these bytes may be unsynced."""
@@ -156,7 +156,7 @@ class Segment:
         (crc,) = _CRC.unpack_from(data, start + len(_MARK))
         return int(sequence) if google_crc32c.value(data[head_at:stop]) == crc else -1
 
-    def _judge_rest(self) -> None:
+    def _check_tail(self) -> None:
         """Classifies the bytes after the last batch as zeros, a torn batch, or damage."""
         if not _is_anything_in(self._data, self.end):
             return

@@ -5,7 +5,7 @@ deleted separately, because a read may still be using it. A damaged store is ren
 until a sound copy has arrived, because it may hold the last copy of some row.
 
 *Invariants*: after any crash, the highest N is a complete store, and an older one is never opened again. A process
-never reuses a number, because helper processes identify stores by their paths.
+never reuses a number, because worker processes identify stores by their paths.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from nodes.core.engine import Store, StoreBlocked
-from nodes.storage.files import Files
+from nodes.storage.files import FileSystem
 
 _NAME = re.compile(r"(?P<group>[cs]\d+)\.(?P<number>\d+)\.db")
 _OURS = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming)")
@@ -72,7 +72,7 @@ class SqliteStores:
         finally:
             os.close(fd)
 
-    def set_aside(self, group: str) -> None:
+    def quarantine(self, group: str) -> None:
         path = self._path(group, self._numbers[group])
         for store in [store for store in self._open if store.path == path]:
             self._open.remove(store)
@@ -118,7 +118,7 @@ class IncomingFile:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
 
     def write(self, offset: int, data: bytes) -> None:
-        Files().write(self._fd, data, offset)
+        FileSystem().write(self._fd, data, offset)
 
     def seal(self) -> None:
         os.fsync(self._fd)

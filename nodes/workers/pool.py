@@ -1,20 +1,21 @@
-"""Schedules a node's tasks on its helper processes (decision 011).
+"""Schedules a node's tasks on its worker processes by fair queueing (decision 011).
 
-Each user has two *lanes*: one for scans of a shard, and one for all other tasks, so that the user's own scans do not
-hold up planning and joins. The lane with the fewest busy helpers gets the next one. On a tie, the least debt wins.
+Each user has two *flows*: one for scans of a shard, and one for all other tasks, so that the user's own scans do not
+hold up planning and joins. The flow with the fewest busy workers gets the next one. On a tie, the least usage wins.
 
-A helper starts with almost the node's priority, so that short statements stay fast on a busy machine. A *heavy* lane
-(debts.py) gets *low* helpers instead, which have the lowest priority. A task that turns out to be *long* has its helper
-lowered, which cannot be undone. If enough long tasks run already, it is stopped and waits for one of them to end. No
-task has any effect, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
+A worker starts with almost the node's priority, so that short statements stay fast on a busy machine. A *heavy* flow
+(nodes/fairness.py) gets *background* workers instead, which have the lowest priority. A task that turns out to be
+*long* moves its worker to the background, which cannot be undone. If enough long tasks run already, it is stopped and
+waits for one of them to end. No task has side effects, so it can start again. A cancelled or late task gets a moment
+to end, and then it is killed.
 
-A *crowd* could keep all helpers busy with tasks that are not yet known to be long. So only a few such *pressing* tasks
-run at once then, and they count as long sooner. Lanes that have been modest take their own turns. A new helper is slow
-until PostgreSQL has filled its caches, and a crowd uses up warm ones all the time. So one is *kept* for modest lanes.
+Many users could keep all workers busy with tasks that are not yet known to be long. So under contention only a few such
+*foreground* tasks run at once, and they count as long sooner. Interactive flows have their own quota. A new worker is
+slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
 
-*Invariants*: `then` is called exactly once, after `ask` has returned, unless the task is cancelled first. A lane has at
-most OF_ONE_LANE helpers. At most MAX_LONG long tasks run, so short ones never wait for their end. A task is started
-at most twice.
+*Invariants*: `callback` is called exactly once, after `submit` has returned, unless the task is cancelled first. A flow
+has at most MAX_PER_FLOW workers. At most MAX_LONG long tasks run, so short ones never wait for their end. A task is
+started at most twice.
 """
 
 from __future__ import annotations
@@ -22,296 +23,479 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import msgspec
 
-from nodes.core.work import DamageMet
-from nodes.workers.debts import HEAVY_S, Debts
-from nodes.workers.helper import Asked, Helper, Lane, Queue
-from nodes.workers.nursery import Nursery
-from nodes.workers.tasks import Answer, Task
+from nodes.core.work import CorruptionDetected, Evaluate, ReadRows
+from nodes.fairness import HEAVY_S, WorkerUsage
+from nodes.workers.fork_server import ForkServer
+from nodes.workers.priority import EXITED, SLEEPING, PostgresBackend, ProcessHandle
+from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, task_frame
 from txstore.errors import StoreError, TooLarge, TooManyRequests, Unavailable
+from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, FrameError
 
-MOST = 16  # helper processes per node; they share the CPU time that the node itself leaves
-MAX_LOW = 12  # no more low ones are started, so that light lanes find one
+MAX_WORKERS = 16  # per node; they share the CPU time that the node itself leaves
+MAX_BACKGROUND = 12  # no more background workers are started, so that light flows find a worker
 MAX_LONG = 10
-MAX_PRESSING = max(1, (os.cpu_count() or 1) // 2)  # in a crowd; modest lanes have as many again
-MANY_LOW = 5  # this many busy ones would delay the node even at the lowest priority, so they are starved
-CROWD = 3  # this many users with tasks are a crowd
-OF_ONE_LANE = 2
-MAX_WAITING = 64  # queued tasks per lane; user 0, a program with the cluster secret, has no limit
-AGAIN_S = 0.1  # the pause after a helper failed to start
-IDLE_S = 30.0  # helpers that are idle for this long exit, except the last one that is not low
-STARVED_IDLE_S = 0.5  # a starved helper exits sooner, because it would be needlessly slow after the rush
-LONG_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
-CROWDED_LONG_S = 0.04  # the same in a crowd, while a light lane has no helper
-ASLEEP_S = 2.0  # a task is long too if it sleeps for this long
-WATCH_S = 0.05  # how often a busy helper's CPU time is read
-GRACE_S = 0.25  # the time that an abandoned task still gets, because a new helper costs more than most tasks
+MAX_FOREGROUND = max(1, (os.cpu_count() or 1) // 2)  # under contention; interactive flows have as many again
+SCHED_IDLE_THRESHOLD = 5  # this many busy background workers would delay the node even at the lowest priority
+CONTENTION_USERS = 3  # the pool is contended if this many users have tasks
+MAX_PER_FLOW = 2
+MAX_WAITING = 64  # queued tasks per flow; user 0, a program with the cluster secret, has no limit
+RETRY_DELAY_S = 0.1  # the pause after a worker failed to start
+IDLE_TIMEOUT_S = 30.0  # workers that are idle for this long exit, except the last one with normal priority
+SCHED_IDLE_TIMEOUT_S = 0.5  # a SCHED_IDLE worker exits sooner, because it would be needlessly slow after the peak
+LONG_CPU_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
+CONTENDED_LONG_CPU_S = 0.04  # the same under contention, while a light flow has no worker
+LONG_SLEEP_S = 2.0  # a task is long too if it sleeps for this long
+POLL_INTERVAL_S = 0.05  # how often a busy worker's CPU time is read
+GRACE_S = 0.25  # the time that an abandoned task still gets, because a new worker costs more than most tasks
+# This much CPU time of a task is not charged to its user:
+WARMUP_ALLOWANCE_S = 0.03  # on a new connection, for PostgreSQL's empty caches
+MAINTENANCE_ALLOWANCE_S = 0.25  # at most, for the maintenance of the embedded database
 
 log = logging.getLogger("txstore.node")
 
 
-class Helpers:
-    """Manages all helpers of a node, and has `nursery` fork them on demand."""
+class Flow(NamedTuple):
+    user: int
+    is_for_scans: bool
 
-    def __init__(self, nursery: Nursery, loop: asyncio.AbstractEventLoop) -> None:
-        self._nursery = nursery
+
+class QueueKey(NamedTuple):
+    """A flow has one queue for new tasks, and one for those that were stopped because they are long."""
+
+    flow: Flow
+    is_long: bool
+
+
+class PendingTask:
+    """Tracks a queued or running task. `result_type` is the type of its result."""
+
+    __slots__ = ("callback", "flow", "is_done", "is_long", "result_type", "task", "timer", "worker")
+
+    def __init__(
+        self, task: WorkerTask, result_type: Any, user: int, callback: Callable[[Any, StoreError | None], None]
+    ) -> None:
+        self.task = task
+        self.result_type = result_type
+        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)))
+        self.callback = callback
+        self.worker: Worker | None = None
+        self.timer: asyncio.TimerHandle | None = None
+        self.is_long = self.is_done = False
+
+    def end(self, value: Any, error: StoreError | None) -> None:
+        if not self.is_done:
+            callback = self.callback
+            self.cancel()
+            callback(value, error)
+
+    def cancel(self) -> None:
+        """Ends the task and drops its callback. The caller may keep the task, which would form a reference cycle."""
+        self.is_done, self.callback = True, _ignore_result
+        if self.timer is not None:
+            self.timer.cancel()
+
+
+class Worker(asyncio.Protocol):
+    """Represents one process. It gets a task (`pending`) only after it has reported its pid, so it can be killed."""
+
+    def __init__(self, pool: WorkerPool, is_background: bool) -> None:
+        self.pending: PendingTask | None = None
+        self.is_background = is_background
+        self.since = 0.0  # when it became idle or busy
+        self.slept_s = 0.0  # during the current task
+        self.timer: asyncio.TimerHandle | None = None  # lowers it when it is busy, and dismisses it when it is idle
+        self._pool = pool
+        self._processes: list[ProcessHandle] = []  # its own, and its process in the embedded PostgreSQL
+        self._cpu_s = self._maintenance_s = 0.0
+        self._is_in_maintenance = False
+        self._is_stopped = False
+        self._splitter = FrameDecoder(MAX_NODE_BYTES)
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        """Handles the worker's replies. A malformed reply stops the worker, not the node."""
+        try:
+            received = [replies.decode(body) for body in self._splitter.feed(data)]
+        except FrameError as error:
+            log.error("a worker process is stopped because its result cannot be read: %s", error)
+            self.stop()
+            return
+        for reply in received:
+            if isinstance(reply, WorkerReady):
+                self._processes = [ProcessHandle(reply.pid)]
+                self._pool.on_ready(self)
+            elif isinstance(reply, BackendConnected):
+                self._abandon_backend()
+                self._cpu_s -= WARMUP_ALLOWANCE_S
+                with suppress(ProcessLookupError):
+                    self._processes.append(PostgresBackend(reply.pid))
+                self.apply_priority()
+            elif isinstance(reply, Maintenance):
+                if not reply.begins:
+                    self.cpu_s()
+                self._is_in_maintenance = reply.begins
+            elif not self._is_stopped:
+                self._pool.on_result(self, reply)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._pool.on_lost(self)
+        self._abandon_backend()
+
+    @property
+    def is_connected(self) -> bool:
+        """Returns whether it has a process in the embedded PostgreSQL."""
+        return len(self._processes) > 1
+
+    @property
+    def is_sched_idle(self) -> bool:
+        return any(each.is_sched_idle for each in self._processes)
+
+    @property
+    def foreground_flow(self) -> Flow | None:
+        """Returns the flow of its task, if that competes with the node for the CPU."""
+        return None if self.pending is None or self.is_background or self.slept_s else self.pending.flow
+
+    def is_sleeping(self) -> bool:
+        """Returns whether its task sleeps, in PostgreSQL or for a lock. Its process in PostgreSQL may have ended."""
+        states = (each.state() for each in reversed(self._processes))
+        return not self._is_in_maintenance and all(state in (SLEEPING, EXITED) for state in states)
+
+    def _abandon_backend(self) -> None:
+        if self._processes and isinstance(backend := self._processes[-1], PostgresBackend):
+            self._processes.pop()
+            backend.abandon(asyncio.get_running_loop())
+
+    def work(self, pending: PendingTask) -> None:
+        self.cpu_s()  # PostgreSQL has cleaned up after the last task meanwhile
+        self.pending, pending.worker = pending, self
+        self.slept_s = self._cpu_s = self._maintenance_s = 0.0
+        self.apply_priority()
+        assert self._transport is not None, "a worker must be connected before it gets a task"
+        self._transport.write(task_frame(pending.task))
+
+    def cpu_s(self) -> float:
+        """Returns the CPU seconds that the current task is charged."""
+        used = sum([each.cpu_delta_s() for each in self._processes])
+        if self._is_in_maintenance:
+            self._maintenance_s += used
+        else:
+            self._cpu_s += used
+        return max(0.0, self._cpu_s + max(0.0, self._maintenance_s - MAINTENANCE_ALLOWANCE_S))
+
+    def apply_priority(self) -> None:
+        """Gives its processes the lowest priority, if it `is_background`."""
+        for each in self._processes if self.is_background else ():
+            each.lower_priority()
+
+    def set_sched_idle(self) -> None:
+        for each in self._processes:
+            each.set_sched_idle()
+
+    def stop(self) -> None:
+        """Kills the process. A worker that is not ready yet exits when it finds its socket closed."""
+        self._is_stopped = True
+        if self._processes:
+            with suppress(ProcessLookupError):
+                os.kill(self._processes[0].pid, signal.SIGKILL)
+        assert self._transport is not None, "a worker must be connected before it is stopped"
+        self._transport.abort()
+
+
+def _ignore_result(value: Any, error: StoreError | None) -> None:
+    """Replaces the callback of a finished or cancelled task."""
+
+
+class WorkerPool:
+    """Manages all workers of a node, and has `fork_server` fork them on demand."""
+
+    def __init__(self, fork_server: ForkServer, loop: asyncio.AbstractEventLoop) -> None:
+        self._fork_server = fork_server
         self._loop = loop
-        self._helpers: set[Helper] = set()
-        self._idle: list[Helper] = []
-        self._kept: Helper | None = None
-        self._waiting: OrderedDict[Queue, deque[Asked]] = OrderedDict()  # longest wait first
-        self._working: dict[Lane, int] = {}  # the numbers of busy helpers
-        self._beginning = Counter[bool]()  # processes that are starting, by `is_low`
-        self._debts = Debts(loop.time())
-        self._is_crowded = False
+        self._workers: set[Worker] = set()
+        self._idle: list[Worker] = []
+        self._reserved: Worker | None = None
+        self._waiting: OrderedDict[QueueKey, deque[PendingTask]] = OrderedDict()  # longest wait first
+        self._busy: dict[Flow, int] = {}  # the numbers of busy workers
+        self._starting = Counter[bool]()  # processes that are starting, by `is_background`
+        self._usage = WorkerUsage(loop.time())
+        self._is_contended = False
 
-    def ask(
-        self, task: Task, answer: Any, user: int, seconds: float, then: Callable[[Any, StoreError | None], None]
+    def submit(
+        self,
+        task: WorkerTask,
+        result_type: Any,
+        user: int,
+        seconds: float,
+        callback: Callable[[Any, StoreError | None], None],
     ) -> Callable[[], None]:
-        """Queues a task that ends with `then(answer, None)` or `then(None, error)`. Returns a cancel function."""
-        asked = Asked(task, answer, user, then)
-        waiting = self._waiting.setdefault(Queue(asked.lane, False), deque())
-        if user and len(waiting) + len(self._waiting.get(Queue(asked.lane, True), ())) >= MAX_WAITING:
-            words = f"this user already has the maximum of {MAX_WAITING} long statements waiting; nothing happened"
-            self._loop.call_soon(asked.end, None, TooManyRequests(words))
-            return asked.give_up
-        waiting.append(asked)
-        asked.timer = self._loop.call_later(seconds, self._on_time_up, asked)
-        self._loop.call_soon(self._hand_out)
-        return lambda: self._give_up(asked)
+        """Queues a task that ends with `callback(result, None)` or `callback(None, error)`. Returns a cancel
+        function."""
+        pending = PendingTask(task, result_type, user, callback)
+        waiting = self._waiting.setdefault(QueueKey(pending.flow, False), deque())
+        if user and len(waiting) + len(self._waiting.get(QueueKey(pending.flow, True), ())) >= MAX_WAITING:
+            message = f"this user already has the maximum of {MAX_WAITING} long statements waiting; nothing happened"
+            self._loop.call_soon(pending.end, None, TooManyRequests(message))
+            return pending.cancel
+        waiting.append(pending)
+        pending.timer = self._loop.call_later(seconds, self._on_timeout, pending)
+        self._loop.call_soon(self._dispatch)
+        return lambda: self._cancel(pending)
 
     def count_busy(self) -> int:
-        return sum(self._working.values())
+        return sum(self._busy.values())
 
     def count_waiting(self) -> int:
-        return sum(not asked.is_over for queue in self._waiting.values() for asked in queue)
+        return sum(not pending.is_done for queue in self._waiting.values() for pending in queue)
 
     def close(self) -> None:
-        """Ends the nursery, which kills all helpers."""
-        self._nursery.close()
+        """Ends the fork server, which kills all workers."""
+        self._fork_server.close()
 
     # -- scheduling
 
-    def _hand_out(self) -> None:
-        self._debts.pay(self._loop.time())
-        lanes = [*self._working, *(queue.lane for queue in self._waiting)]
-        self._is_crowded = len({lane.user for lane in lanes}) >= CROWD
-        while (turn := self._next()) is not None:
-            queue, helper = turn
-            asked = self._waiting[queue].popleft()
+    def _dispatch(self) -> None:
+        self._usage.pay(self._loop.time())
+        flows = [*self._busy, *(queue.flow for queue in self._waiting)]
+        self._is_contended = len({flow.user for flow in flows}) >= CONTENTION_USERS
+        while (assignment := self._next()) is not None:
+            queue, worker = assignment
+            pending = self._waiting[queue].popleft()
             self._waiting.move_to_end(queue)
-            self._working[queue.lane] = self._working.get(queue.lane, 0) + 1
-            self._idle.remove(helper)
-            self._watch(helper, WATCH_S, self._look_at)
-            helper.work(asked)
-        for is_low in (False, True) if self._waiting else ():
-            wanted = sum(self._count_startable(queue) for queue in self._waiting if self._needs_low(queue) == is_low)
-            if self._beginning[is_low] < (min(wanted, MAX_PRESSING) if self._is_crowded else wanted):
-                self._start_helper(is_low)
+            self._busy[queue.flow] = self._busy.get(queue.flow, 0) + 1
+            self._idle.remove(worker)
+            self._set_timer(worker, POLL_INTERVAL_S, self._poll_worker)
+            worker.work(pending)
+        for is_background in (False, True) if self._waiting else ():
+            wanted = sum(
+                self._count_startable(queue)
+                for queue in self._waiting
+                if self._needs_background(queue) == is_background
+            )
+            if self._starting[is_background] < (min(wanted, MAX_FOREGROUND) if self._is_contended else wanted):
+                self._start_worker(is_background)
 
-    def _next(self) -> tuple[Queue, Helper] | None:
-        """Returns the queue whose turn it is, and an idle helper for it."""
-        found: tuple[Queue, Helper] | None = None
-        least = (OF_ONE_LANE, 0.0)
+    def _next(self) -> tuple[QueueKey, Worker] | None:
+        """Returns the queue whose turn it is, and an idle worker for it."""
+        value: tuple[QueueKey, Worker] | None = None
+        best_rank = (MAX_PER_FLOW, 0.0)
         for queue, tasks in list(self._waiting.items()):
-            while tasks and tasks[0].is_over:
+            while tasks and tasks[0].is_done:
                 tasks.popleft()
             if not tasks:
                 del self._waiting[queue]
             elif self._idle and self._count_startable(queue):
-                claim = (self._working.get(queue.lane, 0), self._debts.of(queue.lane))
-                if claim < least and (helper := self._idle_for(queue)) is not None:
-                    found, least = (queue, helper), claim
-        return found
+                rank = (self._busy.get(queue.flow, 0), self._usage.debt(queue.flow))
+                if rank < best_rank and (worker := self._idle_for(queue)) is not None:
+                    value, best_rank = (queue, worker), rank
+        return value
 
-    def _count_startable(self, queue: Queue) -> int:
-        """Returns how many of the queue's tasks may start now, if there are helpers."""
-        count = min(len(self._waiting[queue]), OF_ONE_LANE - self._working.get(queue.lane, 0))
+    def _count_startable(self, queue: QueueKey) -> int:
+        """Returns how many of the queue's tasks may start now, if there are workers."""
+        count = min(len(self._waiting[queue]), MAX_PER_FLOW - self._busy.get(queue.flow, 0))
         if queue.is_long:
             return min(count, MAX_LONG - self._count_long())
-        if not self._is_crowded or self._needs_low(queue):
+        if not self._is_contended or self._needs_background(queue):
             return count
-        pressing = [each.pressing for each in self._helpers if each.pressing is not None]
-        is_modest = self._debts.is_modest(queue.lane)
-        return max(0, min(count, MAX_PRESSING - sum(self._debts.is_modest(it) == is_modest for it in pressing)))
+        foreground_flow = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
+        is_interactive = self._usage.is_interactive(queue.flow)
+        return max(
+            0,
+            min(
+                count, MAX_FOREGROUND - sum(self._usage.is_interactive(it) == is_interactive for it in foreground_flow)
+            ),
+        )
 
     def _count_long(self) -> int:
-        return sum(each.asked is not None and each.asked.is_long for each in self._helpers)
+        return sum(each.pending is not None and each.pending.is_long for each in self._workers)
 
-    def _count_low(self) -> int:
-        return sum(each.is_low for each in self._helpers)
+    def _count_background(self) -> int:
+        return sum(each.is_background for each in self._workers)
 
-    def _needs_low(self, queue: Queue) -> bool:
-        return queue.is_long or self._debts.is_heavy(queue.lane)
+    def _needs_background(self, queue: QueueKey) -> bool:
+        return queue.is_long or self._usage.is_heavy(queue.flow)
 
-    def _idle_for(self, queue: Queue) -> Helper | None:
-        """Returns an idle helper of the right priority. Scans leave the connected ones to other tasks."""
-        is_low = self._needs_low(queue)
-        if self._kept in self._idle and self._may_use_kept(queue.lane) and not is_low:
-            return self._kept
-        fitting = [each for each in reversed(self._spare()) if each.is_low == is_low]
-        return min(fitting, key=lambda each: each.is_connected == queue.lane.is_for_scans, default=None)
+    def _idle_for(self, queue: QueueKey) -> Worker | None:
+        """Returns an idle worker of the right priority. Scans leave the connected ones to other tasks."""
+        is_background = self._needs_background(queue)
+        if self._reserved in self._idle and self._may_use_reserved(queue.flow) and not is_background:
+            return self._reserved
+        fitting = [each for each in reversed(self._spare()) if each.is_background == is_background]
+        return min(fitting, key=lambda each: each.is_connected == queue.flow.is_for_scans, default=None)
 
-    def _may_use_kept(self, lane: Lane) -> bool:
-        return not lane.is_for_scans and self._debts.is_modest(lane)
+    def _may_use_reserved(self, flow: Flow) -> bool:
+        return not flow.is_for_scans and self._usage.is_interactive(flow)
 
-    def _spare(self) -> list[Helper]:
-        """Returns the idle helpers that any lane may use."""
-        return [each for each in self._idle if each is not self._kept or not self._is_crowded]
+    def _spare(self) -> list[Worker]:
+        """Returns the idle workers that any flow may use."""
+        return [each for each in self._idle if each is not self._reserved or not self._is_contended]
 
-    def _start_helper(self, is_low: bool) -> None:
-        """Starts one if there is room. An idle helper of the other priority makes room when it has exited."""
-        if is_low and self._count_low() + self._beginning[True] >= MAX_LOW:
+    def _start_worker(self, is_background: bool) -> None:
+        """Starts one if there is room. An idle worker of the other priority makes room when it has exited."""
+        if is_background and self._count_background() + self._starting[True] >= MAX_BACKGROUND:
             return
-        if len(self._helpers) + self._beginning.total() < MOST:
-            self._beginning[is_low] += 1
-            self._loop.create_task(self._connect(is_low))
-        elif (spare := self._spare()) and spare[0].is_low != is_low:
+        if len(self._workers) + self._starting.total() < MAX_WORKERS:
+            self._starting[is_background] += 1
+            self._loop.create_task(self._connect(is_background))
+        elif (spare := self._spare()) and spare[0].is_background != is_background:
             self._idle.remove(spare[0])
             spare[0].stop()
 
-    async def _connect(self, is_low: bool) -> None:
+    async def _connect(self, is_background: bool) -> None:
         try:
-            channel = self._nursery.fork_helper()
+            channel = self._fork_server.fork_worker()
             channel.setblocking(False)
-            await self._loop.create_connection(lambda: Helper(self, is_low), sock=channel)
+            await self._loop.create_connection(lambda: Worker(self, is_background), sock=channel)
         except OSError as error:
-            self._on_failed_start(is_low, error)
+            self._on_failed_start(is_background, error)
 
-    def _on_failed_start(self, is_low: bool, why: Exception | str) -> None:
+    def _on_failed_start(self, is_background: bool, reason: Exception | str) -> None:
         """Schedules another try. The waiting tasks stay queued."""
-        self._beginning[is_low] -= 1
-        log.error("no helper process could be started: %s", why)
-        self._loop.call_later(AGAIN_S, self._hand_out)
+        self._starting[is_background] -= 1
+        log.error("no worker process could be started: %s", reason)
+        self._loop.call_later(RETRY_DELAY_S, self._dispatch)
 
-    def _watch(self, helper: Helper, seconds: float, then: Callable[[Helper], None]) -> None:
-        """Notes that the helper has become busy or idle, and calls `then` if it still is after `seconds`."""
-        if helper.timer is not None:
-            helper.timer.cancel()
-        helper.since, helper.timer = self._loop.time(), self._loop.call_later(seconds, then, helper)
+    def _set_timer(self, worker: Worker, seconds: float, callback: Callable[[Worker], None]) -> None:
+        """Notes that the worker has become busy or idle, and calls `callback` if it still is after `seconds`."""
+        if worker.timer is not None:
+            worker.timer.cancel()
+        worker.since, worker.timer = self._loop.time(), self._loop.call_later(seconds, callback, worker)
 
-    def _look_at(self, helper: Helper) -> None:
-        """Lowers a busy helper whose task has become long, or has that task wait."""
-        if (asked := helper.asked) is None:
+    def _poll_worker(self, worker: Worker) -> None:
+        """Lowers a busy worker whose task has become long, or has that task wait."""
+        if (pending := worker.pending) is None:
             return
-        was_pressing = helper.pressing is not None
-        if helper.is_asleep():
-            helper.slept_s += WATCH_S
-        if not asked.is_long and self._is_long(helper):
-            self._debts.charge(asked.lane, 2 * HEAVY_S, self._loop.time())
-            asked.is_long = True
-            self._release(helper)
+        was_foreground = worker.foreground_flow is not None
+        if worker.is_sleeping():
+            worker.slept_s += POLL_INTERVAL_S
+        if not pending.is_long and self._is_long(worker):
+            self._usage.charge(pending.flow, 2 * HEAVY_S, self._loop.time())
+            pending.is_long = True
+            self._unreserve(worker)
             if self._count_long() > MAX_LONG:
-                self._kill(helper, asked)
-                self._waiting.setdefault(Queue(asked.lane, True), deque()).append(asked)
+                self._kill(worker, pending)
+                self._waiting.setdefault(QueueKey(pending.flow, True), deque()).append(pending)
                 return
-            helper.is_low = True
-        helper.keep_low()
-        if helper.is_low and sum(each.is_low and each.asked is not None for each in self._helpers) >= MANY_LOW:
-            helper.starve()
-        helper.timer = self._loop.call_later(WATCH_S, self._look_at, helper)
-        if was_pressing and helper.pressing is None:
-            self._hand_out()
+            worker.is_background = True
+        worker.apply_priority()
+        if (
+            worker.is_background
+            and sum(each.is_background and each.pending is not None for each in self._workers) >= SCHED_IDLE_THRESHOLD
+        ):
+            worker.set_sched_idle()
+        worker.timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_worker, worker)
+        if was_foreground and worker.foreground_flow is None:
+            self._dispatch()
 
-    def _is_long(self, helper: Helper) -> bool:
-        cpu_s = helper.cpu_s()
-        if cpu_s > LONG_S or helper.slept_s > ASLEEP_S:
+    def _is_long(self, worker: Worker) -> bool:
+        cpu_s = worker.cpu_s()
+        if cpu_s > LONG_CPU_S or worker.slept_s > LONG_SLEEP_S:
             return True
-        if not self._is_crowded or helper.is_low:
+        if not self._is_contended or worker.is_background:
             return False
-        left_out = (queue for queue in self._waiting if queue.lane not in self._working)
-        return cpu_s > CROWDED_LONG_S and not all(map(self._needs_low, left_out))
+        left_out = (queue for queue in self._waiting if queue.flow not in self._busy)
+        return cpu_s > CONTENDED_LONG_CPU_S and not all(map(self._needs_background, left_out))
 
-    # -- events from helpers
+    # -- events from workers
 
-    def on_ready(self, helper: Helper) -> None:
-        self._beginning[helper.is_low] -= 1
-        self._helpers.add(helper)
-        self._make_idle(helper)
+    def on_ready(self, worker: Worker) -> None:
+        self._starting[worker.is_background] -= 1
+        self._workers.add(worker)
+        self._make_idle(worker)
 
-    def on_answer(self, helper: Helper, answer: Answer) -> None:
-        asked = helper.asked
-        assert asked is not None, "a helper answered without having a task"
-        self._detach_task(helper)
-        if helper.is_connected and not helper.is_low and self._kept is None and self._may_use_kept(asked.lane):
-            self._kept = helper
-        if helper.is_low and self._count_low() > MAX_LOW:
-            helper.stop()
+    def on_result(self, worker: Worker, result: TaskResult) -> None:
+        pending = worker.pending
+        assert pending is not None, "a worker answered without having a task"
+        self._detach_task(worker)
+        if (
+            worker.is_connected
+            and not worker.is_background
+            and self._reserved is None
+            and self._may_use_reserved(pending.flow)
+        ):
+            self._reserved = worker
+        if worker.is_background and self._count_background() > MAX_BACKGROUND:
+            worker.stop()
         else:
-            self._make_idle(helper)
-        if answer.error is not None:
-            asked.end(None, StoreError.of(answer.error))
-        elif answer.damage:
-            asked.end(None, DamageMet(answer.damage))
-        elif asked.answer is msgspec.Raw:
-            asked.end(answer.found, None)
-        elif not asked.is_over:
-            asked.end(msgspec.msgpack.decode(answer.found, type=asked.answer), None)
+            self._make_idle(worker)
+        if result.error is not None:
+            pending.end(None, StoreError.of(result.error))
+        elif result.damage:
+            pending.end(None, CorruptionDetected(result.damage))
+        elif pending.result_type is msgspec.Raw:
+            pending.end(result.value, None)
+        elif not pending.is_done:
+            pending.end(msgspec.msgpack.decode(result.value, type=pending.result_type), None)
 
-    def on_lost(self, helper: Helper) -> None:
-        """Handles the exit of a helper that was stopped or ran out of memory."""
-        if helper not in self._helpers:
-            self._on_failed_start(helper.is_low, "it ended before it was ready")
+    def on_lost(self, worker: Worker) -> None:
+        """Handles the exit of a worker that was stopped or ran out of memory."""
+        if worker not in self._workers:
+            self._on_failed_start(worker.is_background, "it ended before it was ready")
             return
-        self._helpers.remove(helper)
-        self._release(helper)
-        if helper in self._idle:
-            self._idle.remove(helper)
-        if (asked := helper.asked) is not None:
-            self._detach_task(helper)
-            words = "the process that ran this statement has ended, perhaps for lack of memory; nothing happened"
-            asked.end(None, Unavailable(words))
-        self._hand_out()
+        self._workers.remove(worker)
+        self._unreserve(worker)
+        if worker in self._idle:
+            self._idle.remove(worker)
+        if (pending := worker.pending) is not None:
+            self._detach_task(worker)
+            message = "the process that ran this statement has ended, perhaps for lack of memory; nothing happened"
+            pending.end(None, Unavailable(message))
+        self._dispatch()
 
-    def _release(self, helper: Helper) -> None:
-        """Stops keeping this helper for modest lanes."""
-        if helper is self._kept:
-            self._kept = None
+    def _unreserve(self, worker: Worker) -> None:
+        """Stops keeping this worker for interactive flows."""
+        if worker is self._reserved:
+            self._reserved = None
 
-    def _detach_task(self, helper: Helper, is_killed: bool = False) -> None:
-        asked, helper.asked = helper.asked, None
-        assert asked is not None, "the helper has no task"
-        self._working[asked.lane] -= 1
-        if not self._working[asked.lane]:
-            del self._working[asked.lane]
-        now, cpu_s = self._loop.time(), helper.cpu_s()
-        self._debts.charge(asked.lane, now - helper.since if is_killed or cpu_s > LONG_S else cpu_s, now)
+    def _detach_task(self, worker: Worker, is_killed: bool = False) -> None:
+        pending, worker.pending = worker.pending, None
+        assert pending is not None, "the worker has no task"
+        self._busy[pending.flow] -= 1
+        if not self._busy[pending.flow]:
+            del self._busy[pending.flow]
+        now, cpu_s = self._loop.time(), worker.cpu_s()
+        self._usage.charge(pending.flow, now - worker.since if is_killed or cpu_s > LONG_CPU_S else cpu_s, now)
 
-    def _make_idle(self, helper: Helper) -> None:
-        self._idle.append(helper)
-        self._watch(helper, STARVED_IDLE_S if helper.is_starved else IDLE_S, self._dismiss)
-        self._hand_out()
+    def _make_idle(self, worker: Worker) -> None:
+        self._idle.append(worker)
+        self._set_timer(worker, SCHED_IDLE_TIMEOUT_S if worker.is_sched_idle else IDLE_TIMEOUT_S, self._stop_if_idle)
+        self._dispatch()
 
-    def _dismiss(self, helper: Helper) -> None:
-        if helper in self._idle and (helper.is_low or sum(not each.is_low for each in self._idle) > 1):
-            self._idle.remove(helper)
-            helper.stop()
+    def _stop_if_idle(self, worker: Worker) -> None:
+        if worker in self._idle and (worker.is_background or sum(not each.is_background for each in self._idle) > 1):
+            self._idle.remove(worker)
+            worker.stop()
 
     # -- the end of a task
 
-    def _on_time_up(self, asked: Asked) -> None:
-        self._abandon(asked)
-        asked.end(None, StoreError.of(TIME_IS_UP))
+    def _on_timeout(self, pending: PendingTask) -> None:
+        self._abandon(pending)
+        pending.end(None, StoreError.of(STATEMENT_TIMEOUT))
 
-    def _give_up(self, asked: Asked) -> None:
-        if not asked.is_over:
-            asked.give_up()
-            self._abandon(asked)
+    def _cancel(self, pending: PendingTask) -> None:
+        if not pending.is_done:
+            pending.cancel()
+            self._abandon(pending)
 
-    def _abandon(self, asked: Asked) -> None:
-        """Has the task's helper killed unless the task ends soon. A queued task is skipped when its turn comes."""
-        if asked.helper is not None:
-            self._loop.call_later(GRACE_S, self._kill, asked.helper, asked)
+    def _abandon(self, pending: PendingTask) -> None:
+        """Has the task's worker killed unless the task ends soon. A queued task is skipped when its turn comes."""
+        if pending.worker is not None:
+            self._loop.call_later(GRACE_S, self._kill, pending.worker, pending)
 
-    def _kill(self, helper: Helper, asked: Asked) -> None:
-        if helper.asked is asked:
-            self._detach_task(helper, is_killed=True)
-            helper.stop()
+    def _kill(self, worker: Worker, pending: PendingTask) -> None:
+        if worker.pending is pending:
+            self._detach_task(worker, is_killed=True)
+            worker.stop()
 
 
-TIME_IS_UP = TooLarge("canceling statement due to statement timeout: it took too long", sqlstate="57014").info
+STATEMENT_TIMEOUT = TooLarge("canceling statement due to statement timeout: it took too long", sqlstate="57014").info

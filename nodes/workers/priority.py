@@ -1,32 +1,39 @@
-"""Measures the CPU time of other processes, and takes their priority away. This works on Linux only."""
+"""Measures the CPU time of other processes, lowers their priority, and kills stuck backends. It needs Linux."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+import select
+import signal
 import time
 from contextlib import suppress
 from pathlib import Path
 
-NICENESS = 5  # of helpers and the private PostgreSQL, so that they leave the node a good share of the CPU
+import psutil
+
+NICENESS = 5  # of workers and the embedded PostgreSQL, so that they leave the node a good share of the CPU
 SESSION_NICENESS = 10  # a session competes with all of the node's processes together
-LOWEST = 19
+MAX_NICENESS = 19
 KEEP_PRIORITY = "TXSTORE_KEEP_PRIORITY"  # set this variable on a host that other programs keep busy
-RUNNABLE, ASLEEP, ENDED = "R", "S", ""
+RUNNABLE, SLEEPING, EXITED = psutil.STATUS_RUNNING, psutil.STATUS_SLEEPING, ""
+KILL_AFTER_S, KILL_AFTER_CPU_S = 5.0, 3.0  # an abandoned backend is killed after either
+POLL_INTERVAL_S = 0.25
 
 
-class Watched:
-    """Stands for a process, which may end at any time."""
+class ProcessHandle:
+    """Represents a process, which may end at any time."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self._counted = 0.0
-        self.is_starved = False  # it runs only when no other process wants the CPU
+        self.is_sched_idle = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
         self._keeps_priority = bool(os.environ.get(KEEP_PRIORITY))
         with suppress(OSError):
             self._set_session_priority(SESSION_NICENESS)
 
-    def count_cpu_s(self) -> float:
+    def cpu_delta_s(self) -> float:
         """Returns the CPU seconds since the last call."""
         before = self._counted
         with suppress(OSError):
@@ -34,18 +41,18 @@ class Watched:
         return self._counted - before
 
     def state(self) -> str:
-        """Returns RUNNABLE, ASLEEP, another letter of proc(5), or ENDED."""
-        with suppress(OSError):
-            return Path(f"/proc/{self.pid}/stat").read_text().rpartition(") ")[2][:1]
-        return ENDED
+        """Returns RUNNABLE, SLEEPING, another status of psutil, or EXITED."""
+        with suppress(OSError, psutil.Error):
+            return str(psutil.Process(self.pid).status())
+        return EXITED
 
-    def lower(self) -> None:
+    def lower_priority(self) -> None:
         """This may fail, so it must be called again and again."""
         if not self._is_lowered and not self._keeps_priority:
-            with suppress(OSError):  # that limit is reached, or the node has no descriptor left
+            with suppress(OSError):  # the limit on changes of groups is reached, or the node has no descriptor left
                 with suppress(PermissionError, ProcessLookupError, FileNotFoundError):
-                    os.setpriority(os.PRIO_PROCESS, self.pid, LOWEST)
-                    self._set_session_priority(LOWEST)
+                    os.setpriority(os.PRIO_PROCESS, self.pid, MAX_NICENESS)
+                    self._set_session_priority(MAX_NICENESS)
                 self._is_lowered = True
 
     def _set_session_priority(self, niceness: int) -> None:
@@ -53,9 +60,39 @@ class Watched:
         if os.getsid(self.pid) == self.pid:  # each process of PostgreSQL has a session of its own
             Path(f"/proc/{self.pid}/autogroup").write_text(str(niceness))
 
-    def starve(self) -> None:
+    def set_sched_idle(self) -> None:
         """Lets every other process preempt it at once. The lowest priority alone lets it finish its time slice."""
-        if not self.is_starved and not self._keeps_priority:
-            self.is_starved = True
+        if not self.is_sched_idle and not self._keeps_priority:
+            self.is_sched_idle = True
             with suppress(PermissionError, ProcessLookupError):
                 os.sched_setscheduler(self.pid, os.SCHED_IDLE, os.sched_param(0))
+
+
+class PostgresBackend(ProcessHandle):
+    """Represents a worker's backend in the embedded PostgreSQL. Raises ProcessLookupError if that has already ended.
+
+    A backend usually notices its closed connection at once. But some of PostgreSQL's loops ignore every signal except
+    SIGKILL, which makes the whole server start again. So an abandoned backend gets some time first. The time for which
+    it waits for the CPU does not count, because it has the lowest priority.
+    """
+
+    def __init__(self, pid: int) -> None:
+        super().__init__(pid)
+        self._handle = os.pidfd_open(pid)  # unlike the pid, this never comes to mean another process
+
+    def abandon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Kills the process unless it ends soon. Call it once."""
+        self.cpu_delta_s()
+        self._poll(loop, KILL_AFTER_S, KILL_AFTER_CPU_S)
+
+    def _poll(self, loop: asyncio.AbstractEventLoop, seconds: float, cpu_s: float) -> None:
+        ended = select.poll()
+        ended.register(self._handle)
+        if not ended.poll(0) and seconds > 0 and cpu_s > 0:
+            self.lower_priority()
+            seconds -= 0.0 if self.state() == RUNNABLE else POLL_INTERVAL_S
+            loop.call_later(POLL_INTERVAL_S, self._poll, loop, seconds, cpu_s - self.cpu_delta_s())
+            return
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._handle, signal.SIGKILL)
+        os.close(self._handle)

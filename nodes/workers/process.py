@@ -1,4 +1,4 @@
-"""A helper process runs one task at a time, until the node closes its socket or kills it."""
+"""A worker process runs one task at a time, until the node closes its socket or kills it."""
 
 from __future__ import annotations
 
@@ -13,62 +13,62 @@ from typing import Any
 import apsw
 import msgspec
 
-from nodes.postgres.work import process
+from nodes.postgres.worker import process
 from nodes.storage.sqlite.view import StoreView
-from nodes.workers.tasks import Answer, Connected, Ready, Task, Upkeep, replies, tasks
-from txstore.errors import ReplicaStopped, StoreDamaged, StoreError, TooLarge, Unavailable, fault
+from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, tasks
+from txstore.errors import ReplicaStopped, StoreDamaged, StoreError, TooLarge, Unavailable, internal_error
 from txstore.protocol.frames import MAX_NODE_BYTES, encode_frame
 
-MOST_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
-MOST_PROCESS_BYTES = 1 << 30  # the same for the whole process
-MAX_ANSWER_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
-STORES_OPEN = 8
+MAX_SQLITE_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
+MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
+MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
+MAX_OPEN_STORES = 8
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def serve(channel: socket.socket) -> None:
-    apsw.hard_heap_limit(MOST_BYTES)
-    resource.setrlimit(resource.RLIMIT_DATA, (MOST_PROCESS_BYTES, MOST_PROCESS_BYTES))
-    worker = Worker()
+    apsw.hard_heap_limit(MAX_SQLITE_BYTES)
+    resource.setrlimit(resource.RLIMIT_DATA, (MAX_PROCESS_BYTES, MAX_PROCESS_BYTES))
+    runner = TaskRunner()
 
-    def send(reply: Ready | Connected | Upkeep | Answer) -> None:
+    def send(reply: WorkerReady | BackendConnected | Maintenance | TaskResult) -> None:
         try:
             channel.sendall(encode_frame(replies.encode(reply)))
         except ConnectionError:
             os._exit(0)  # the node has gone; within a task, an exception would be logged as a bug
 
-    process.on_connected = lambda pid: send(Connected(pid))
-    process.on_upkeep = lambda begins: send(Upkeep(begins))
-    send(Ready(os.getpid()))
+    process.on_connected = lambda pid: send(BackendConnected(pid))
+    process.on_maintenance = lambda begins: send(Maintenance(begins))
+    send(WorkerReady(os.getpid()))
     while (body := _read_frame(channel)) is not None:
-        send(worker.answer(body))
+        send(runner.run(body))
 
 
-class Worker:
-    """Keeps a helper's stores open between tasks."""
+class TaskRunner:
+    """Keeps a worker's stores open between tasks."""
 
     def __init__(self) -> None:
         self._views: OrderedDict[str, StoreView] = OrderedDict()
 
-    def answer(self, body: bytes) -> Answer:
-        """Runs a task. Every error becomes an answer, so a failing task does not end the helper."""
+    def run(self, body: bytes) -> TaskResult:
+        """Runs a task. Every error becomes an answer, so a failing task does not end the worker."""
         try:
-            found = _encode(self._carry_out(tasks.decode(body)))
-            if len(found) > MAX_ANSWER_BYTES:
-                raise TooLarge(f"the statements handle over {MAX_ANSWER_BYTES} bytes together: ask for less at once")
-            return Answer(msgspec.Raw(found))
+            value = _encode(self._execute(tasks.decode(body)))
+            if len(value) > MAX_RESULT_BYTES:
+                raise TooLarge(f"the statements handle over {MAX_RESULT_BYTES} bytes together: ask for less at once")
+            return TaskResult(msgspec.Raw(value))
         except StoreError as error:
-            return Answer(error=error.info)
+            return TaskResult(error=error.info)
         except StoreDamaged as error:
-            return Answer(damage=str(error))
+            return TaskResult(damage=str(error))
         except ReplicaStopped as error:
-            words = f"the replica's file could not be read ({error}); nothing happened"
-            return Answer(error=Unavailable(words).info)
+            message = f"the replica's file could not be read ({error}); nothing happened"
+            return TaskResult(error=Unavailable(message).info)
         except Exception as error:
-            return Answer(error=fault(error).info)
+            return TaskResult(error=internal_error(error).info)
 
-    def _carry_out(self, task: Task) -> Any:
+    def _execute(self, task: WorkerTask) -> Any:
         evaluator: Any = self._view(task.path) if task.path else None
         return task.work.run(evaluator)
 
@@ -78,7 +78,7 @@ class Worker:
             self._views.pop(each).close()
         if path not in self._views:
             self._views[path] = StoreView(Path(path))
-            if len(self._views) > STORES_OPEN:
+            if len(self._views) > MAX_OPEN_STORES:
                 self._views.popitem(last=False)[1].close()
         self._views.move_to_end(path)
         return self._views[path]

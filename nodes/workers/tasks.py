@@ -1,4 +1,4 @@
-"""Defines the messages between a node and its helpers. A frame is a four-byte length followed by MessagePack."""
+"""Defines the messages between a node and its workers. A frame is a four-byte length followed by MessagePack."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from nodes.core.comparison import DigestRows
+from nodes.core.consistency_check import DigestRows
 from nodes.core.engine import Evaluator
-from nodes.core.txn.evaluated import MAX_BYTES
+from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
-from nodes.postgres import conversion, definitions, evaluation
-from nodes.postgres.work import PlanStatements, WarmUp
-from nodes.sql.bound import Bound
+from nodes.postgres import ddl, evaluation
+from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
-from nodes.sql.gather.constraints import Check
+from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows
-from nodes.sql.gather.steps import Again, Compute, Cut, Follow, Locate
+from nodes.sql.gather.steps import ComputeValues, IndexLookup, PlanRead, RereadRows, TakeTopN
+from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import TABLE, ShardRows
 from nodes.storage.merge import results_of
 from nodes.storage.sqlite.view import StoreView
@@ -28,7 +28,7 @@ from txstore.protocol.json_values import large_as_text
 from txstore.protocol.requests import Result
 from txstore.protocol.workload import TableSize
 
-TABLES_MEASURED = 200
+MAX_MEASURED_TABLES = 200
 
 
 class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
@@ -37,7 +37,7 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
 
     answer: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # the results and their row counts
 
-    bounds: list[Bound]
+    bounds: list[BoundStatement]
     rows: dict[str, msgspec.Raw]
 
     def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[int]]:
@@ -68,55 +68,55 @@ class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):
             for table in evaluator.tables()
             if table.kind == TABLE or table.is_stored_index
         ]
-        return sorted(sizes, key=lambda size: -size.bytes)[:TABLES_MEASURED]
+        return sorted(sizes, key=lambda size: -size.bytes)[:MAX_MEASURED_TABLES]
 
 
 decode_rows: Callable[[msgspec.Raw], list[ShardRows]] = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
 
-class Task(msgspec.Struct, array_like=True, tag="task"):
+class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
     """Asks for `work` on the store at `path`, which is "" if no store is needed."""
 
     path: str
     work: (
-        ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | Locate | Follow | Again | Cut
-        | Compute | NextRows | Check | evaluation.Evaluate | definitions.PlanChange | conversion.Convert | WarmUp
-        | MergeChanges
+        ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
+        | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
+        | ddl.BackfillPage | WarmUp | MergeChanges
     )  # fmt: skip
 
 
-class Ready(msgspec.Struct, array_like=True, tag="ready"):
-    """A new helper reports its process id."""
+class WorkerReady(msgspec.Struct, array_like=True, tag="ready"):
+    """A new worker reports its process id."""
 
     pid: int
 
 
-class Connected(msgspec.Struct, array_like=True, tag="connected"):
-    """A helper reports the id of its new process in the private PostgreSQL."""
+class BackendConnected(msgspec.Struct, array_like=True, tag="connected"):
+    """A worker reports the id of its new process in the embedded PostgreSQL."""
 
     pid: int
 
 
-class Upkeep(msgspec.Struct, array_like=True, tag="upkeep"):
-    """A helper begins or ends work on its mirror that any task could have met, and that later tasks profit from."""
+class Maintenance(msgspec.Struct, array_like=True, tag="maintenance"):
+    """A worker begins or ends work on its database that any task could have met, and that later tasks profit from."""
 
     begins: bool
 
 
-NOTHING = msgspec.Raw(msgspec.msgpack.encode(None))
+NO_RESULT = msgspec.Raw(msgspec.msgpack.encode(None))
 
 
-class Answer(msgspec.Struct, array_like=True, tag="answer"):
-    """Carries the encoded result in `found`, or an `error`, or a description of the store's `damage`."""
+class TaskResult(msgspec.Struct, array_like=True, tag="answer"):
+    """Carries the encoded result in `value`, or an `error`, or a description of the store's `damage`."""
 
-    found: msgspec.Raw = NOTHING
+    value: msgspec.Raw = NO_RESULT
     error: ErrorInfo | None = None
     damage: str = ""
 
 
-tasks: Codec[Any] = Codec(Task)
-replies: Codec[Any] = Codec(Ready | Connected | Upkeep | Answer)
+tasks: Codec[Any] = Codec(WorkerTask)
+replies: Codec[Any] = Codec(WorkerReady | BackendConnected | Maintenance | TaskResult)
 
 
-def task_frame(task: Task) -> bytes:
+def task_frame(task: WorkerTask) -> bytes:
     return encode_frame(tasks.encode(task))

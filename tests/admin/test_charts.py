@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from monitoring import charts
-from nodes.core.txn import steps
-from txstore.protocol.requests import Step
+from monitoring.pages import charts
+from nodes.core.txn import trace_events
+from txstore.protocol.requests import TraceStep
 
 
 def test_missing_seconds_are_filled_with_zeros() -> None:
@@ -44,7 +44,7 @@ def test_a_rate_is_the_average_of_the_last_seconds() -> None:
     ],
 )
 def test_a_duration_is_shown_in_a_suitable_unit(us: int, text: str) -> None:
-    assert charts.duration_text(us) == text
+    assert charts.format_duration(us) == text
 
 
 @pytest.mark.parametrize(
@@ -52,17 +52,17 @@ def test_a_duration_is_shown_in_a_suitable_unit(us: int, text: str) -> None:
     [(-5, "0.0 s"), (400, "0.4 s"), (14_000, "14 s"), (180_000, "3 min"), (18_000_000, "5 h"), (400_000_000, "5 days")],
 )
 def test_an_age_is_shown_in_a_suitable_unit(ms: int, text: str) -> None:
-    assert charts.age_text(ms) == text
+    assert charts.format_age(ms) == text
 
 
 def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_step() -> None:
     drawn = charts.timeline(
         [
-            Step(1_900, 2, "", "answered"),
-            Step(1_000, 2, "", "begun"),
-            Step(1_100, 3, "s2", "arrived"),
-            Step(1_500, 3, "s2", "evaluated"),
-            Step(2_000, 3, "s2", "ended"),
+            TraceStep(1_900, 2, "", "answered"),
+            TraceStep(1_000, 2, "", "begun"),
+            TraceStep(1_100, 3, "s2", "arrived"),
+            TraceStep(1_500, 3, "s2", "evaluated"),
+            TraceStep(2_000, 3, "s2", "ended"),
         ]
     )
     assert [(lane["name"], lane["node"]) for lane in drawn["lanes"]] == [("gateway", "n2"), ("s2", "n3")]
@@ -76,14 +76,16 @@ def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_s
 
 
 def test_only_the_first_replica_to_apply_a_decision_extends_the_timeline() -> None:
-    applied = [Step(at_us, node, "c1", "decision applied") for at_us, node in ((90_000, 3), (1_500, 1), (80_000, 2))]
-    drawn = charts.timeline([Step(1_000, 1, "", "begun"), *applied, Step(2_000, 1, "", "answered")])
+    applied = [
+        TraceStep(at_us, node, "c1", "decision applied") for at_us, node in ((90_000, 3), (1_500, 1), (80_000, 2))
+    ]
+    drawn = charts.timeline([TraceStep(1_000, 1, "", "begun"), *applied, TraceStep(2_000, 1, "", "answered")])
     assert drawn["total"] == "1.0 ms"
     assert [lane["name"] for lane in drawn["lanes"]] == ["gateway", "c1"]
 
 
 def test_a_single_step_lies_on_the_axis() -> None:
-    (lane,) = charts.timeline([Step(5, 1, "", "begun")])["lanes"]
+    (lane,) = charts.timeline([TraceStep(5, 1, "", "begun")])["lanes"]
     assert (lane["points"][0]["left"], lane["spans"]) == ("0.00", [])
 
 
@@ -92,5 +94,5 @@ def test_a_timeline_without_steps_is_empty() -> None:
 
 
 def test_every_phase_begins_with_a_known_step() -> None:
-    assert set(charts._PHASE_FROM) <= set(steps.DETAILS)
+    assert set(charts._PHASE_FROM) <= set(trace_events.DETAILS)
     assert set(charts._PHASE_FROM.values()) == set(charts.PHASES)

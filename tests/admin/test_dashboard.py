@@ -6,112 +6,116 @@ from typing import Any
 
 import pytest
 
-from monitoring import dashboard
-from nodes.reports import activity
+from monitoring.pages import dashboard
+from nodes.recorders import activity
 from tests.support.fake_admin import NOW_MS, FakeCluster, group, node, status
 from txstore.errors import Unavailable
 
 
-def picture(**changes: Any) -> dict[str, Any]:
-    return dashboard.picture(status(**changes), NOW_MS)
+def page_context(**changes: Any) -> dict[str, Any]:
+    return dashboard.format_status(status(**changes), NOW_MS)
 
 
-def cells(shown: dict[str, Any]) -> list[tuple[str, str]]:
-    return [(cell["node"], cell["words"]) for cell in shown["groups"][0]["cells"]]
+def cells(context: dict[str, Any]) -> list[tuple[str, str]]:
+    return [(cell["node"], cell["words"]) for cell in context["groups"][0]["cells"]]
 
 
 def test_a_healthy_cluster_shows_no_problems() -> None:
-    shown = picture()
-    assert [group["is_bad"] for group in shown["groups"]] == [False, False]
-    assert [(one["leader"], one["epoch"]) for one in shown["groups"]] == [("n1", "ballot 3.n1"), ("n2", "term 7")]
-    assert [node["leads"] for node in shown["nodes"]] == [["c1"], ["s1"], []]
+    context = page_context()
+    assert [group["is_bad"] for group in context["groups"]] == [False, False]
+    assert [(one["leader"], one["epoch"]) for one in context["groups"]] == [("n1", "ballot 3.n1"), ("n2", "term 7")]
+    assert [node["leads"] for node in context["nodes"]] == [["c1"], ["s1"], []]
 
 
 @pytest.mark.django_db
 def test_the_verdict_names_a_silent_node_and_how_long_it_has_been_silent(cluster: FakeCluster) -> None:
     cluster.answers["status"] = status(nodes=[node(1), node(2, up=False, since_ms=NOW_MS - 200_000), node(3)])
-    shown = dashboard.cluster()["verdict"]
-    (reason,) = [reason for reason in shown["reasons"] if reason["kind"] == "bad"]
-    assert (shown["state"], reason["headline"], reason["age"]) == ("fail", "n2 has not answered", "3 min")
+    context = dashboard.cluster()["verdict"]
+    (reason,) = [reason for reason in context["reasons"] if reason["kind"] == "bad"]
+    assert (context["state"], reason["headline"], reason["age"]) == ("fail", "n2 has not answered", "3 min")
 
 
 def test_aborts_are_listed_by_cause_most_frequent_first() -> None:
-    def words(**changes: Any) -> str:
-        return next(str(tile["words"]) for tile in picture(**changes)["tiles"] if tile["kind"] == "aborted")
+    def caption(**changes: Any) -> str:
+        return next(str(tile["words"]) for tile in page_context(**changes)["tiles"] if tile["kind"] == "aborted")
 
     aborts = {"constraint": 1, "timed_out": 7, "wounded": 7}
-    assert words(aborts=aborts).endswith("; since the nodes started: 7 timed out, 7 wounded, 1 constraint")
-    assert "since" not in words(aborts={})
+    assert caption(aborts=aborts).endswith("; since the nodes started: 7 timed out, 7 wounded, 1 constraint")
+    assert "since" not in caption(aborts={})
 
 
 def test_each_replica_shows_its_state() -> None:
-    shown = picture(groups=[group("s1", 1, 7, n2={"lag": 5}, n3={})])
-    assert cells(shown) == [("n1", "leader"), ("n2", "5 behind"), ("n3", "not reached")]
-    assert shown["groups"][0]["is_bad"]
-    shown = picture(groups=[group("s1", 1, 7, n2={"stopped": "cannot apply slot 9"}, n3={"lag": 0})])
-    assert cells(shown) == [("n1", "leader"), ("n2", "stopped"), ("n3", "in step")]
-    assert shown["groups"][0]["cells"][1]["title"] == "cannot apply slot 9"
+    context = page_context(groups=[group("s1", 1, 7, n2={"lag": 5}, n3={})])
+    assert cells(context) == [("n1", "leader"), ("n2", "5 behind"), ("n3", "not reached")]
+    assert context["groups"][0]["is_bad"]
+    context = page_context(groups=[group("s1", 1, 7, n2={"stopped": "cannot apply slot 9"}, n3={"lag": 0})])
+    assert cells(context) == [("n1", "leader"), ("n2", "stopped"), ("n3", "in step")]
+    assert context["groups"][0]["cells"][1]["title"] == "cannot apply slot 9"
 
 
 def test_only_a_significant_lag_is_highlighted() -> None:
     lag = dashboard.LAG_HIGHLIGHTED
-    shown = picture(groups=[group("s1", 1, 7, n2={"lag": lag - 1}, n3={"lag": lag})])
-    assert [cell["kind"] for cell in shown["groups"][0]["cells"]] == ["leader", "ok", "behind"]
+    context = page_context(groups=[group("s1", 1, 7, n2={"lag": lag - 1}, n3={"lag": lag})])
+    assert [cell["kind"] for cell in context["groups"][0]["cells"]] == ["leader", "ok", "behind"]
 
 
 def test_a_node_outside_a_group_is_not_shown_as_missing() -> None:
     one = group("s1", 1, 7, n3={})
     one["members"] = [1, 2]
-    assert cells(picture(groups=[one])) == [("n1", "leader"), ("n2", "in step"), ("n3", "no replica")]
+    assert cells(page_context(groups=[one])) == [("n1", "leader"), ("n2", "in step"), ("n3", "no replica")]
 
 
 def test_a_learner_is_shown_as_learning_or_as_unreachable() -> None:
     one = group("s1", 1, 7, n3={"lag": 900})
     one |= {"members": [1, 2], "learners": [3]}
-    shown = picture(groups=[one])
-    assert cells(shown) == [("n1", "leader"), ("n2", "in step"), ("n3", "learns")]
-    assert not shown["groups"][0]["is_bad"]
+    context = page_context(groups=[one])
+    assert cells(context) == [("n1", "leader"), ("n2", "in step"), ("n3", "learns")]
+    assert not context["groups"][0]["is_bad"]
     one["replicas"] = one["replicas"][:2]
-    assert cells(picture(groups=[one]))[2] == ("n3", "not reached")
+    assert cells(page_context(groups=[one]))[2] == ("n3", "not reached")
 
 
 def test_leaving_and_waiting_nodes_are_shown_and_removed_nodes_are_not() -> None:
-    shown = picture(leaving=[[2, 0]], waiting=[[4, "127.0.0.1:7104", "aa"]], gone=[5])
-    assert [node["is_leaving"] for node in shown["nodes"]] == [False, True, False]
-    assert shown["waiting"] == ["n4 (127.0.0.1:7104)"]
+    context = page_context(leaving=[[2, 0]], waiting=[[4, "127.0.0.1:7104", "aa"]], gone=[5])
+    assert [node["is_leaving"] for node in context["nodes"]] == [False, True, False]
+    assert context["waiting"] == ["n4 (127.0.0.1:7104)"]
 
 
 def test_a_group_without_a_leader_is_marked_as_bad() -> None:
-    shown = picture(groups=[group("s1", None, 7)])
-    assert (shown["groups"][0]["leader"], shown["groups"][0]["is_bad"]) == ("", True)
+    context = page_context(groups=[group("s1", None, 7)])
+    assert (context["groups"][0]["leader"], context["groups"][0]["is_bad"]) == ("", True)
 
 
 def test_the_tiles_show_rates_and_in_doubt_transactions() -> None:
-    tiles = {tile["kind"]: tile for tile in picture(in_doubt={"count": 2, "oldest_ms": 65_000})["tiles"]}
+    tiles = {tile["kind"]: tile for tile in page_context(in_doubt={"count": 2, "oldest_ms": 65_000})["tiles"]}
     assert (tiles["committed"]["value"], tiles["read"]["value"], tiles["aborted"]["value"]) == ("4.0", "2.0", "0.1")
     assert (tiles["doubt"]["value"], tiles["doubt"]["words"]) == ("2", "prepared, the oldest for 65 s")
-    tiles = {tile["kind"]: tile for tile in picture(in_doubt={"count": 1, "oldest_ms": 3})["tiles"]}
+    tiles = {tile["kind"]: tile for tile in page_context(in_doubt={"count": 1, "oldest_ms": 3})["tiles"]}
     assert tiles["doubt"]["words"] == "prepared, the oldest for 3 ms"
-    assert {tile["kind"]: tile for tile in picture()["tiles"]}["doubt"]["words"] == "nothing waits for an outcome"
+    assert {tile["kind"]: tile for tile in page_context()["tiles"]}["doubt"]["words"] == "nothing waits for an outcome"
 
 
 def test_every_kind_of_change_has_a_description() -> None:
     kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
-    assert kinds == set(dashboard.WORDS)
-    assert set(dashboard.WORDS) >= dashboard.BAD
+    assert kinds == set(dashboard.CHANGE_MESSAGES)
+    assert set(dashboard.CHANGE_MESSAGES) >= dashboard.BAD_CHANGES
 
 
 def test_a_change_names_the_nodes_that_saw_it() -> None:
     change = {"at_ms": NOW_MS - 3_000, "kind": "lost", "node": 2, "group": "", "words": "", "seen_by": [1, 3]}
-    (told,) = picture(changes=[change])["changes"]
-    assert (told["words"], told["seen_by"], told["age"]) == ("the connection to n2 is lost", "n1, n3", "3 s")
-    assert told["is_bad"]
+    (reported,) = page_context(changes=[change])["changes"]
+    assert (reported["words"], reported["seen_by"], reported["age"]) == (
+        "the connection to n2 is lost",
+        "n1, n3",
+        "3 s",
+    )
+    assert reported["is_bad"]
 
 
 def test_a_change_of_an_unknown_kind_is_still_shown() -> None:
     change = {"at_ms": NOW_MS, "kind": "moved", "node": 2, "group": "s1", "words": "", "seen_by": [2]}
-    (told,) = picture(changes=[change])["changes"]
-    assert told["words"] == "n2: moved"
+    (reported,) = page_context(changes=[change])["changes"]
+    assert reported["words"] == "n2: moved"
 
 
 @pytest.mark.django_db
@@ -130,6 +134,6 @@ def test_a_silent_cluster_is_shown_with_its_last_known_state(cluster: FakeCluste
 
 @pytest.mark.django_db
 def test_a_cluster_that_never_answered_is_shown_without_nodes(cluster: FakeCluster) -> None:
-    cluster.answers["status"] = Unavailable("this home has no cluster yet")
-    shown = dashboard.cluster()
-    assert (shown["nodes"], shown["is_old"]) == ([], True)
+    cluster.answers["status"] = Unavailable("this data directory has no cluster yet")
+    context = dashboard.cluster()
+    assert (context["nodes"], context["is_old"]) == ([], True)

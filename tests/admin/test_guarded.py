@@ -10,7 +10,7 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client
 from django_celery_beat.models import PeriodicTask
 
-from monitoring.guarded_admin import GuardedAdmin
+from monitoring.pages.guarded_admin import GuardedAdmin
 from tests.support.fake_admin import FakeCluster
 
 pytestmark = pytest.mark.django_db
@@ -33,9 +33,9 @@ def test_every_page_of_the_admin_is_guarded() -> None:
 @pytest.mark.parametrize(
     "asked",
     [
-        "monitoring/checkresult/?words__regex=^(?:.|[^@]){24}@",
+        "monitoring/checkresult/?message__regex=^(?:.|[^@]){24}@",
         "monitoring/checkresult/?check_name__iregex=a",
-        "monitoring/checkresult/?words=a",
+        "monitoring/checkresult/?message=a",
         "auth/user/?auth_token_set__digest__startswith=a",
         "auth/user/?groups__name__regex=a",
     ],

@@ -11,7 +11,7 @@ from django.test import Client
 
 from tests.support.fake_admin import OTHER, STEPS, TXN, FakeCluster, node, status, transaction
 from txstore.errors import NotFound, Unavailable
-from txstore.protocol.requests import Transactions
+from txstore.protocol.requests import TxnSummaryPage
 
 PAGES = ["/admin/cluster/", "/admin/transactions/", f"/admin/transactions/{TXN}/"]
 PARTS = ["/admin/cluster/live/", "/admin/transactions/live/"]
@@ -97,14 +97,14 @@ def test_the_cluster_page_reports_a_silent_node_and_a_silent_cluster(
     assert "The last known state is shown below." in text
 
 
-def test_the_page_says_when_the_cluster_is_not_founded_yet(admin_client: Client, cluster: FakeCluster) -> None:
+def test_the_page_says_when_the_cluster_is_not_bootstrapped_yet(admin_client: Client, cluster: FakeCluster) -> None:
     cluster.answers["status"] = status(nodes=[], groups=[])
-    assert "not founded yet" in text_of(admin_client.get("/admin/cluster/"))
+    assert "not bootstrapped yet" in text_of(admin_client.get("/admin/cluster/"))
 
 
 def test_the_list_applies_the_filter_and_links_to_the_next_page(admin_client: Client, cluster: FakeCluster) -> None:
     one = transaction(state="aborted", cause="was <wounded>")
-    cluster.answers["transactions"] = Transactions([one], f"17.{TXN}", {1: 5}, [3])
+    cluster.answers["transactions"] = TxnSummaryPage([one], f"17.{TXN}", {1: 5}, [3])
     answer = admin_client.get("/admin/transactions/?filter=aborted")
     assert cluster.asked == [("transactions", ("aborted", 25, ""))]
     text = answer.content.decode()

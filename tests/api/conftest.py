@@ -16,33 +16,33 @@ from tests.support.fake_api import TOKEN, FakeCluster
 
 
 @pytest.fixture(autouse=True)
-def home(settings: Any, tmp_path: Path, db: None) -> Iterator[Path]:
-    """Creates a home with a token, and the user admin who owns that token."""
+def data_dir(settings: Any, tmp_path: Path, db: None) -> Iterator[Path]:
+    """Creates a data directory with a token, and the user admin who owns that token."""
     from django.contrib.auth.models import User
     from django.core.cache import cache
 
-    from txstore.server.api.auth import memory
-    from txstore.server.config.home import Home
+    from txstore.server.api.auth import token_cache
+    from txstore.server.config.data_dir import DataDir
 
     (tmp_path / "api-token").write_text(TOKEN + "\n")
-    settings.HOME = Home(tmp_path)
+    settings.DATA_DIR = DataDir(tmp_path)
     User.objects.create_superuser("admin")
     yield tmp_path
-    memory.clear()
+    token_cache.clear()
     cache.clear()
 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    from tests.support.statuses import forget
+    from tests.support.statuses import reset_caches
     from txstore.celery import app
     from txstore.server import store
 
-    forget(monkeypatch)
+    reset_caches(monkeypatch)
     monkeypatch.setitem(app.conf, "task_always_eager", True)  # tasks run inline, without a worker
     fake = FakeCluster()
     monkeypatch.setattr(store, "cluster", lambda: fake)
-    monkeypatch.setattr(store, "operators", lambda: nullcontext(fake))
+    monkeypatch.setattr(store, "operator_client", lambda: nullcontext(fake))
     return fake
 
 

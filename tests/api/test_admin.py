@@ -46,16 +46,16 @@ def test_a_token_is_created_shown_once_and_revoked(admin_pages: Any, client: Any
 
 
 @pytest.mark.parametrize(
-    ("end", "words"),
+    ("end", "message"),
     [
         (timedelta(hours=-1), "This date is in the past."),
         (timedelta(days=400), "A token must expire at most 366 days from now."),
     ],
 )
-def test_an_expiry_in_the_past_or_too_far_ahead_is_refused(admin_pages: Any, end: timedelta, words: str) -> None:
+def test_an_expiry_in_the_past_or_too_far_ahead_is_refused(admin_pages: Any, end: timedelta, message: str) -> None:
     page = make(admin_pages, User.objects.create_user("bob"), end)
     assert page.status_code == 200
-    assert re.findall(r"This date [^<]*|A token must [^<]*", page.content.decode()) == [words]
+    assert re.findall(r"This date [^<]*|A token must [^<]*", page.content.decode()) == [message]
     assert not AuthToken.objects.exists()
 
 

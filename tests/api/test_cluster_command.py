@@ -25,12 +25,12 @@ def test_the_status_shows_nodes_groups_and_lag(cluster: FakeCluster) -> None:
 
 
 def test_the_status_shows_problems(cluster: FakeCluster) -> None:
-    told: dict[str, Any] = status(leader=None, second_up=False)
-    told["nodes"][1]["error"] = "did not [red]answer[/]"
-    told["groups"][1]["replicas"] = []
-    told["groups"][0]["replicas"][0]["stopped"] = "slot 7"
-    told["in_doubt"] = {"count": 2, "oldest_ms": 950}
-    cluster.answers["status"] = told
+    reported: dict[str, Any] = status(leader=None, second_up=False)
+    reported["nodes"][1]["error"] = "did not [red]answer[/]"
+    reported["groups"][1]["replicas"] = []
+    reported["groups"][0]["replicas"][0]["stopped"] = "slot 7"
+    reported["in_doubt"] = {"count": 2, "oldest_ms": 950}
+    cluster.answers["status"] = reported
     printed = run("status")
     assert row(printed, "n2")[2:4] == ["down: did not [red]answer[/]", "-"]
     assert row(printed, "s0")[2:] == ["none", "3", "no replica answers"]
@@ -44,29 +44,29 @@ def test_an_unreachable_cluster_gives_a_command_error(cluster: FakeCluster) -> N
         run("status")
 
 
-def test_a_rotated_token_is_readable_only_by_its_owner(home: Path) -> None:
-    assert str(home / "api-token") in run("rotate-token").replace("\n", "")
-    token = (home / "api-token").read_text()
+def test_a_rotated_token_is_readable_only_by_its_owner(data_dir: Path) -> None:
+    assert str(data_dir / "api-token") in run("rotate-token").replace("\n", "")
+    token = (data_dir / "api-token").read_text()
     assert token != TOKEN
     assert len(token) >= 43
-    assert stat.S_IMODE((home / "api-token").stat().st_mode) == 0o600
+    assert stat.S_IMODE((data_dir / "api-token").stat().st_mode) == 0o600
     assert token not in run("rotate-token")
 
 
-def test_there_is_no_token_to_rotate_before_the_first_start(home: Path) -> None:
-    (home / "api-token").unlink()
+def test_there_is_no_token_to_rotate_before_the_first_start(data_dir: Path) -> None:
+    (data_dir / "api-token").unlink()
     with pytest.raises(CommandError, match="make up"):
         run("rotate-token")
-    assert not (home / "api-token").exists()
+    assert not (data_dir / "api-token").exists()
 
 
 @pytest.mark.parametrize(
     ("role", "name"), [("node", "node-secret"), ("client", "cluster-secret"), ("operator", "operator-secret")]
 )
-def test_a_credential_is_replaced_while_the_former_one_is_accepted(home: Path, role: str, name: str) -> None:
+def test_a_credential_is_replaced_while_the_former_one_is_accepted(data_dir: Path, role: str, name: str) -> None:
     with pytest.raises(CommandError, match="make up"):
         run("rotate-secret", role)
-    file = home / name
+    file = data_dir / name
     file.write_text("the first secret\n")
     assert str(file) in run("rotate-secret", role, "--keep-former").replace("\n", "")
     second, former = file.read_text().split("\n")
@@ -79,10 +79,10 @@ def test_a_credential_is_replaced_while_the_former_one_is_accepted(home: Path, r
     assert len(file.read_text()) >= 43
 
 
-@pytest.mark.parametrize("verb", [[], ["bad"]])
-def test_an_unknown_verb_is_refused(verb: list[str]) -> None:
+@pytest.mark.parametrize("subcommand", [[], ["bad"]])
+def test_an_unknown_subcommand_is_refused(subcommand: list[str]) -> None:
     with pytest.raises(CommandError):
-        run(*verb)
+        run(*subcommand)
 
 
 def test_transfer_leader_takes_a_group_and_a_node_by_name(cluster: FakeCluster) -> None:
@@ -90,7 +90,7 @@ def test_transfer_leader_takes_a_group_and_a_node_by_name(cluster: FakeCluster) 
     assert cluster.asked == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
     assert (row.by, row.via, row.what) == (getpass.getuser(), "command", "transfer-leader s1 n2")
-    assert (row.outcome, row.words) == ("happened", "leads in epoch 7")
+    assert (row.outcome, row.message) == ("happened", "leads in epoch 7")
 
 
 def test_a_refused_operation_is_logged_too(cluster: FakeCluster) -> None:
@@ -98,7 +98,7 @@ def test_a_refused_operation_is_logged_too(cluster: FakeCluster) -> None:
     with pytest.raises(CommandError, match="is behind"):
         run("transfer-leader", "s1", "n2")
     row = Operation.objects.get()
-    assert (row.outcome, row.words) == ("did_not_happen", "n2 is behind; the leader has not changed")
+    assert (row.outcome, row.message) == ("did_not_happen", "n2 is behind; the leader has not changed")
 
 
 @pytest.mark.parametrize("node", ["second", "n", "-1"])

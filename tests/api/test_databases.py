@@ -11,11 +11,11 @@ from django.test import override_settings
 
 from tests.support.fake_api import FakeCluster
 from txstore.errors import BadRequest
+from txstore.server.accounts.encryption import DecryptionError, decrypt, encrypt
 from txstore.server.api.endpoints.transactions import OneShot
 from txstore.server.api.validation import read_body
 from txstore.server.databases import commands, registry
 from txstore.server.databases.models import Database
-from txstore.server.databases.passwords import Unreadable, decrypted, encrypted
 
 PATH = "/api/v1/transactions"
 ADD = "/admin/databases/database/add/"
@@ -29,7 +29,7 @@ def test_each_statement_names_its_database() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "message"),
     [
         ({"statements": [{"database": "", "sql": "SELECT 1"}]}, '"database" must be the name'),
         ({"statements": [{"database": None, "sql": "SELECT 1"}]}, '"database" must be the name'),
@@ -42,24 +42,24 @@ def test_each_statement_names_its_database() -> None:
         ({"statements": [BILLING]}, "there is no database 'billing' that the user admin may use"),
     ],
 )
-def test_an_invalid_request_for_a_database_is_refused(api: Any, cluster: FakeCluster, body: Any, words: str) -> None:
-    answer = api.post(PATH, body, content_type="application/json")
-    assert answer.status_code == 400
-    assert words in answer.json()["detail"]
+def test_an_invalid_request_for_a_database_is_refused(api: Any, cluster: FakeCluster, body: Any, message: str) -> None:
+    response = api.post(PATH, body, content_type="application/json")
+    assert response.status_code == 400
+    assert message in response.json()["detail"]
     assert cluster.asked == []
 
 
 def test_an_interactive_transaction_takes_no_database(api: Any, cluster: FakeCluster) -> None:
-    answer = api.post(f"{PATH}/t{'a' * 40}/statements", {"statements": [BILLING]}, content_type="application/json")
-    assert (answer.status_code, cluster.asked) == (400, [])
-    assert "not in an interactive one" in answer.json()["detail"]
+    response = api.post(f"{PATH}/t{'a' * 40}/statements", {"statements": [BILLING]}, content_type="application/json")
+    assert (response.status_code, cluster.asked) == (400, [])
+    assert "not in an interactive one" in response.json()["detail"]
 
 
 @pytest.mark.parametrize(
     "sql", ["select 1", " /* a */ -- b\n ( SELECT 1)", "With a AS (SELECT 1) TABLE a", "VALUES (1)"]
 )
 def test_statements_that_read_or_write_rows_are_accepted(sql: str) -> None:
-    commands.refuse(sql, 0)
+    commands.require_dml(sql, 0)
 
 
 @pytest.mark.parametrize(
@@ -68,20 +68,20 @@ def test_statements_that_read_or_write_rows_are_accepted(sql: str) -> None:
 )
 def test_statements_of_other_kinds_are_refused(sql: str) -> None:
     with pytest.raises(BadRequest) as refused:
-        commands.refuse(sql, 3)
+        commands.require_dml(sql, 3)
     assert refused.value.info.statement == 3
 
 
 def test_decrypting_a_password_needs_the_same_secret_key() -> None:
-    text = encrypted("pässword")
+    text = encrypt("pässword")
     assert "pässword" not in text
-    assert text != encrypted("pässword")
-    assert decrypted(text) == "pässword"
+    assert text != encrypt("pässword")
+    assert decrypt(text) == "pässword"
     for other in (text[:-1] + ("a" if text[-1] != "a" else "b"), "b" + text[1:], ""):
-        with pytest.raises(Unreadable):
-            decrypted(other)
-    with override_settings(SECRET_KEY="another"), pytest.raises(Unreadable):
-        decrypted(text)
+        with pytest.raises(DecryptionError):
+            decrypt(other)
+    with override_settings(SECRET_KEY="another"), pytest.raises(DecryptionError):
+        decrypt(text)
 
 
 def test_the_form_keeps_a_password_and_never_shows_it(client: Any) -> None:
@@ -91,7 +91,7 @@ def test_the_form_keeps_a_password_and_never_shows_it(client: Any) -> None:
     page = f"/admin/databases/database/{row.pk}/change/"
     assert client.post(page, {**FORM, "user": "other"}).status_code == 302
     row.refresh_from_db()
-    assert (row.user, decrypted(row.password_encrypted)) == ("other", " s3cret ")
+    assert (row.user, decrypt(row.password_encrypted)) == ("other", " s3cret ")
     moved = client.post(page, {**FORM, "host": "elsewhere.example"})
     assert "Another server gets the password" in moved.content.decode()
     wrong = client.post(page, {**FORM, "name": "NOT A NAME", "password": "s3cret2"})

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from monitoring.checks.rules import TITLES
 from tests.support.tidy import ROOT
 from txstore.errors import ErrorInfo
-from txstore.server.api.errors import TABLE, problem
-from txstore.server.pages.docs import Heading, _anchor
+from txstore.problems import PROBLEM_TYPES, problem
+from txstore.server.pages.docs import SECTIONS, Heading, _anchor
 
 PAGES = {f"/{path.relative_to(ROOT).with_suffix('')}" for path in (ROOT / "docs").rglob("*.md")}
 
@@ -21,14 +22,25 @@ def shown(client: Any, address: str) -> str:
     return str(page.content.decode())
 
 
-@pytest.mark.parametrize("code", TABLE)
+@pytest.mark.parametrize("code", PROBLEM_TYPES)
 def test_the_type_of_an_error_leads_to_its_heading(client: Any, code: str) -> None:
-    address, _, anchor = problem(ErrorInfo(code, "words"))["type"].partition("#")
+    address, _, anchor = problem(ErrorInfo(code, "title"))["type"].partition("#")
     assert f'<h2 id="{anchor}">{code}</h2>' in shown(client, address)
 
 
 def test_the_index_names_every_page(client: Any) -> None:
-    assert set(re.findall(r'<li><a href="([^"]+)"', shown(client, "/docs/"))) == PAGES
+    assert set(re.findall(r'<li><a href="([^"]+)"', shown(client, "/docs/"))) == PAGES - {"/docs/README"}
+
+
+def test_the_runbook_link_of_each_check_leads_to_its_heading(client: Any) -> None:
+    assert set(TITLES) <= set(re.findall(r'<h3 id="(\w+)"', shown(client, "/docs/monitoring")))
+
+
+def test_a_page_is_also_served_without_its_section(client: Any) -> None:
+    for address in PAGES:
+        section, _, name = address.removeprefix("/docs/").partition("/")
+        if section in SECTIONS:
+            assert shown(client, f"/docs/{name}") == shown(client, address)
 
 
 def test_every_link_of_a_page_leads_to_something_that_is_served(client: Any) -> None:
@@ -39,7 +51,7 @@ def test_every_link_of_a_page_leads_to_something_that_is_served(client: Any) -> 
         for path, anchor in re.findall(r'(?:href|src)="([^"#]*)#?([^"]*)"', text)
         if "://" not in path
     }
-    assert ("/docs/errors", "conflict") in links
+    assert ("/docs/reference/errors", "conflict") in links
     for path, anchor in links:
         if anchor:
             assert f' id="{anchor}"' in texts[path], f"{path}#{anchor}"
@@ -70,7 +82,7 @@ def test_a_page_refuses_post(client: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "anchor"),
+    ("title", "anchor"),
     [
         ("A node's configuration", "a-nodes-configuration"),
         ("What to do when …", "what-to-do-when-"),
@@ -79,6 +91,6 @@ def test_a_page_refuses_post(client: Any) -> None:
         ("Status", "status-2"),
     ],
 )
-def test_a_heading_has_the_anchor_that_github_gives_it(words: str, anchor: str) -> None:
+def test_a_heading_has_the_anchor_that_github_gives_it(title: str, anchor: str) -> None:
     before = [Heading(2, "status", "Status"), Heading(3, "status-1", "Status")]
-    assert _anchor(words, before) == anchor
+    assert _anchor(title, before) == anchor

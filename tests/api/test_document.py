@@ -13,9 +13,9 @@ from jsonschema import Draft202012Validator
 
 from tests.support.fake_api import FakeCluster
 from tests.support.tidy import ROOT
+from txstore import problems
 from txstore.errors import ErrorInfo
 from txstore.server import urls
-from txstore.server.api import errors
 from txstore.server.api.examples import PROBLEMS
 from txstore.server.api.openapi import document
 
@@ -24,14 +24,14 @@ OPEN = {"/healthz", "/readyz", "/metrics", "/api/schema/", "/api/docs/"}
 
 
 @pytest.fixture
-def told(client: Any) -> dict[str, Any]:
+def openapi(client: Any) -> dict[str, Any]:
     response = client.get("/api/schema/")
     assert response["Content-Type"] == "application/json"
     found: dict[str, Any] = response.json()
     return found
 
 
-AT_ONCE = """
+CONCURRENT_SCRIPT = """
 import threading
 import django
 django.setup()
@@ -39,7 +39,8 @@ import txstore.server.urls
 from txstore.server.api.openapi import document
 from txstore.server.pages.docs import read
 answers = []
-threads = [threading.Thread(target=lambda: answers.append((document(), read("errors.md")))) for _ in range(16)]
+page = "reference/errors.md"
+threads = [threading.Thread(target=lambda: answers.append((document(), read(page)))) for _ in range(16)]
 for thread in threads: thread.start()
 for thread in threads: thread.join()
 assert len(answers) == 16, len(answers)
@@ -49,34 +50,36 @@ assert all(answer == answers[0] for answer in answers)
 
 def test_many_first_requests_at_once_get_the_whole_document() -> None:
     """Runs in a new process, because this one has already initialized the libraries."""
-    run = subprocess.run([sys.executable, "-c", AT_ONCE], cwd=ROOT, capture_output=True, text=True, check=False)
+    run = subprocess.run(
+        [sys.executable, "-c", CONCURRENT_SCRIPT], cwd=ROOT, capture_output=True, text=True, check=False
+    )
     assert run.returncode == 0, run.stderr[-3_000:]
 
 
-def operations(told: dict[str, Any]) -> list[tuple[str, str, dict[str, Any]]]:
-    return [(path, method, each) for path, methods in told["paths"].items() for method, each in methods.items()]
+def operations(openapi: dict[str, Any]) -> list[tuple[str, str, dict[str, Any]]]:
+    return [(path, method, each) for path, methods in openapi["paths"].items() for method, each in methods.items()]
 
 
-def fitting(name: str) -> Draft202012Validator:
+def validator_for(name: str) -> Draft202012Validator:
     return Draft202012Validator({"$ref": f"#/components/schemas/{name}", "components": {"schemas": SCHEMAS}})
 
 
-def test_every_address_of_the_api_is_described_and_no_other(told: dict[str, Any]) -> None:
+def test_every_address_of_the_api_is_described_and_no_other(openapi: dict[str, Any]) -> None:
     routes = {str(each.pattern) for each in urls.urlpatterns if isinstance(each, URLPattern)}
     named = {"/" + re.sub("<[a-z]+:([a-z]+)>", r"{\1}", route) for route in routes if not route.startswith("^")}
-    assert set(told["paths"]) == named - {"/"}
+    assert set(openapi["paths"]) == named - {"/"}
 
 
-def test_every_verb_is_described_with_the_methods_that_it_takes(told: dict[str, Any], api: Any) -> None:
-    for path, methods in told["paths"].items():
+def test_every_path_is_described_with_the_methods_that_it_takes(openapi: dict[str, Any], api: Any) -> None:
+    for path, methods in openapi["paths"].items():
         if path not in OPEN:
             refused = api.generic("PATCH", re.sub("{.*?}", "0", path))
             taken = {method.strip().lower() for method in refused["Allow"].split(",")} - {"head"}
             assert (path, set(methods)) == (path, taken)
 
 
-def test_every_operation_lists_the_common_errors(told: dict[str, Any]) -> None:
-    for path, _, operation in operations(told):
+def test_every_operation_lists_the_common_errors(openapi: dict[str, Any]) -> None:
+    for path, _, operation in operations(openapi):
         if path in OPEN:
             assert operation["security"] == [{}]
             continue
@@ -84,18 +87,18 @@ def test_every_operation_lists_the_common_errors(told: dict[str, Any]) -> None:
         assert {"400", "401", "403", "429", "500", "503"} <= set(operation["responses"])
         assert ("404" in operation["responses"]) >= ("{" in path)
         assert ({"413", "415"} <= set(operation["responses"])) == ("requestBody" in operation)
-    assert told["components"]["securitySchemes"] == {"bearer": {"type": "http", "scheme": "bearer"}}
+    assert openapi["components"]["securitySchemes"] == {"bearer": {"type": "http", "scheme": "bearer"}}
 
 
-def test_every_status_and_code_of_the_table_has_its_answer_with_an_example(told: dict[str, Any]) -> None:
-    answers = told["components"]["responses"]
-    assert set(answers) == {f"Error{row.status}" for row in errors.TABLE.values()}
-    shown = {code for answer in answers.values() for code in answer["content"][errors.PROBLEM]["examples"]}
+def test_every_status_and_code_of_the_table_has_its_answer_with_an_example(openapi: dict[str, Any]) -> None:
+    answers = openapi["components"]["responses"]
+    assert set(answers) == {f"Error{row.status}" for row in problems.PROBLEM_TYPES.values()}
+    shown = {code for answer in answers.values() for code in answer["content"][problems.PROBLEM_JSON]["examples"]}
     # Lost results are never reported as an error. The successful answer has a flag for them.
-    assert shown == set(errors.TABLE) - {"results_lost"}
+    assert shown == set(problems.PROBLEM_TYPES) - {"results_lost"}
     for answer in answers.values():
-        content = answer["content"][errors.PROBLEM]
-        validator = Draft202012Validator({**content["schema"], "components": told["components"]})
+        content = answer["content"][problems.PROBLEM_JSON]
+        validator = Draft202012Validator({**content["schema"], "components": openapi["components"]})
         for example in content["examples"].values():
             validator.validate(example["value"])
 
@@ -108,23 +111,23 @@ def test_an_error_example_agrees_with_its_class(info: ErrorInfo) -> None:
     assert (info.outcome, info.retryable) == (known.outcome, known.retryable) or known is StoreError
 
 
-def test_every_reference_resolves(told: dict[str, Any]) -> None:
+def test_every_reference_resolves(openapi: dict[str, Any]) -> None:
     def references(value: Any) -> list[str]:
         if isinstance(value, dict):
             own = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
             return own + [each for inner in value.values() for each in references(inner)]
         return [each for inner in value for each in references(inner)] if isinstance(value, list) else []
 
-    found = set(references(told))
+    found = set(references(openapi))
     assert found
     for reference in found:
-        at: Any = told
+        at: Any = openapi
         for part in reference.removeprefix("#/").split("/"):
             at = at[part]
-    names = {each["operationId"] for _, _, each in operations(told)}
+    names = {each["operationId"] for _, _, each in operations(openapi)}
     linked = {
         link["operationId"]
-        for _, _, each in operations(told)
+        for _, _, each in operations(openapi)
         for answer in each["responses"].values()
         for link in answer.get("links", {}).values()
     }
@@ -142,13 +145,13 @@ def test_every_schema_is_valid_json_schema() -> None:
     [{"statements": []}, {"statements": [{"sql": "x", "y": 1}]}, {"mode": "interactive", "read_only": True}],
 )
 def test_the_document_refuses_what_the_api_refuses(body: Any, api: Any, cluster: FakeCluster) -> None:
-    assert not fitting("Transaction").is_valid(body)
+    assert not validator_for("Transaction").is_valid(body)
     assert api.post("/api/v1/transactions", body, content_type="application/json").status_code == 400
 
 
 def test_responses_match_their_schemas(api: Any, cluster: FakeCluster) -> None:
     body = {"statements": [{"sql": "SELECT 1"}]}
-    fitting("Reply").validate(api.post("/api/v1/transactions", body, content_type="application/json").json())
+    validator_for("Reply").validate(api.post("/api/v1/transactions", body, content_type="application/json").json())
     for path, name in (
         ("cluster", "Cluster"),
         ("tables", "Tables"),
@@ -156,7 +159,7 @@ def test_responses_match_their_schemas(api: Any, cluster: FakeCluster) -> None:
         ("tokens", "Tokens"),
         ("nodes", "Nodes"),
     ):
-        fitting(name).validate(api.get(f"/api/v1/{path}").json())
+        validator_for(name).validate(api.get(f"/api/v1/{path}").json())
 
 
 def test_the_document_is_built_once() -> None:

@@ -12,7 +12,7 @@ from tests.api.problems import check_problem
 from tests.support.fake_api import TXN, FakeCluster
 from txstore import errors as store_errors
 from txstore.errors import ConflictInfo, ErrorInfo, StoreError
-from txstore.server.api.errors import TABLE, problem
+from txstore.problems import PROBLEM_TYPES, problem
 
 STORE_ERRORS = sorted(
     (cls for cls in vars(store_errors).values() if isinstance(cls, type) and issubclass(cls, StoreError)),
@@ -39,7 +39,9 @@ def test_each_store_error_has_the_status_that_its_class_names(
 
 
 def test_the_error_table_and_the_classes_agree_on_statuses() -> None:
-    assert {cls.code: TABLE[cls.code].status for cls in STORE_ERRORS} == {cls.code: cls.status for cls in STORE_ERRORS}
+    assert {cls.code: PROBLEM_TYPES[cls.code].status for cls in STORE_ERRORS} == {
+        cls.code: cls.status for cls in STORE_ERRORS
+    }
 
 
 def test_unavailable_sets_retry_after(api: Any, cluster: FakeCluster) -> None:
@@ -192,5 +194,5 @@ def test_a_malformed_id_is_not_found(api: Any, cluster: FakeCluster, id: str) ->
 
 
 def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["fate"] = store_errors.NotFound("an id of another cluster")
+    cluster.answers["txn_status"] = store_errors.NotFound("an id of another cluster")
     check_problem(api.get(f"/api/v1/transactions/{TXN}"), 404, "not_found")

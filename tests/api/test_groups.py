@@ -17,13 +17,13 @@ PATH = "/api/v1/groups/s1/leader"
 
 
 def user(*groups: str, **fields: Any) -> User:
-    made = User.objects.create_user("olga", **fields)
-    made.groups.set(Group.objects.filter(name__in=groups))
-    return made
+    created = User.objects.create_user("olga", **fields)
+    created.groups.set(Group.objects.filter(name__in=groups))
+    return created
 
 
-def put(client: Any, asker: User, body: Any, path: str = PATH) -> Any:
-    token = AuthToken.objects.create(asker)[1]
+def put(client: Any, caller: User, body: Any, path: str = PATH) -> Any:
+    token = AuthToken.objects.create(caller)[1]
     return client.put(path, body, content_type="application/json", HTTP_AUTHORIZATION=f"Bearer {token}")
 
 
@@ -31,8 +31,8 @@ def put(client: Any, asker: User, body: Any, path: str = PATH) -> Any:
 def test_an_operator_transfers_leadership_and_it_is_logged(
     client: Any, cluster: FakeCluster, who: dict[str, Any]
 ) -> None:
-    answer = put(client, user(*who.pop("groups"), **who), {"node": 2})
-    assert (answer.status_code, answer.json()) == (200, {"group": "s1", "leader": 2, "epoch": 7})
+    response = put(client, user(*who.pop("groups"), **who), {"node": 2})
+    assert (response.status_code, response.json()) == (200, {"group": "s1", "leader": 2, "epoch": 7})
     assert cluster.asked == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "REST", "transfer-leader s1 n2", "happened")
@@ -70,7 +70,7 @@ def test_a_refusal_by_the_cluster_is_reported_and_logged(
     cluster.answers["transfer_leader"] = error
     check_problem(put(client, user("operators"), {"node": 2}), status, code)
     row = Operation.objects.get()
-    assert (row.outcome, row.words) == (error.info.outcome, str(error))
+    assert (row.outcome, row.message) == (error.info.outcome, str(error))
 
 
 # -- the admin's page
@@ -86,8 +86,8 @@ def test_the_page_offers_the_other_nodes(client: Any, cluster: FakeCluster) -> N
 
 def test_a_choice_on_the_page_is_carried_out_and_logged(client: Any, cluster: FakeCluster) -> None:
     client.force_login(user("operators", is_staff=True))
-    answer = client.post("/admin/cluster/groups/s1/", {"node": "2"})
-    assert (answer.status_code, answer.url) == (302, "/admin/cluster/")
+    response = client.post("/admin/cluster/groups/s1/", {"node": "2"})
+    assert (response.status_code, response.url) == (302, "/admin/cluster/")
     assert cluster.asked == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
     assert (row.by, row.via, row.outcome) == ("olga", "admin", "happened")
@@ -96,12 +96,12 @@ def test_a_choice_on_the_page_is_carried_out_and_logged(client: Any, cluster: Fa
 def test_a_refusal_is_shown_on_the_page(client: Any, cluster: FakeCluster) -> None:
     client.force_login(user("operators", is_staff=True))
     cluster.answers["transfer_leader"] = Unavailable("n2 is far behind")
-    answer = client.post("/admin/cluster/groups/s0/", {"node": "2"}, follow=True)
-    assert "n2 is far behind" in answer.content.decode()
+    response = client.post("/admin/cluster/groups/s0/", {"node": "2"}, follow=True)
+    assert "n2 is far behind" in response.content.decode()
     cluster.answers["status"] = Unavailable("no node answers")
-    answer = client.get("/admin/cluster/groups/s0/")
-    assert answer.status_code == 503
-    assert "no node answers" in answer.content.decode()
+    response = client.get("/admin/cluster/groups/s0/")
+    assert response.status_code == 503
+    assert "no node answers" in response.content.decode()
 
 
 @pytest.mark.parametrize("groups", [[], ["readers"], ["writers"]], ids=str)

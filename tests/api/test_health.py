@@ -1,4 +1,4 @@
-"""Tests the REST endpoints for health, flips and alerts."""
+"""Tests the REST endpoints for health, its events and alerts."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from django.urls import path
 from django.utils import timezone
 from drf_spectacular.generators import SchemaGenerator
 
-from monitoring.checks.record import Run, record
 from monitoring.checks.rules import TITLES
-from monitoring.checks.verdicts import Sample
-from monitoring.models import Flip
+from monitoring.checks.states import CheckSample
+from monitoring.health.record import CheckRun, record
+from monitoring.models import HealthEvent
 from txstore.server.api.endpoints import health
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture
-def flips() -> list[int]:
-    """Creates six flips that alternate between n1 and n2, then one for the canary. Returns their ids, newest first."""
+def events() -> list[int]:
+    """Creates six events that alternate between n1 and n2, then one for the canary. Returns their ids, newest first."""
     rows = [("node_answers", f"n{number % 2 + 1}") for number in range(6)] + [("canary", "cluster")]
     return [
-        Flip.objects.create(
+        HealthEvent.objects.create(
             check_name=check,
             subject=subject,
             at=START + timedelta(seconds=number),
@@ -40,10 +40,10 @@ def flips() -> list[int]:
 
 def test_health_reports_every_check_and_its_subjects(api, cluster):
     at = timezone.now()
-    record(Run("1", "disk_space", at, 3), [Sample("n1", "ok", "n1 has 9 MiB free", 9.0)], 2)
-    answer = api.get(PATH)
-    assert answer.status_code == 200
-    body = answer.json()
+    record(CheckRun("1", "disk_space", at, 3), [CheckSample("n1", "ok", "n1 has 9 MiB free", 9.0)], 2)
+    response = api.get(PATH)
+    assert response.status_code == 200
+    body = response.json()
     assert (body["state"], body["serves"]) == ("unknown", True)
     assert {reason["check"] for reason in body["reasons"]} == {"watch"}
     assert [check["check"] for check in body["checks"]] == list(TITLES)
@@ -55,25 +55,25 @@ def test_health_reports_every_check_and_its_subjects(api, cluster):
     ]
 
 
-def test_flips_are_paginated_newest_first(api, flips):
+def test_events_are_paginated_newest_first(api, events):
     seen, page_path = [], f"{PATH}/flips?limit=3"
     sizes = []
     while page_path:
         page = api.get(page_path).json()
         sizes.append(len(page["results"]))
-        seen += [flip["id"] for flip in page["results"]]
+        seen += [event["id"] for event in page["results"]]
         page_path = page["next"]
-    assert (seen, sizes) == (flips, [3, 3, 1])
+    assert (seen, sizes) == (events, [3, 3, 1])
 
 
-def test_a_full_last_page_has_no_next_page(api, flips):
+def test_a_full_last_page_has_no_next_page(api, events):
     assert api.get(f"{PATH}/flips?limit=7").json()["next"] is None
 
 
-def test_a_flip_has_its_cause_and_times(api, flips):
+def test_an_event_has_its_cause_and_times(api, events):
     assert api.get(f"{PATH}/flips?limit=1").json()["results"] == [
         {
-            "id": flips[0],
+            "id": events[0],
             "check": "canary",
             "subject": "cluster",
             "at": "2026-01-02T03:04:11Z",
@@ -85,10 +85,10 @@ def test_a_flip_has_its_cause_and_times(api, flips):
     ]
 
 
-def test_flips_are_filtered_by_check_and_subject_on_every_page(api, flips):
+def test_events_are_filtered_by_check_and_subject_on_every_page(api, events):
     page = api.get(f"{PATH}/flips?check=node_answers&subject=n2&limit=2").json()
-    assert [flip["id"] for flip in page["results"]] == [flips[1], flips[3]]
-    assert [flip["id"] for flip in api.get(page["next"]).json()["results"]] == [flips[5]]
+    assert [event["id"] for event in page["results"]] == [events[1], events[3]]
+    assert [event["id"] for event in api.get(page["next"]).json()["results"]] == [events[5]]
     assert api.get(f"{PATH}/flips?subject=n9").json() == {"results": [], "next": None}
 
 
@@ -101,9 +101,9 @@ def test_flips_are_filtered_by_check_and_subject_on_every_page(api, flips):
     ],
 )  # fmt: skip
 def test_an_invalid_query_is_refused(api, query):
-    answer = api.get(f"{PATH}/flips?{query}")
-    assert (answer.status_code, answer.json()["code"]) == (400, "bad_request")
-    assert answer["content-type"] == "application/problem+json"
+    response = api.get(f"{PATH}/flips?{query}")
+    assert (response.status_code, response.json()["code"]) == (400, "bad_request")
+    assert response["content-type"] == "application/problem+json"
 
 
 @pytest.mark.parametrize("path", [PATH, f"{PATH}/flips"])
@@ -119,7 +119,7 @@ def test_health_takes_no_parameters(api):
 
 
 def test_openapi_describes_the_responses():
-    views = {PATH: health.HealthView, f"{PATH}/flips": health.FlipsView}
+    views = {PATH: health.HealthView, f"{PATH}/flips": health.HealthEventsView}
     patterns = [path(address[1:], view.as_view()) for address, view in views.items()]
     paths = SchemaGenerator(patterns=patterns).get_schema(public=True)["paths"]
     assert paths[PATH]["get"]["operationId"] == "health"
@@ -130,8 +130,8 @@ def test_openapi_describes_the_responses():
 
 def test_alerts_are_listed_by_state_and_in_pages(api):
     for run, states in enumerate((["fail", "warn", "fail"], ["fail", "warn", "ok"])):
-        samples = [Sample(f"n{number}", state, "?") for number, state in enumerate(states, 1)]
-        record(Run(str(run), "disk_space", START, 3), samples, 1)
+        samples = [CheckSample(f"n{number}", state, "?") for number, state in enumerate(states, 1)]
+        record(CheckRun(str(run), "disk_space", START, 3), samples, 1)
     first = api.get("/api/v1/alerts?limit=1").json()
     pages = [first, api.get(first["next"]).json(), api.get("/api/v1/alerts?state=resolved").json()]
     assert [[each["subject"] for each in page["results"]] for page in pages] == [["n2"], ["n1"], ["n3"]]

@@ -21,7 +21,7 @@ OPEN = f"{PATH}/{TXN}"
 AGE = "0123456789abcdef" * 4
 RUN = {"statements": [{"sql": "SELECT 1"}]}
 # path -> a valid body
-VERBS: dict[str, dict[str, Any]] = {
+ACTIONS: dict[str, dict[str, Any]] = {
     "statements": RUN,
     "commit": {},
     "rollback": {},
@@ -45,9 +45,9 @@ def fits(name: str, body: Any) -> Any:
 
 def test_begin_returns_the_location_and_the_lifetime(api: Any, cluster: FakeCluster) -> None:
     before = datetime.now(UTC)
-    answer = post(api, PATH, {"mode": "interactive"})
-    assert (answer.status_code, answer["Location"]) == (201, OPEN)
-    body = fits("Begun", answer.json())
+    response = post(api, PATH, {"mode": "interactive"})
+    assert (response.status_code, response["Location"]) == (201, OPEN)
+    body = fits("Begun", response.json())
     assert (body["id"], body["state"], body["idle_ms"], body["lives_ms"]) == (TXN, "active", 30_000, 300_000)
     left = datetime.fromisoformat(body["expires_at"]) - before
     assert timedelta(seconds=30) <= left < timedelta(seconds=35)
@@ -82,10 +82,10 @@ def test_begin_refuses_invalid_fields(api: Any, cluster: FakeCluster, field: dic
 
 
 def test_an_idempotency_key_is_refused(api: Any, cluster: FakeCluster) -> None:
-    answer = post(api, PATH, {"mode": "interactive"}, HTTP_IDEMPOTENCY_KEY=KEY)
-    assert "Idempotency-Key" in check_problem(answer, 400, "bad_request")["detail"]
-    for verb, body in VERBS.items():
-        check_problem(post(api, f"{OPEN}/{verb}", body, HTTP_IDEMPOTENCY_KEY=KEY), 400, "bad_request")
+    response = post(api, PATH, {"mode": "interactive"}, HTTP_IDEMPOTENCY_KEY=KEY)
+    assert "Idempotency-Key" in check_problem(response, 400, "bad_request")["detail"]
+    for action, body in ACTIONS.items():
+        check_problem(post(api, f"{OPEN}/{action}", body, HTTP_IDEMPOTENCY_KEY=KEY), 400, "bad_request")
     assert cluster.asked == []
 
 
@@ -100,8 +100,8 @@ def test_the_one_shot_mode_may_be_given_explicitly(api: Any, cluster: FakeCluste
 def test_statements_are_run_and_answered(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["run"] = [Result([Column("b", "BIGINT")], [[2**60]], 1), Result()]
     body = {"statements": [{"sql": "SELECT b", "params": [1], "expect_rows": 1}, {"sql": "X"}], "timeout_ms": 700}
-    answer = post(api, f"{OPEN}/statements", fits("Statements", body))
-    assert fits("Ran", answer.json()) == {
+    response = post(api, f"{OPEN}/statements", fits("Statements", body))
+    assert fits("Ran", response.json()) == {
         "id": TXN,
         "state": "active",
         "results": [
@@ -113,9 +113,9 @@ def test_statements_are_run_and_answered(api: Any, cluster: FakeCluster) -> None
 
 
 def test_a_commit_gets_the_same_reply_as_a_one_shot_transaction(api: Any, cluster: FakeCluster) -> None:
-    answer = post(api, f"{OPEN}/commit", {"timeout_ms": 2_000})
-    body = fits("Reply", answer.json())
-    assert (answer.status_code, body["state"], body["commit_ts"]) == (200, "committed", str(5 << 16))
+    response = post(api, f"{OPEN}/commit", {"timeout_ms": 2_000})
+    body = fits("Reply", response.json())
+    assert (response.status_code, body["state"], body["commit_ts"]) == (200, "committed", str(5 << 16))
     assert cluster.asked == [("commit", (TXN, 2.0))]
 
 
@@ -131,8 +131,8 @@ def test_a_rollback_and_savepoints_are_answered_with_the_state(api: Any, cluster
 
 
 def test_an_empty_body_counts_as_an_empty_object(api: Any, cluster: FakeCluster) -> None:
-    for verb in ("commit", "rollback", "savepoints/here/rollback"):
-        assert api.generic("POST", f"{OPEN}/{verb}", b"", content_type="").status_code == 200
+    for action in ("commit", "rollback", "savepoints/here/rollback"):
+        assert api.generic("POST", f"{OPEN}/{action}", b"", content_type="").status_code == 200
 
 
 @pytest.mark.parametrize("name", ["", "1a", "a b", "a\0", "é", "a" * 64, None, 5, "a\n"])
@@ -146,18 +146,18 @@ def test_a_malformed_savepoint_name_is_not_found(api: Any, cluster: FakeCluster)
     assert cluster.asked == []
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_unknown_fields_and_parameters_are_refused(api: Any, cluster: FakeCluster, verb: str) -> None:
-    for body in ({**VERBS[verb], "read_only": True}, [], None):
-        if body is not None or verb in ("statements", "savepoints"):
-            check_problem(post(api, f"{OPEN}/{verb}", body), 400, "bad_request")
-    check_problem(post(api, f"{OPEN}/{verb}?x=1", VERBS[verb]), 400, "bad_request")
+@pytest.mark.parametrize("action", ACTIONS)
+def test_unknown_fields_and_parameters_are_refused(api: Any, cluster: FakeCluster, action: str) -> None:
+    for body in ({**ACTIONS[action], "read_only": True}, [], None):
+        if body is not None or action in ("statements", "savepoints"):
+            check_problem(post(api, f"{OPEN}/{action}", body), 400, "bad_request")
+    check_problem(post(api, f"{OPEN}/{action}?x=1", ACTIONS[action]), 400, "bad_request")
     assert cluster.asked == []
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_a_key_does_not_identify_an_open_transaction(api: Any, cluster: FakeCluster, verb: str) -> None:
-    check_problem(post(api, f"{PATH}/{KEY}/{verb}", VERBS[verb]), 404, "not_found")
+@pytest.mark.parametrize("action", ACTIONS)
+def test_a_key_does_not_identify_an_open_transaction(api: Any, cluster: FakeCluster, action: str) -> None:
+    check_problem(post(api, f"{PATH}/{KEY}/{action}", ACTIONS[action]), 404, "not_found")
     assert cluster.asked == []
 
 
@@ -168,8 +168,8 @@ def test_a_call_on_a_closed_transaction_gives_409(api: Any, cluster: FakeCluster
     gone = TransactionAborted("no such transaction is open", sqlstate="25P01", transaction=TXN)
     for name in ("run", "commit", "rollback", "savepoint", "rollback_to"):
         cluster.answers[name] = gone
-    for verb, body in VERBS.items():
-        problem = check_problem(post(api, f"{OPEN}/{verb}", body), 409, "aborted")
+    for action, body in ACTIONS.items():
+        problem = check_problem(post(api, f"{OPEN}/{action}", body), 409, "aborted")
         assert (problem["sqlstate"], problem["transaction"]) == ("25P01", TXN)
 
 
@@ -203,9 +203,9 @@ def test_a_lost_statement_and_a_lost_commit_give_different_errors(api: Any, clus
     cluster.answers["commit"] = OutcomeUnknown("the answer was lost", transaction=TXN)
     problem = check_problem(post(api, f"{OPEN}/statements", RUN), 503, "unavailable")
     assert (problem["retryable"], problem["outcome"]) == (False, "did_not_happen")
-    answer = post(api, f"{OPEN}/commit")
-    check_problem(answer, 504, "outcome_unknown")
-    assert answer["Location"] == OPEN
+    response = post(api, f"{OPEN}/commit")
+    check_problem(response, 504, "outcome_unknown")
+    assert response["Location"] == OPEN
 
 
 def test_an_unknown_savepoint_gives_3b001(api: Any, cluster: FakeCluster) -> None:
@@ -226,14 +226,14 @@ def as_user(client: Any, group: str) -> Any:
 def test_a_reader_may_not_use_interactive_transactions(client: Any, cluster: FakeCluster) -> None:
     api = as_user(client, "readers")
     check_problem(post(api, PATH, {"mode": "interactive"}), 403, "forbidden")
-    for verb, body in VERBS.items():
-        check_problem(post(api, f"{OPEN}/{verb}", body), 403, "forbidden")
+    for action, body in ACTIONS.items():
+        check_problem(post(api, f"{OPEN}/{action}", body), 403, "forbidden")
     assert cluster.asked == []
 
 
 def test_a_writer_may_use_interactive_transactions(client: Any, cluster: FakeCluster) -> None:
     api = as_user(client, "writers")
     assert post(api, PATH, {"mode": "interactive"}).status_code == 201
-    for verb, body in VERBS.items():
-        assert post(api, f"{OPEN}/{verb}", body).status_code == 200
+    for action, body in ACTIONS.items():
+        assert post(api, f"{OPEN}/{action}", body).status_code == 200
     assert len(cluster.asked) == 6

@@ -9,7 +9,7 @@ import pytest
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
 from txstore.errors import NotFound, Unavailable
-from txstore.protocol.requests import Shard, Table
+from txstore.protocol.requests import ShardInfo, TableInfo
 
 
 def test_a_table_is_shown_with_its_values_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:
@@ -55,7 +55,7 @@ def test_shards_are_shown_with_their_slots(api: Any, cluster: FakeCluster) -> No
 
 
 def test_shards_come_in_the_order_of_their_numbers(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["shards"] = [Shard(f"s{number}", [(0, 1)], [1]) for number in range(12)]
+    cluster.answers["shards"] = [ShardInfo(f"s{number}", [(0, 1)], [1]) for number in range(12)]
     found, path = [], "/api/v1/shards?limit=5"
     while path:
         page = api.get(path).json()
@@ -66,7 +66,7 @@ def test_shards_come_in_the_order_of_their_numbers(api: Any, cluster: FakeCluste
 
 
 def test_the_next_page_starts_after_the_last_entry(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["tables"] = [Table(name, 1, [], [], []) for name in ("a", "b&c", "d")]
+    cluster.answers["tables"] = [TableInfo(name, 1, [], [], []) for name in ("a", "b&c", "d")]
     page = api.get("/api/v1/tables?limit=2&after=Z").json()
     assert [table["name"] for table in page["results"]] == ["a", "b&c"]
     assert page["next"] == "/api/v1/tables?limit=2&after=b%26c"

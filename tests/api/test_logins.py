@@ -16,7 +16,7 @@ from django.test import Client
 from nodes.workers.priority import KEEP_PRIORITY
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster
-from txstore.server.accounts import attempts, hashing
+from txstore.server.accounts import hashing, lockout
 from txstore.server.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER_AT_ADDRESS
 from txstore.server.api.auth import WRONG_TOKENS
 from txstore.server.config import environment
@@ -34,7 +34,7 @@ class Clock:
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> Any:
     clock = Clock()
-    monkeypatch.setattr(attempts, "time", clock)
+    monkeypatch.setattr(lockout, "time", clock)
     caches["memory"].clear()
     return clock
 
@@ -51,11 +51,11 @@ def hashed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     found: list[str] = []
     encode = MD5PasswordHasher.encode
 
-    def noted(self: Any, password: str, salt: str) -> str:
+    def record(self: Any, password: str, salt: str) -> str:
         found.append(password)
         return str(encode(self, password, salt))
 
-    monkeypatch.setattr(MD5PasswordHasher, "encode", noted)
+    monkeypatch.setattr(MD5PasswordHasher, "encode", record)
     return found
 
 
@@ -66,12 +66,14 @@ def log_in(client: Any, password: str = "wrong", name: str = "olga", address: st
 def test_after_too_many_wrong_passwords_the_page_says_when_to_try_again(
     client: Any, clock: Clock, hashed: list[str]
 ) -> None:
-    assert [log_in(client).status_code for _ in range(USER_AT_ADDRESS.most)] == [200] * USER_AT_ADDRESS.most
+    assert [log_in(client).status_code for _ in range(USER_AT_ADDRESS.max_failures)] == [
+        200
+    ] * USER_AT_ADDRESS.max_failures
     hashed.clear()
     clock.now += 7
-    answer = log_in(client, PASSWORD)
-    assert (answer.status_code, answer["Retry-After"], hashed) == (429, str(PERIOD_S - 7), [])
-    assert f"Too many wrong passwords. Try again in {PERIOD_S - 7} seconds." in answer.content.decode()
+    response = log_in(client, PASSWORD)
+    assert (response.status_code, response["Retry-After"], hashed) == (429, str(PERIOD_S - 7), [])
+    assert f"Too many wrong passwords. Try again in {PERIOD_S - 7} seconds." in response.content.decode()
     clock.now += PERIOD_S - 7
     assert log_in(client, PASSWORD).status_code == 302
 
@@ -91,24 +93,24 @@ def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
 
 
 def test_setting_the_clock_back_does_not_extend_a_lockout(client: Any, clock: Clock) -> None:
-    assert [log_in(client).status_code for _ in range(USER_AT_ADDRESS.most + 1)][-1] == 429
+    assert [log_in(client).status_code for _ in range(USER_AT_ADDRESS.max_failures + 1)][-1] == 429
     clock.now -= 3_600
     assert log_in(client, PASSWORD).status_code == 302
 
 
 def test_correct_passwords_are_never_limited(client: Any) -> None:
-    assert [log_in(client, PASSWORD).status_code for _ in range(2 * USER_AT_ADDRESS.most)] == [302] * 10
+    assert [log_in(client, PASSWORD).status_code for _ in range(2 * USER_AT_ADDRESS.max_failures)] == [302] * 10
 
 
 def test_an_attacker_at_one_address_does_not_stop_the_user_at_another(client: Any) -> None:
-    for _ in range(USER.most + ADDRESS.most):
+    for _ in range(USER.max_failures + ADDRESS.max_failures):
         log_in(client)
     assert log_in(client, PASSWORD).status_code == 429
     assert log_in(client, PASSWORD, address="192.0.2.2").status_code == 302
 
 
 def test_an_address_that_tries_many_names_is_limited(client: Any, hashed: list[str]) -> None:
-    for number in range(ADDRESS.most):
+    for number in range(ADDRESS.max_failures):
         assert log_in(client, name=f"user{number}").status_code == 200
     assert log_in(client, PASSWORD).status_code == 429
     assert log_in(client, PASSWORD, address="192.0.2.2").status_code == 302
@@ -118,7 +120,7 @@ def test_a_known_browser_can_log_in_while_many_addresses_attack_its_user(client:
     attacker = Client()
     assert log_in(client, PASSWORD).status_code == 302
     client.post("/admin/logout/")
-    for number in range(USER.most + 1):
+    for number in range(USER.max_failures + 1):
         log_in(attacker, address=f"198.51.100.{number}")
     assert log_in(attacker, PASSWORD, address="203.0.113.1").status_code == 429
     assert log_in(client, PASSWORD).status_code == 302
@@ -136,23 +138,23 @@ def test_an_unknown_name_costs_the_same_and_gets_the_same_answer(client: Any, ha
     User.objects.create_user("idle", password=PASSWORD, is_staff=True, is_active=False)
     User.objects.create_user("guest", password=PASSWORD)
     User.objects.create_user("robot", is_staff=True)
-    told = set()
+    reported = set()
     for name in ("olga", "nobody", "idle", "guest", "robot"):
         hashed.clear()
-        answers = [log_in(client, name=name).content.decode() for _ in range(USER_AT_ADDRESS.most + 1)]
-        assert len(hashed) == USER_AT_ADDRESS.most, name
-        told.add(tuple("correct username" in text for text in answers))
-    assert told == {(True,) * USER_AT_ADDRESS.most + (False,)}
+        answers = [log_in(client, name=name).content.decode() for _ in range(USER_AT_ADDRESS.max_failures + 1)]
+        assert len(hashed) == USER_AT_ADDRESS.max_failures, name
+        reported.add(tuple("correct username" in text for text in answers))
+    assert reported == {(True,) * USER_AT_ADDRESS.max_failures + (False,)}
 
 
 def test_guessing_the_old_password_in_an_open_session_is_limited(client: Any, olga: User) -> None:
     client.force_login(olga)
     new = {"new_password1": "another-and-long", "new_password2": "another-and-long"}
-    for _ in range(USER_AT_ADDRESS.most):
+    for _ in range(USER_AT_ADDRESS.max_failures):
         assert client.post("/admin/password_change/", {"old_password": "wrong", **new}).status_code == 200
-    answer = client.post("/admin/password_change/", {"old_password": PASSWORD, **new})
-    assert answer.status_code == 429
-    assert "Too many wrong passwords" in answer.content.decode()
+    response = client.post("/admin/password_change/", {"old_password": PASSWORD, **new})
+    assert response.status_code == 429
+    assert "Too many wrong passwords" in response.content.decode()
     caches["default"].clear()
     assert client.post("/admin/password_change/", {"old_password": PASSWORD, **new}).status_code == 302
 
@@ -183,7 +185,7 @@ def test_all_addresses_of_one_machine_count_as_one(
 ) -> None:
     settings.PROXIES = 1
     request = rf.get("/", REMOTE_ADDR=address, HTTP_X_FORWARDED_FOR=forwarded)
-    assert attempts.address_of(request) == found
+    assert lockout.client_address(request) == found
 
 
 @pytest.mark.parametrize("text", ["-1", "many", "1.5", "10", "²"])
@@ -205,7 +207,7 @@ def test_wrong_tokens_are_limited_and_right_ones_are_not(api: Any, cluster: Fake
         return int(api.get("/api/v1/shards", **headers).status_code)
 
     wrong = {"HTTP_AUTHORIZATION": "Bearer wrong"}
-    assert {status(**wrong) for _ in range(WRONG_TOKENS.most)} == {401}
+    assert {status(**wrong) for _ in range(WRONG_TOKENS.max_failures)} == {401}
     refused = api.get("/api/v1/shards", **wrong)
     problem = check_problem(refused, 429, "too_many_requests")
     assert problem["outcome"] == "did_not_happen"
@@ -216,8 +218,8 @@ def test_wrong_tokens_are_limited_and_right_ones_are_not(api: Any, cluster: Fake
 
 
 def test_an_attempt_that_another_overtakes_counts_in_the_same_period(clock: Any) -> None:
-    count = ("overtaken", attempts.Limit(1, 600))
+    count = ("overtaken", lockout.AttemptLimit(1, 600))
     earlier = iter([clock.now - 1])
-    assert attempts.Attempt(count).begin() == 0
+    assert lockout.LoginAttempt(count).begin() == 0
     clock.time = lambda: next(earlier, clock.now)
-    assert attempts.Attempt(count).begin() > 0
+    assert lockout.LoginAttempt(count).begin() > 0

@@ -11,21 +11,21 @@ from django.core.management import CommandError
 from tests.api.commands import row, run
 from tests.support.fake_api import FakeCluster, changing, status
 from txstore.errors import NotFound, Unavailable
-from txstore.protocol.requests import Nodes
+from txstore.protocol.requests import NodeRemovals
 from txstore.server.models import Operation
 from txstore.server.operations import progress
 
 
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "TURN_S", 0.0)
+    monkeypatch.setattr(progress, "POLL_INTERVAL_S", 0.0)
 
 
 def joining(**facts: Any) -> dict[str, Any]:
-    told = status()
+    reported = status()
     node = {"node": 4, "name": "n4", "address": "127.0.0.1:7104", "up": True, "ready": True, "error": "", **facts}
-    told["nodes"].append(node)
-    return told
+    reported["nodes"].append(node)
+    return reported
 
 
 def gone() -> dict[str, Any]:
@@ -44,8 +44,8 @@ def test_members_shows_the_state_of_each_node(cluster: FakeCluster) -> None:
 
 def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
     waits = status() | {"waiting": [[4, "127.0.0.1:7104", "aa"]]}
-    turns = [status(), waits, joining(up=False, ready=None), joining(ready=False), joining()]
-    cluster.answers["status"] = turns
+    statuses = [status(), waits, joining(up=False, ready=None), joining(ready=False), joining()]
+    cluster.answers["status"] = statuses
     printed = run("add-node", "n4")
     assert printed.splitlines() == [
         "n4 was added, but does not know it yet",
@@ -59,7 +59,7 @@ def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("order", "asked", "first"),
+    ("command", "asked", "first"),
     [
         (["remove-node", "n2"], ("remove_node", (2, False)), "n2 leaves, any node with room takes its place."),
         (["remove-node", "2", "--fewer-replicas"], ("remove_node", (2, True)),
@@ -68,12 +68,12 @@ def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
     ],
 )  # fmt: skip
 def test_the_command_waits_until_a_leaving_node_is_gone(
-    cluster: FakeCluster, order: list[str], asked: Any, first: str
+    cluster: FakeCluster, command: list[str], asked: Any, first: str
 ) -> None:
     empty = changing()
     empty["groups"][1]["members"] = [1, 4]
     cluster.answers["status"] = [changing(), Unavailable("no node answers"), empty, gone()]
-    assert run(*order).splitlines() == [
+    assert run(*command).splitlines() == [
         first,
         "n2 is still in 1 of 2 groups: s0",
         "no node answers",
@@ -83,15 +83,15 @@ def test_the_command_waits_until_a_leaving_node_is_gone(
     assert cluster.asked[0] == asked
 
 
-@pytest.mark.parametrize("order", [["add-node", "n4"], ["remove-node", "n2"], ["replace-node", "n2", "n4"]])
-def test_no_wait_still_sends_the_order(cluster: FakeCluster, order: list[str]) -> None:
-    run(*order, "--no-wait")
-    assert [method for method, _ in cluster.asked] == [order[0].replace("-", "_")]
+@pytest.mark.parametrize("command", [["add-node", "n4"], ["remove-node", "n2"], ["replace-node", "n2", "n4"]])
+def test_no_wait_still_sends_the_command(cluster: FakeCluster, command: list[str]) -> None:
+    run(*command, "--no-wait")
+    assert [method for method, _ in cluster.asked] == [command[0].replace("-", "_")]
     assert Operation.objects.get().outcome == "happened"
 
 
 def test_the_command_does_not_wait_for_a_node_that_is_already_gone(cluster: FakeCluster) -> None:
-    cluster.answers["remove_node"] = Nodes({}, [2])
+    cluster.answers["remove_node"] = NodeRemovals({}, [2])
     assert run("remove-node", "n2") == "n2 is gone.\n"
     assert len(cluster.asked) == 1
 

@@ -12,27 +12,27 @@ from knox.models import AuthToken
 from tests.api.problems import check_problem
 from tests.support.fake_api import FakeCluster, changing
 from txstore.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
-from txstore.protocol.requests import Nodes
+from txstore.protocol.requests import NodeRemovals
 from txstore.server.models import Operation
 
 NODES = "/api/v1/nodes"
 
 
 def user(*groups: str, **fields: Any) -> User:
-    made = User.objects.create_user("olga", **fields)
-    made.groups.set(Group.objects.filter(name__in=groups))
-    return made
+    created = User.objects.create_user("olga", **fields)
+    created.groups.set(Group.objects.filter(name__in=groups))
+    return created
 
 
-def ask(client: Any, method: str, path: str, body: Any = None, asker: User | None = None) -> Any:
-    token = AuthToken.objects.create(asker or user("operators"))[1]
+def send(client: Any, method: str, path: str, body: Any = None, caller: User | None = None) -> Any:
+    token = AuthToken.objects.create(caller or user("operators"))[1]
     headers = {"HTTP_AUTHORIZATION": f"Bearer {token}", "content_type": "application/json"}
     return getattr(client, method)(f"{NODES}{path}", body, **headers)
 
 
 def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster) -> None:
     cluster.answers["status"] = changing()
-    listed = ask(client, "get", "", asker=user("readers")).json()["results"]
+    listed = send(client, "get", "", caller=user("readers")).json()["results"]
     assert [(each["node"], each["state"], each["successor"], each["up"]) for each in listed] == [
         (1, "member", None, True),
         (2, "leaving", 4, False),
@@ -47,7 +47,7 @@ def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "body", "asked", "logged", "answer"),
+    ("method", "path", "body", "asked", "logged", "response"),
     [
         ("put", "/4", {}, ("add_node", 4), "add-node n4", ("member", None)),
         ("put", "/4", {"timeout_ms": 500}, ("add_node", 4), "add-node n4", ("member", None)),
@@ -58,27 +58,27 @@ def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster
     ],
 )  # fmt: skip
 def test_an_operator_changes_the_membership_and_it_is_logged(
-    client: Any, cluster: FakeCluster, method: str, path: str, body: Any, asked: Any, logged: str, answer: Any
+    client: Any, cluster: FakeCluster, method: str, path: str, body: Any, asked: Any, logged: str, response: Any
 ) -> None:
-    told = ask(client, method, path, body)
-    assert told.status_code == 200, told.content
-    assert (told.json()["state"], told.json()["successor"]) == answer
+    reported = send(client, method, path, body)
+    assert reported.status_code == 200, reported.content
+    assert (reported.json()["state"], reported.json()["successor"]) == response
     assert cluster.asked == [asked]
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "REST", logged, "happened")
 
 
 def test_removing_a_removed_node_reports_that_it_is_gone(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["remove_node"] = Nodes({}, [2])
-    assert ask(client, "delete", "/2").json() == {"node": 2, "state": "gone", "successor": None}
-    assert Operation.objects.get().words == "is gone"
+    cluster.answers["remove_node"] = NodeRemovals({}, [2])
+    assert send(client, "delete", "/2").json() == {"node": 2, "state": "gone", "successor": None}
+    assert Operation.objects.get().message == "is gone"
 
 
 @pytest.mark.parametrize("groups", [[], ["readers"], ["writers"]], ids=str)
 def test_only_operators_may_change_the_membership(client: Any, cluster: FakeCluster, groups: list[str]) -> None:
-    asker = user(*groups)
+    caller = user(*groups)
     for method, path, body in (("put", "/4", {}), ("delete", "/2", None), ("put", "/2/successor", {"node": 4})):
-        assert "operators" in check_problem(ask(client, method, path, body, asker), 403, "forbidden")["detail"]
+        assert "operators" in check_problem(send(client, method, path, body, caller), 403, "forbidden")["detail"]
     assert cluster.asked == []
     assert not Operation.objects.exists()
 
@@ -99,10 +99,10 @@ def test_only_operators_may_change_the_membership(client: Any, cluster: FakeClus
         ("put", "/2/successor", {"node": 256}, 400),
     ],
 )
-def test_an_invalid_order_is_refused(
+def test_an_invalid_command_is_refused(
     client: Any, cluster: FakeCluster, method: str, path: str, body: Any, status: int
 ) -> None:
-    check_problem(ask(client, method, path, body), status, "bad_request" if status == 400 else "not_found")
+    check_problem(send(client, method, path, body), status, "bad_request" if status == 400 else "not_found")
     assert cluster.asked == []
     assert not Operation.objects.exists()
 
@@ -121,9 +121,9 @@ def test_a_refusal_by_the_cluster_is_reported_and_logged(
     client: Any, cluster: FakeCluster, error: Any, status: int, code: str
 ) -> None:
     cluster.answers["remove_node"] = error
-    check_problem(ask(client, "delete", "/2"), status, code)
+    check_problem(send(client, "delete", "/2"), status, code)
     row = Operation.objects.get()
-    assert (row.outcome, row.words) == (error.info.outcome, str(error))
+    assert (row.outcome, row.message) == (error.info.outcome, str(error))
 
 
 # -- the admin's pages
@@ -131,8 +131,8 @@ def test_a_refusal_by_the_cluster_is_reported_and_logged(
 PAGE = "/admin/cluster/nodes/"
 
 
-def text_of(answer: Any) -> str:
-    return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", answer.content.decode()))
+def text_of(response: Any) -> str:
+    return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", response.content.decode()))
 
 
 def test_the_page_shows_members_waiting_nodes_and_the_progress_of_a_removal(client: Any, cluster: FakeCluster) -> None:
@@ -140,7 +140,7 @@ def test_the_page_shows_members_waiting_nodes_and_the_progress_of_a_removal(clie
     client.force_login(user("operators", is_staff=True))
     page = client.get(PAGE)
     shown = text_of(page)
-    for words in (
+    for message in (
         "n2 is leaving 1 of 2 groups are done",
         "It still has a replica of s0.",
         "leaving, n4 takes its place",
@@ -149,7 +149,7 @@ def test_the_page_shows_members_waiting_nodes_and_the_progress_of_a_removal(clie
         "Remove n1",
         "Removed for good: n3.",
     ):
-        assert words in shown, words
+        assert message in shown, message
     assert "Remove n2" not in shown  # it is leaving already
     assert f'hx-get="{PAGE}live/"' in page.content.decode()
     part = text_of(client.get(f"{PAGE}live/"))
@@ -188,16 +188,16 @@ def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeC
     cluster.answers["status"] = changing()
     client.force_login(user("operators", is_staff=True))
     shown = text_of(client.get(f"{PAGE}1/leave/?successor="))
-    for words in ("n1 leaves the cluster for good", "Any node with room takes its place in 2 groups", "Remove n1"):
-        assert words in shown
+    for message in ("n1 leaves the cluster for good", "Any node with room takes its place in 2 groups", "Remove n1"):
+        assert message in shown
     shown = text_of(client.get(f"{PAGE}1/leave/?successor=2"))
-    for words in ("n2 takes its place", "n2 is not reached now", "Replace n1 with n2"):
-        assert words in shown
+    for message in ("n2 takes its place", "n2 is not reached now", "Replace n1 with n2"):
+        assert message in shown
     assert not Operation.objects.exists()
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "asked", "logged", "words"),
+    ("path", "body", "asked", "logged", "message"),
     [
         ("5/add/", {}, ("add_node", 5), "add-node n5", "n5 was added."),
         ("2/leave/", {}, ("remove_node", (2, False)), "remove-node n2",
@@ -208,13 +208,13 @@ def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeC
          "n2 leaves, n4 takes its place."),
     ],
 )  # fmt: skip
-def test_an_order_from_the_page_is_sent_confirmed_and_logged(
-    client: Any, cluster: FakeCluster, path: str, body: Any, asked: Any, logged: str, words: str
+def test_a_command_from_the_page_is_sent_confirmed_and_logged(
+    client: Any, cluster: FakeCluster, path: str, body: Any, asked: Any, logged: str, message: str
 ) -> None:
     client.force_login(user("operators", is_staff=True))
-    answer = client.post(PAGE + path, body, follow=True)
-    assert answer.redirect_chain == [(PAGE, 302)]
-    assert words in text_of(answer)
+    response = client.post(PAGE + path, body, follow=True)
+    assert response.redirect_chain == [(PAGE, 302)]
+    assert message in text_of(response)
     assert cluster.asked[0] == asked
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "admin", logged, "happened")
@@ -226,9 +226,9 @@ def test_a_refusal_and_a_silent_cluster_are_shown(client: Any, cluster: FakeClus
     assert "there are 2 nodes for 3 replicas" in text_of(client.post(f"{PAGE}2/leave/", follow=True))
     cluster.answers["status"] = Unavailable("no node answers")
     for path, status in ((PAGE, 503), (f"{PAGE}2/leave/", 503), (f"{PAGE}live/", 200)):
-        answer = client.get(path)
-        assert answer.status_code == status
-        assert "no node answers" in text_of(answer)
+        response = client.get(path)
+        assert response.status_code == status
+        assert "no node answers" in text_of(response)
 
 
 @pytest.mark.parametrize("path", ["9/leave/", "5/leave/", "3/leave/", "1/leave/?successor=9", "1/leave/?successor=n2"])

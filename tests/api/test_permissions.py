@@ -19,7 +19,7 @@ READING = ["cluster", "tables", "tables/accounts", "shards", f"transactions/{TXN
 
 
 @pytest.fixture
-def ask(client: Any) -> Any:
+def client_for(client: Any) -> Any:
     """Returns a factory that creates a user and gives a function to send (method, path, body) as that user."""
 
     def make(groups: list[str], permissions: list[str] = [], **fields: Any) -> Any:  # noqa: B006
@@ -42,8 +42,8 @@ def test_the_groups_are_made_by_the_migration() -> None:
     assert found == {"readers": {"read"}, "writers": {"read", "write"}, "operators": {"read", "operate"}}
 
 
-def test_a_user_without_a_group_is_refused_before_the_store_is_asked(ask: Any, cluster: FakeCluster) -> None:
-    send = ask([])
+def test_a_user_without_a_group_is_refused_before_the_store_is_asked(client_for: Any, cluster: FakeCluster) -> None:
+    send = client_for([])
     for path in READING:
         assert "readers" in check_problem(send("get", path), 403, "forbidden")["detail"]
     check_problem(send("post", "transactions", {"statements": [{"sql": "SELECT 1"}]}), 403, "forbidden")
@@ -54,21 +54,23 @@ def test_a_user_without_a_group_is_refused_before_the_store_is_asked(ask: Any, c
 @pytest.mark.parametrize(
     "who", [(["readers"],), (["writers"],), ([], ["read"]), ([], ["write", "read"])], ids=lambda who: str(who)
 )
-def test_the_read_permission_opens_every_read_endpoint(ask: Any, cluster: FakeCluster, who: Any) -> None:
-    send = ask(*who)
+def test_the_read_permission_opens_every_read_endpoint(client_for: Any, cluster: FakeCluster, who: Any) -> None:
+    send = client_for(*who)
     assert {send("get", path).status_code for path in READING} == {200}
 
 
 @pytest.mark.parametrize("stated", [{}, {"read_only": True}, {"read_only": False}, {"read_only": None}])
-def test_the_request_of_a_reader_is_always_read_only(ask: Any, cluster: FakeCluster, stated: dict[str, Any]) -> None:
-    send = ask(["readers"])
+def test_the_request_of_a_reader_is_always_read_only(
+    client_for: Any, cluster: FakeCluster, stated: dict[str, Any]
+) -> None:
+    send = client_for(["readers"])
     assert send("post", "transactions", {"statements": [{"sql": "SELECT 1"}], **stated}).status_code == 200
     (_, request) = cluster.asked[-1]
     assert request.read_only is True
 
 
-def test_a_write_by_a_reader_is_forbidden(ask: Any, cluster: FakeCluster) -> None:
-    send = ask(["readers"])
+def test_a_write_by_a_reader_is_forbidden(client_for: Any, cluster: FakeCluster) -> None:
+    send = client_for(["readers"])
     cluster.answers["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
     problem = check_problem(send("post", "transactions", {"statements": [{"sql": "DELETE FROM a"}]}), 403, "forbidden")
     assert (problem["sqlstate"], problem["outcome"]) == ("42501", "did_not_happen")
@@ -76,30 +78,30 @@ def test_a_write_by_a_reader_is_forbidden(ask: Any, cluster: FakeCluster) -> Non
     assert "writers" in problem["detail"]
 
 
-def test_a_reader_gets_other_errors_unchanged(ask: Any, cluster: FakeCluster) -> None:
-    send = ask(["readers"])
+def test_a_reader_gets_other_errors_unchanged(client_for: Any, cluster: FakeCluster) -> None:
+    send = client_for(["readers"])
     for error in (BadRequest("no such table", sqlstate="42P01"), NotSupported("DROP TABLE")):
         cluster.answers["submit"] = error
         check_problem(send("post", "transactions", {"statements": [{"sql": "x"}]}), 400, error.code)
 
 
-def test_a_reader_may_not_fence(ask: Any, cluster: FakeCluster) -> None:
-    check_problem(ask(["readers"])("post", f"transactions/{TXN}/fence", {}), 403, "forbidden")
+def test_a_reader_may_not_fence(client_for: Any, cluster: FakeCluster) -> None:
+    check_problem(client_for(["readers"])("post", f"transactions/{TXN}/fence", {}), 403, "forbidden")
     assert cluster.asked == []
 
 
 @pytest.mark.parametrize("who", [{"groups": ["writers"]}, {"groups": [], "is_superuser": True}], ids=str)
-def test_writers_and_superusers_may_write_and_fence(ask: Any, cluster: FakeCluster, who: Any) -> None:
-    send = ask(**who)
+def test_writers_and_superusers_may_write_and_fence(client_for: Any, cluster: FakeCluster, who: Any) -> None:
+    send = client_for(**who)
     assert send("post", "transactions", {"statements": [{"sql": "DELETE FROM a"}]}).status_code == 200
     assert cluster.asked[-1][1].read_only is None
     assert send("post", f"transactions/{TXN}/fence", {}).status_code == 200
 
 
-def test_a_writer_who_writes_in_a_read_only_request_gets_400(ask: Any, cluster: FakeCluster) -> None:
+def test_a_writer_who_writes_in_a_read_only_request_gets_400(client_for: Any, cluster: FakeCluster) -> None:
     cluster.answers["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
     body = {"statements": [{"sql": "DELETE FROM a"}], "read_only": True}
-    check_problem(ask(["writers"])("post", "transactions", body), 400, "bad_request")
+    check_problem(client_for(["writers"])("post", "transactions", body), 400, "bad_request")
 
 
 # -- ownership of transactions
@@ -109,55 +111,57 @@ BODIES: dict[str, dict[str, Any]] = {"statements": {"statements": [{"sql": "SELE
 
 
 def owned_by(user: User) -> str:
-    return ids.to_text(ids.mint(7 << 16, 1, 1, 1, "c1", b"abc", user.pk))
+    return ids.to_text(ids.new_txn_id(7 << 16, 1, 1, 1, "c1", b"abc", user.pk))
 
 
-@pytest.mark.parametrize("verb", ["statements", "commit", "rollback", "savepoints", "savepoints/a/rollback", "fence"])
-def test_the_nodes_receive_the_user_and_check_ownership(ask: Any, cluster: FakeCluster, verb: str) -> None:
-    send = ask(["writers"])
-    assert send("post", f"transactions/{TXN}/{verb}", BODIES.get(verb, {})).status_code == 200
+@pytest.mark.parametrize("action", ["statements", "commit", "rollback", "savepoints", "savepoints/a/rollback", "fence"])
+def test_the_nodes_receive_the_user_and_check_ownership(client_for: Any, cluster: FakeCluster, action: str) -> None:
+    send = client_for(["writers"])
+    assert send("post", f"transactions/{TXN}/{action}", BODIES.get(action, {})).status_code == 200
     assert cluster.users == [User.objects.get(username="bob").pk]
     cluster.answers |= dict.fromkeys(("fence", "run", "commit", "rollback", "savepoint", "rollback_to"), FOREIGN)
-    problem = check_problem(send("post", f"transactions/{TXN}/{verb}", BODIES.get(verb, {})), 403, "forbidden")
+    problem = check_problem(send("post", f"transactions/{TXN}/{action}", BODIES.get(action, {})), 403, "forbidden")
     assert problem["detail"] == str(FOREIGN)
 
 
-@pytest.mark.parametrize("verb", ENDS)
+@pytest.mark.parametrize("action", ENDS)
 def test_an_operator_ends_the_transaction_of_another_user_and_it_is_logged(
-    ask: Any, cluster: FakeCluster, verb: str
+    client_for: Any, cluster: FakeCluster, action: str
 ) -> None:
-    assert ask(["operators"])("post", f"transactions/{TXN}/{verb}", {}).status_code == 200
-    assert (cluster.users, [name for name, _ in cluster.asked]) == ([ids.owner_of(ids.from_text(TXN))], [verb])
+    assert client_for(["operators"])("post", f"transactions/{TXN}/{action}", {}).status_code == 200
+    assert (cluster.users, [name for name, _ in cluster.asked]) == ([ids.owner_of(ids.from_text(TXN))], [action])
     operation = Operation.objects.get()
     assert (operation.by, operation.via, operation.outcome) == ("bob", "REST", "happened")
 
 
-@pytest.mark.parametrize("verb", ENDS)
-def test_an_operator_ends_their_own_transaction_as_an_ordinary_user(ask: Any, cluster: FakeCluster, verb: str) -> None:
-    send = ask(["operators", "writers"])
+@pytest.mark.parametrize("action", ENDS)
+def test_an_operator_ends_their_own_transaction_as_an_ordinary_user(
+    client_for: Any, cluster: FakeCluster, action: str
+) -> None:
+    send = client_for(["operators", "writers"])
     bob = User.objects.get(username="bob")
-    assert send("post", f"transactions/{owned_by(bob)}/{verb}", {}).status_code == 200
+    assert send("post", f"transactions/{owned_by(bob)}/{action}", {}).status_code == 200
     assert (cluster.users, Operation.objects.count()) == ([bob.pk], 0)
 
 
-def test_an_operator_can_fence_only_their_own_keys(ask: Any, cluster: FakeCluster) -> None:
-    assert ask(["operators"])("post", f"transactions/{KEY}/fence", {}).status_code == 200
+def test_an_operator_can_fence_only_their_own_keys(client_for: Any, cluster: FakeCluster) -> None:
+    assert client_for(["operators"])("post", f"transactions/{KEY}/fence", {}).status_code == 200
     assert cluster.users == [User.objects.get(username="bob").pk]
 
 
-def test_an_operator_who_may_not_write_runs_nothing_in_a_transaction(ask: Any, cluster: FakeCluster) -> None:
-    send = ask(["operators"])
-    for verb in ("statements", "commit", "savepoints"):
-        check_problem(send("post", f"transactions/{TXN}/{verb}", {}), 403, "forbidden")
+def test_an_operator_who_may_not_write_runs_nothing_in_a_transaction(client_for: Any, cluster: FakeCluster) -> None:
+    send = client_for(["operators"])
+    for action in ("statements", "commit", "savepoints"):
+        check_problem(send("post", f"transactions/{TXN}/{action}", {}), 403, "forbidden")
     assert cluster.asked == []
 
 
-def test_a_reader_may_not_fence_by_ending_a_transaction(ask: Any, cluster: FakeCluster) -> None:
-    check_problem(ask(["readers"])("delete", f"transactions/{TXN}"), 403, "forbidden")
+def test_a_reader_may_not_fence_by_ending_a_transaction(client_for: Any, cluster: FakeCluster) -> None:
+    check_problem(client_for(["readers"])("delete", f"transactions/{TXN}"), 403, "forbidden")
     assert cluster.asked == []
 
 
-def test_a_reader_cannot_make_the_server_match_long_texts(ask: Any, cluster: FakeCluster) -> None:
-    send, long = ask(["readers"]), "a" * 1_001
+def test_a_reader_cannot_make_the_server_match_long_texts(client_for: Any, cluster: FakeCluster) -> None:
+    send, long = client_for(["readers"]), "a" * 1_001
     check_problem(send("post", "tokens", {"user": long}), 400, "bad_request")
     check_problem(send("post", "transactions", {"statements": [{"sql": "x"}], "as_of": long}), 400, "bad_request")

@@ -7,8 +7,8 @@ from urllib.request import build_opener
 
 import pytest
 
-from monitoring import brief_http
-from tests.support.receiver import receiving
+from tests.support.webhook import receiving
+from txstore import http_client
 from txstore.server.worker import probes
 
 pytestmark = pytest.mark.django_db
@@ -16,14 +16,14 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture(autouse=True)
 def secret(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(type(settings.HOME), "cluster_secret", lambda _: "secret")
+    monkeypatch.setattr(type(settings.DATA_DIR), "cluster_secret", lambda _: "secret")
 
 
 def test_the_token_does_not_go_to_an_outgoing_proxy(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     with receiving() as proxy, receiving() as server:
         monkeypatch.setenv("http_proxy", proxy.url)
         monkeypatch.setenv("no_proxy", "")
-        monkeypatch.setattr(brief_http, "_opener", build_opener())  # it reads the environment only once
+        monkeypatch.setattr(http_client, "_opener", build_opener())  # it reads the environment only once
         settings.SERVERS = [server.url]
         probes.probe_servers()
     assert (len(proxy.got), len(server.got)) == (0, 1)

@@ -9,7 +9,7 @@ from django.contrib.auth.models import User
 
 from txstore.server.pages import docs
 
-BEYOND = "9" * 30
+HUGE_NUMBER = "9" * 30
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def staff(client: Any) -> Any:
 @pytest.mark.parametrize(
     "address",
     [
-        f"/admin/auth/group/?id__in={BEYOND}",
+        f"/admin/auth/group/?id__in={HUGE_NUMBER}",
         "/admin/auth/user/?date_joined__year=-1",
         "/admin/auth/user/1/change/?_to_field=",
     ],
@@ -37,7 +37,7 @@ def test_a_server_fault_is_not_blamed_on_the_parameters(staff: Any, monkeypatch:
     def fail(*_: Any) -> None:
         raise ValueError("a fault")
 
-    monkeypatch.setattr(docs, "whole", fail)
+    monkeypatch.setattr(docs, "render_page", fail)
     assert staff.get("/docs/").status_code == 500
-    monkeypatch.setattr(docs, "whole", lambda *_: {}["nothing"])
+    monkeypatch.setattr(docs, "render_page", lambda *_: {}["nothing"])
     assert staff.get("/docs/?p=1").status_code == 500

@@ -7,54 +7,56 @@ from typing import Any
 import pytest
 from django.contrib.auth.models import Permission, User
 
-from monitoring.redaction import without_contents
-from monitoring.views import READ as READ_OF_THE_PAGES
-from tests.support.addresses import SAMPLES, addresses
+from monitoring.pages.redaction import redact
+from monitoring.pages.views import READ as READ_OF_THE_PAGES
 from tests.support.fake_admin import status
 from tests.support.fake_api import TXN, FakeCluster
+from tests.support.urls import SAMPLES, addresses
 from txstore.protocol import ids
 from txstore.protocol.requests import (
     ABORTED,
-    Decision,
-    Doubt,
-    Fate,
-    LocksOn,
+    DecisionInfo,
+    InDoubtParticipant,
     StatementText,
-    Step,
+    TableLockCount,
     Trace,
-    Transaction,
-    Transactions,
+    TraceStep,
+    TxnStatus,
+    TxnSummary,
+    TxnSummaryPage,
 )
-from txstore.protocol.workload import Locks, Running, Workload
+from txstore.protocol.workload import ActiveRequest, TxnLocks, Workload
 from txstore.server.models import READ
 
 SECRET = "471147"
-OTHER = ids.to_text(ids.mint(9 << 16, 2, 1, 2, "c1", b"abc"))
+OTHER = ids.to_text(ids.new_txn_id(9 << 16, 2, 1, 2, "c1", b"abc"))
 IN_DOUBT, LIST = "/admin/in-doubt/", "/admin/transactions/"
 
 
-def with_secret() -> Transaction:
+def with_secret() -> TxnSummary:
     """Returns a transaction with the secret in every field that a user's statement can reach."""
-    return Transaction(
+    return TxnSummary(
         TXN, 2, ABORTED, 1, 5_000, 2, ["s1", "s4"], [StatementText(f"UPDATE t SET x = {SECRET}", [SECRET])], 0, 0,
         "constraint", f"row ({SECRET}) is there already", OTHER, {"s4": 65_000},
-        [Doubt("s4", 2, 65_000, [LocksOn("t", "X", 2)], [OTHER], 4)],
-        Decision("c1", False, 0, f"row ({SECRET})", "3.n2", 41, [1], [1, 2, 3]),
+        [InDoubtParticipant("s4", 2, 65_000, [TableLockCount("t", "X", 2)], [OTHER], 4)],
+        DecisionInfo("c1", False, 0, f"row ({SECRET})", "3.n2", 41, [1], [1, 2, 3]),
     )  # fmt: skip
 
 
 @pytest.fixture
-def told(cluster: FakeCluster) -> FakeCluster:
+def secret_cluster(cluster: FakeCluster) -> FakeCluster:
     """Returns a cluster whose answers contain the secret."""
-    fate = Fate(TXN, ABORTED, "did_not_happen", 0, f"row ({SECRET})")
-    steps = [Step(5, 2, "s1", "turned down", {"cause": f"row ({SECRET})", "winner": OTHER})]
+    txn_status = TxnStatus(TXN, ABORTED, "did_not_happen", 0, f"row ({SECRET})")
+    steps = [TraceStep(5, 2, "s1", "turned down", {"cause": f"row ({SECRET})", "winner": OTHER})]
     cluster.answers |= {
         "status": status(),
-        "transactions": Transactions([with_secret()], f"7.{OTHER}", {1: 1}),
-        "trace": Trace(TXN, fate, with_secret(), steps),
-        "running": Workload([Running(TXN, 1, 1, "executing", 5, [SECRET])], [Locks(TXN, "s1", 1, [SECRET], OTHER)]),
-        "fate": fate,
-        "fence": fate,
+        "transactions": TxnSummaryPage([with_secret()], f"7.{OTHER}", {1: 1}),
+        "trace": Trace(TXN, txn_status, with_secret(), steps),
+        "running": Workload(
+            [ActiveRequest(TXN, 1, 1, "executing", 5, [SECRET])], [TxnLocks(TXN, "s1", 1, [SECRET], OTHER)]
+        ),
+        "txn_status": txn_status,
+        "fence": txn_status,
     }
     return cluster
 
@@ -72,7 +74,9 @@ def pages() -> list[str]:
     return [path for path in addresses({**SAMPLES, "id": TXN}) if path.startswith("/admin/")]
 
 
-def test_no_page_shows_statements_values_or_ids_to_staff_without_the_permission(client: Any, told: FakeCluster) -> None:
+def test_no_page_shows_statements_values_or_ids_to_staff_without_the_permission(
+    client: Any, secret_cluster: FakeCluster
+) -> None:
     asked = staff(client)
     assert {LIST, f"{LIST}live/", f"{LIST}{TXN}/", IN_DOUBT, f"{IN_DOUBT}live/"} <= set(pages())
     for path in pages():
@@ -80,25 +84,25 @@ def test_no_page_shows_statements_values_or_ids_to_staff_without_the_permission(
         assert [word for word in (SECRET, TXN, OTHER) if word in text] == [], path
 
 
-def test_staff_without_the_permission_still_sees_operational_details(client: Any, told: FakeCluster) -> None:
+def test_staff_without_the_permission_still_sees_operational_details(client: Any, secret_cluster: FakeCluster) -> None:
     asked = staff(client)
     text = asked.get(LIST).content.decode()
-    for words in ("in doubt", "5.0 ms", "s1, s4", "on n2, attempt 2", "constraint", "prepared: s4 for 65 s"):
-        assert words in text, words
+    for message in ("in doubt", "5.0 ms", "s1, s4", "on n2, attempt 2", "constraint", "prepared: s4 for 65 s"):
+        assert message in text, message
     assert "shown to users who may read the store" in text
     text = asked.get(IN_DOUBT).content.decode()
-    for words in ("A transaction", "s1, s4", "X on 2 keys of t", "4 transactions", "ballot 3.n2, slot 41"):
-        assert words in text, words
+    for message in ("A transaction", "s1, s4", "X on 2 keys of t", "4 transactions", "ballot 3.n2, slot 41"):
+        assert message in text, message
 
 
-def test_the_transaction_page_names_the_permission_that_it_needs(client: Any, told: FakeCluster) -> None:
-    answer = staff(client).get(f"{LIST}{TXN}/")
-    assert answer.status_code == 403
-    assert "the permission to read the store" in answer.content.decode()
-    assert told.asked == []
+def test_the_transaction_page_names_the_permission_that_it_needs(client: Any, secret_cluster: FakeCluster) -> None:
+    response = staff(client).get(f"{LIST}{TXN}/")
+    assert response.status_code == 403
+    assert "the permission to read the store" in response.content.decode()
+    assert secret_cluster.asked == []
 
 
-def test_the_read_permission_shows_everything(client: Any, told: FakeCluster) -> None:
+def test_the_read_permission_shows_everything(client: Any, secret_cluster: FakeCluster) -> None:
     asked = staff(client, "read")
     for path in (LIST, f"{LIST}live/", f"{LIST}{TXN}/", IN_DOUBT):
         text = asked.get(path).content.decode()
@@ -106,17 +110,17 @@ def test_the_read_permission_shows_everything(client: Any, told: FakeCluster) ->
         assert TXN in text, path
 
 
-def test_an_operator_sees_ids_to_resolve_but_no_values(client: Any, told: FakeCluster) -> None:
+def test_an_operator_sees_ids_to_resolve_but_no_values(client: Any, secret_cluster: FakeCluster) -> None:
     asked = staff(client, "operate")
     assert TXN in asked.get(IN_DOUBT).content.decode()
-    answer = asked.post(f"{IN_DOUBT}{TXN}/resolve/", follow=True)
-    assert f"{TXN} is aborted" in answer.content.decode()
-    assert SECRET not in answer.content.decode()
+    response = asked.post(f"{IN_DOUBT}{TXN}/resolve/", follow=True)
+    assert f"{TXN} is aborted" in response.content.decode()
+    assert SECRET not in response.content.decode()
     assert SECRET not in asked.get("/admin/txstore/operation/").content.decode()
 
 
 def test_a_redacted_transaction_contains_no_user_text() -> None:
-    (outline,) = without_contents(Transactions([with_secret()], f"7.{OTHER}")).transactions
+    (outline,) = redact(TxnSummaryPage([with_secret()], f"7.{OTHER}")).transactions
     assert not [word for word in (SECRET, TXN, OTHER) if word in repr(outline)]
 
 

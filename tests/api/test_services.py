@@ -15,14 +15,14 @@ TTL: dict[str, Any] = {"address": "here:1", "kind": "ttl", "path": "/", "ttl_s":
 
 
 def user(name: str, group: str) -> User:
-    made = User.objects.create(username=name)
-    made.groups.add(Group.objects.get(name=group))
-    return made
+    created = User.objects.create(username=name)
+    created.groups.add(Group.objects.get(name=group))
+    return created
 
 
 def test_an_instance_belongs_to_its_user_and_only_operators_order_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     alice, bob, olga = user("alice", "writers"), user("bob", "writers"), user("olga", "operators")
-    monkeypatch.setattr(registry, "MAX_OF_ONE_USER", 1)
+    monkeypatch.setattr(registry, "MAX_PER_USER", 1)
     registry.register(alice, "shop", "one", **TTL)
     with pytest.raises(Forbidden):
         registry.register(bob, "shop", "one", **{**TTL, "address": "elsewhere:1"})

@@ -82,8 +82,8 @@ def test_users_and_scopes_are_counted_separately(api: Any, client: Any, cluster:
 
 
 def test_a_scope_without_a_rate_is_not_counted(api: Any, clock: Clock) -> None:
-    made = [api.post("/api/v1/tokens", {}, content_type="application/json") for _ in range(10)]
-    assert {answer.status_code for answer in made} == {201}
+    created = [api.post("/api/v1/tokens", {}, content_type="application/json") for _ in range(10)]
+    assert {answer.status_code for answer in created} == {201}
 
 
 def test_a_cache_that_fails_limits_nobody(

@@ -12,7 +12,7 @@ from django.utils import timezone
 from knox.models import AuthToken
 
 from tests.api.problems import check_problem
-from txstore.server.api.auth import memory
+from txstore.server.api.auth import token_cache
 from txstore.server.api.endpoints import tokens
 
 PATH = "/api/v1/tokens"
@@ -34,19 +34,19 @@ def bob(client: Any) -> Any:
 def test_one_users_tokens_do_not_send_other_users_to_the_database(bob: Any, api: Any) -> None:
     api.get(PATH)
     bob("delete", bob("post", body={"lifetime_s": 60})["Location"])
-    assert memory.get(b"home") is not None
+    assert token_cache.get(b"file") is not None
 
 
 def test_a_token_is_made_used_shown_and_revoked(bob: Any, client: Any) -> None:
-    made = bob("post", body={"lifetime_s": 60})
-    assert made.status_code == 201
-    told = made.json()
-    token, id = told.pop("token"), told["id"]
-    assert made["Location"] == f"{PATH}/{id}"
+    created = bob("post", body={"lifetime_s": 60})
+    assert created.status_code == 201
+    reported = created.json()
+    token, id = reported.pop("token"), reported["id"]
+    assert created["Location"] == f"{PATH}/{id}"
     assert token.startswith(id)
-    assert bob("get", f"{PATH}/{id}").json() == told
-    assert told["user"] == "bob"
-    left = datetime.fromisoformat(told["expires_at"]) - datetime.now(UTC)
+    assert bob("get", f"{PATH}/{id}").json() == reported
+    assert reported["user"] == "bob"
+    left = datetime.fromisoformat(reported["expires_at"]) - datetime.now(UTC)
     assert timedelta(seconds=50) < left <= timedelta(seconds=60)
     assert client.get(PATH, HTTP_AUTHORIZATION=f"Bearer {token}").status_code == 200
     gone = bob("delete", f"{PATH}/{id}")
@@ -56,8 +56,8 @@ def test_a_token_is_made_used_shown_and_revoked(bob: Any, client: Any) -> None:
 
 
 def test_a_token_lasts_30_days_by_default(bob: Any) -> None:
-    made = bob("post").json()
-    left = datetime.fromisoformat(made["expires_at"]) - datetime.now(UTC)
+    created = bob("post").json()
+    left = datetime.fromisoformat(created["expires_at"]) - datetime.now(UTC)
     assert timedelta(days=29, hours=23) < left <= timedelta(days=30)
 
 

@@ -11,19 +11,19 @@ from txstore.errors import BadRequest, NotFound, Unavailable
 from txstore.protocol.requests import (
     ABORTED,
     COMMITTED,
-    Decision,
-    Doubt,
-    Fate,
-    LocksOn,
+    DecisionInfo,
+    InDoubtParticipant,
     StatementText,
-    Step,
+    TableLockCount,
     Trace,
-    Transaction,
-    Transactions,
+    TraceStep,
+    TxnStatus,
+    TxnSummary,
+    TxnSummaryPage,
 )
 
 PATH = "/api/v1/transactions"
-ONE = Transaction(
+ONE = TxnSummary(
     TXN,
     2,
     ABORTED,
@@ -37,17 +37,19 @@ ONE = Transaction(
     cause="was wounded",
     retried_as=TXN,
     in_doubt={"s4": 700},
-    doubts=[Doubt("s4", 2, 700, [LocksOn("accounts", "X", 2)], [TXN], 3)],
-    decision=Decision("c1", True, 5 << 16, "", "3.n2", 41, [1, 3], [1, 2, 3]),
+    doubts=[InDoubtParticipant("s4", 2, 700, [TableLockCount("accounts", "X", 2)], [TXN], 3)],
+    decision=DecisionInfo("c1", True, 5 << 16, "", "3.n2", 41, [1, 3], [1, 2, 3]),
 )
 
 
 def test_the_list_has_every_recorded_field_of_a_transaction(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = Transactions([ONE], "", {1: 1_700_000_000_000_000, 2: 1_600_000_000_000_000}, [3])
-    answer = api.get(PATH)
-    assert answer.status_code == 200
+    cluster.answers["transactions"] = TxnSummaryPage(
+        [ONE], "", {1: 1_700_000_000_000_000, 2: 1_600_000_000_000_000}, [3]
+    )
+    response = api.get(PATH)
+    assert response.status_code == 200
     assert cluster.asked == [("transactions", ("newest", 50, ""))]
-    assert answer.json() == {
+    assert response.json() == {
         "results": [
             {
                 "id": TXN,
@@ -93,7 +95,7 @@ def test_the_list_has_every_recorded_field_of_a_transaction(api: Any, cluster: F
 
 
 def test_the_link_to_the_next_page_works(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = Transactions([ONE], f"17.{TXN}", {1: 5}, [])
+    cluster.answers["transactions"] = TxnSummaryPage([ONE], f"17.{TXN}", {1: 5}, [])
     following = api.get(f"{PATH}?filter=aborted&limit=1").json()["next"]
     assert following == f"{PATH}?filter=aborted&limit=1&after=17.{TXN}"
     assert api.get(following).status_code == 200
@@ -102,8 +104,8 @@ def test_the_link_to_the_next_page_works(api: Any, cluster: FakeCluster) -> None
 
 @pytest.mark.parametrize("query", ["filter=fastest", "limit=0", "limit=201", "limit=x", "limit=", "page=2"])
 def test_an_invalid_query_is_refused_before_the_store_is_asked(api: Any, cluster: FakeCluster, query: str) -> None:
-    answer = api.get(f"{PATH}?{query}")
-    assert (answer.status_code, answer.json()["code"]) == (400, "bad_request")
+    response = api.get(f"{PATH}?{query}")
+    assert (response.status_code, response.json()["code"]) == (400, "bad_request")
     assert cluster.asked == []
 
 
@@ -113,18 +115,18 @@ def test_the_store_refuses_an_invalid_cursor(api: Any, cluster: FakeCluster) -> 
 
 
 def test_post_refuses_the_query_parameters_of_the_list(api: Any, cluster: FakeCluster) -> None:
-    answer = api.post(f"{PATH}?filter=slow", {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
-    assert (answer.status_code, cluster.asked) == (400, [])
+    response = api.post(f"{PATH}?filter=slow", {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
+    assert (response.status_code, cluster.asked) == (400, [])
 
 
-def test_a_trace_has_the_ordered_steps_the_fate_and_the_statements(api: Any, cluster: FakeCluster) -> None:
+def test_a_trace_has_the_ordered_steps_the_status_and_the_statements(api: Any, cluster: FakeCluster) -> None:
     steps = [
-        Step(1_700_000_000_000_001, 2, "", "begun", {"attempt": 1}),
-        Step(1_700_000_000_000_900, 1, "s1", "ended", {"commit_ts": 5 << 50}),
-        Step(1_700_000_000_001_000, 0, "billing", "committed"),
+        TraceStep(1_700_000_000_000_001, 2, "", "begun", {"attempt": 1}),
+        TraceStep(1_700_000_000_000_900, 1, "s1", "ended", {"commit_ts": 5 << 50}),
+        TraceStep(1_700_000_000_001_000, 0, "billing", "committed"),
     ]
-    fate = Fate(TXN, COMMITTED, "happened", 5 << 16)
-    cluster.answers["trace"] = Trace(TXN, fate, ONE, steps, {1: 1_600_000_000_000_000}, [2])
+    txn_status = TxnStatus(TXN, COMMITTED, "happened", 5 << 16)
+    cluster.answers["trace"] = Trace(TXN, txn_status, ONE, steps, {1: 1_600_000_000_000_000}, [2])
     body = api.get(f"{PATH}/{TXN}/trace").json()
     assert body["fate"] == {
         "id": TXN,
@@ -162,15 +164,15 @@ def test_a_trace_has_the_ordered_steps_the_fate_and_the_statements(api: Any, clu
     assert (body["known_since"], body["silent"]) == ("2020-09-13T12:26:40.000000Z", ["n2"])
 
 
-def test_a_trace_without_steps_still_has_the_fate_and_known_since(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["trace"] = Trace(TXN, Fate(TXN, "undecided", "unknown"), None, [], {1: 1_600_000_000_000_000})
-    answer = api.get(f"{PATH}/{TXN}/trace")
-    body = answer.json()
-    assert (answer.status_code, body["steps"], body["transaction"]) == (200, [], None)
+def test_a_trace_without_steps_still_has_the_status_and_known_since(api: Any, cluster: FakeCluster) -> None:
+    cluster.answers["trace"] = Trace(TXN, TxnStatus(TXN, "undecided", "unknown"), None, [], {1: 1_600_000_000_000_000})
+    response = api.get(f"{PATH}/{TXN}/trace")
+    body = response.json()
+    assert (response.status_code, body["steps"], body["transaction"]) == (200, [], None)
     assert (body["fate"]["state"], body["known_since"]) == ("undecided", "2020-09-13T12:26:40.000000Z")
 
 
-def test_the_fate_is_null_if_the_home_did_not_answer(api: Any, cluster: FakeCluster) -> None:
+def test_the_status_is_null_if_the_commit_group_did_not_answer(api: Any, cluster: FakeCluster) -> None:
     cluster.answers["trace"] = Trace(TXN, None, None, [], {1: 5})
     assert api.get(f"{PATH}/{TXN}/trace").json()["fate"] is None
 

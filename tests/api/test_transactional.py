@@ -13,19 +13,19 @@ from rest_framework.test import APIRequestFactory
 from rest_framework.views import APIView
 
 from txstore.errors import Conflict, ExpectationFailed, OutcomeUnknown, StoreError
-from txstore.transactional import current, on_commit, transactional
+from txstore.transactions import current_transaction, on_commit, transactional
 
 
-class Txn:
+class FakeTransaction:
     """Records each call. `fails` maps a call to the error that it raises."""
 
-    def __init__(self, said: list[str], fails: dict[str, StoreError]) -> None:
-        self._said, self._fails = said, fails
+    def __init__(self, calls: list[str], fails: dict[str, StoreError]) -> None:
+        self._calls, self._fails = calls, fails
 
-    def _do(self, words: str) -> None:
-        self._said.append(words)
-        if words in self._fails:
-            raise self._fails[words]
+    def _do(self, call: str) -> None:
+        self._calls.append(call)
+        if call in self._fails:
+            raise self._fails[call]
 
     def execute(self, sql: str) -> None:
         self._do(sql)
@@ -36,7 +36,7 @@ class Txn:
     def rollback_to(self, name: str) -> None:
         self._do(f"back to {name}")
 
-    def __enter__(self) -> Txn:
+    def __enter__(self) -> FakeTransaction:
         self._do("begin")
         return self
 
@@ -44,23 +44,23 @@ class Txn:
         self._do("commit" if kind is None else "rollback")
 
 
-class Store:
+class FakeClient:
     """A client whose `run` makes up to three attempts after conflicts."""
 
     def __init__(self) -> None:
-        self.said: list[str] = []
+        self.calls: list[str] = []
         self.fails: dict[str, StoreError] = {}
         self.timeouts: list[float | None] = []
 
-    def transaction(self, timeout: float | None = None, fence: Any = ()) -> Txn:
+    def transaction(self, timeout: float | None = None, fence: Any = ()) -> FakeTransaction:
         self.timeouts.append(timeout)
-        return Txn(self.said, self.fails)
+        return FakeTransaction(self.calls, self.fails)
 
     def run(self, function: Callable[[Any], Any], timeout: float | None = None, fence: Any = ()) -> Any:
         self.timeouts.append(timeout)
         for tries in range(3):
             try:
-                with Txn(self.said, self.fails) as txn:
+                with FakeTransaction(self.calls, self.fails) as txn:
                     return function(txn)
             except Conflict:
                 if tries == 2:
@@ -68,27 +68,27 @@ class Store:
         raise AssertionError("not reached")
 
 
-store = Store()
+store = FakeClient()
 
 
-def client() -> Store:
+def client() -> FakeClient:
     return store
 
 
 @pytest.fixture(autouse=True)
-def fresh(settings: Any) -> Store:
+def fresh(settings: Any) -> FakeClient:
     settings.STORE_CLIENT = f"{__name__}.client"
     store.__init__()  # type: ignore[misc]
     return store
 
 
 @transactional
-def inner(word: str, error: Exception | None = None) -> str:
-    current().execute(word)
-    on_commit(lambda: store.said.append(f"after {word}"))
+def inner(sql: str, error: Exception | None = None) -> str:
+    current_transaction().execute(sql)
+    on_commit(lambda: store.calls.append(f"after {sql}"))
     if error is not None:
         raise error
-    return word
+    return sql
 
 
 def test_every_commit_hook_runs_even_if_another_one_raises() -> None:
@@ -98,18 +98,18 @@ def test_every_commit_hook_runs_even_if_another_one_raises() -> None:
     @transactional
     def work(error: Exception) -> None:
         on_commit(lambda: fail(error))
-        on_commit(lambda: store.said.append("told"))
+        on_commit(lambda: store.calls.append("told"))
 
     with pytest.raises(ZeroDivisionError):
         work(ZeroDivisionError())
     with pytest.raises(RuntimeError, match="the transaction is committed"):
         work(Conflict("another one"))
-    assert store.said.count("told") == 2
+    assert store.calls.count("told") == 2
 
 
 def test_a_function_runs_in_a_transaction_and_returns_its_result() -> None:
     assert inner("work") == "work"
-    assert store.said == ["begin", "work", "commit", "after work"]
+    assert store.calls == ["begin", "work", "commit", "after work"]
     assert store.timeouts == [None]
 
 
@@ -120,7 +120,7 @@ def test_the_wrapper_keeps_the_name_and_module_of_its_function() -> None:
 def test_an_exception_rolls_back_and_skips_the_commit_hooks() -> None:
     with pytest.raises(ZeroDivisionError):
         inner("work", ZeroDivisionError())
-    assert store.said == ["begin", "work", "rollback"]
+    assert store.calls == ["begin", "work", "rollback"]
 
 
 def test_a_conflict_is_retried_and_the_commit_hooks_run_once() -> None:
@@ -133,7 +133,7 @@ def test_a_conflict_is_retried_and_the_commit_hooks_run_once() -> None:
             raise error
 
     work()
-    assert store.said == [
+    assert store.calls == [
         "begin",
         "save joined_1",
         "in",
@@ -149,7 +149,7 @@ def test_a_commit_with_an_unknown_outcome_is_not_retried() -> None:
     store.fails["commit"] = OutcomeUnknown("no answer", transaction="t1")
     with pytest.raises(OutcomeUnknown):
         inner("work")
-    assert store.said == ["begin", "work", "commit"]
+    assert store.calls == ["begin", "work", "commit"]
 
 
 def test_an_exception_in_an_inner_function_rolls_back_only_to_its_savepoint() -> None:
@@ -161,8 +161,8 @@ def test_an_exception_in_an_inner_function_rolls_back_only_to_its_savepoint() ->
         inner("third")
 
     outer()
-    first, second, third = (["save joined_1", word] for word in ("first", "second", "third"))
-    assert store.said == ["begin", *first, *second, "back to joined_1", *third, "commit", "after first", "after third"]
+    first, second, third = (["save joined_1", sql] for sql in ("first", "second", "third"))
+    assert store.calls == ["begin", *first, *second, "back to joined_1", *third, "commit", "after first", "after third"]
 
 
 def test_inner_functions_nest() -> None:
@@ -177,7 +177,7 @@ def test_inner_functions_nest() -> None:
 
     outer()
     deep = ["save joined_1", "save joined_2", "deep", "back to joined_2", "back to joined_1"]
-    assert store.said == ["begin", *deep, "commit"]
+    assert store.calls == ["begin", *deep, "commit"]
 
 
 def test_a_failed_rollback_to_a_savepoint_prevents_the_commit() -> None:
@@ -190,7 +190,7 @@ def test_a_failed_rollback_to_a_savepoint_prevents_the_commit() -> None:
 
     with pytest.raises(Conflict):
         outer()
-    assert store.said == ["begin", "save joined_1", "work", "back to joined_1", "rollback"] * 3
+    assert store.calls == ["begin", "save joined_1", "work", "back to joined_1", "rollback"] * 3
 
 
 def test_a_savepoint_that_is_refused_undoes_nothing_that_came_before() -> None:
@@ -202,39 +202,39 @@ def test_a_savepoint_that_is_refused_undoes_nothing_that_came_before() -> None:
             inner("second")
 
     outer()
-    assert store.said == ["begin", "save joined_1", "first", "save joined_1", "commit", "after first"]
+    assert store.calls == ["begin", "save joined_1", "first", "save joined_1", "commit", "after first"]
 
 
 def test_a_block_commits_rolls_back_and_joins() -> None:
     with transactional(timeout=2.0) as txn:
         txn.execute("a")
         with transactional() as same:
-            assert same is txn is current()
+            assert same is txn is current_transaction()
         inner("b")
-    assert store.said == ["begin", "a", "save joined_1", "save joined_1", "b", "commit", "after b"]
+    assert store.calls == ["begin", "a", "save joined_1", "save joined_1", "b", "commit", "after b"]
     assert store.timeouts == [2.0]
-    store.said.clear()
+    store.calls.clear()
     with pytest.raises(ValueError), transactional():
         raise ValueError
-    assert store.said == ["begin", "rollback"]
+    assert store.calls == ["begin", "rollback"]
 
 
 def test_a_block_is_reusable_and_reentrant() -> None:
     block = transactional()
     with block, block:
-        current().execute("inner")
+        current_transaction().execute("inner")
     with block:
-        current().execute("next")
-    assert store.said == ["begin", "save joined_1", "inner", "commit", "begin", "next", "commit"]
+        current_transaction().execute("next")
+    assert store.calls == ["begin", "save joined_1", "inner", "commit", "begin", "next", "commit"]
 
 
 def test_current_and_on_commit_raise_outside_a_transaction() -> None:
-    for ask in (current, lambda: on_commit(lambda: None)):
+    for ask in (current_transaction, lambda: on_commit(lambda: None)):
         with pytest.raises(RuntimeError, match="@transactional"):
             ask()
     inner("work")
     with pytest.raises(RuntimeError):
-        current()
+        current_transaction()
 
 
 def test_another_thread_has_a_transaction_of_its_own() -> None:
@@ -245,7 +245,7 @@ def test_another_thread_has_a_transaction_of_its_own() -> None:
         thread.join()
 
     outer()
-    assert store.said == ["begin", "begin", "elsewhere", "commit", "after elsewhere", "commit"]
+    assert store.calls == ["begin", "begin", "elsewhere", "commit", "after elsewhere", "commit"]
 
 
 def test_coroutines_and_generators_are_refused() -> None:
@@ -266,7 +266,7 @@ class View(APIView):
 
     @transactional
     def post(self, request: Request) -> Response:
-        current().execute("work")
+        current_transaction().execute("work")
         return Response({"done": True})
 
 

@@ -7,28 +7,28 @@ from typing import Any
 
 import pytest
 
-from tests.client.blocks import play_blocks
-from tests.client.environments import Awaited, Still, StillLoop, UntimedSocket
+from tests.client.adapters import run_with_client
+from tests.client.environments import BlockingAdapter, NoSleepAsyncio, NoSleepEnvironment, UntimedSocket
 from tests.client.fake_node import SECRET, FakeNode
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.client.surroundings import Address
-from txstore.client.threads import Threads
+from txstore.client.environment import Address
+from txstore.client.threads import BlockingEnvironment
 
 
-class StillThreads(Still, Threads):
+class NoSleepBlocking(NoSleepEnvironment, BlockingEnvironment):
     """Serves the blocking client."""
 
 
 @pytest.fixture(params=["blocking", "awaited"])
-def form(request: pytest.FixtureRequest) -> str:
+def client_kind(request: pytest.FixtureRequest) -> str:
     """Runs each client test with the blocking and with the async client."""
     return str(request.param)
 
 
 @pytest.fixture
-def surroundings(form: str) -> Still:
-    return (StillThreads if form == "blocking" else StillLoop)([])
+def env(client_kind: str) -> NoSleepEnvironment:
+    return (NoSleepBlocking if client_kind == "blocking" else NoSleepAsyncio)([])
 
 
 @pytest.fixture
@@ -46,38 +46,38 @@ def node() -> Iterator[Callable[..., FakeNode]]:
 
 
 @pytest.fixture
-def client(form: str, surroundings: Still) -> Iterator[Callable[..., Any]]:
+def client(client_kind: str, env: NoSleepEnvironment) -> Iterator[Callable[..., Any]]:
     """Returns a factory for clients. A client starts with the first node that it is given."""
-    clients: list[Cluster | Awaited] = []
+    clients: list[Cluster | BlockingAdapter] = []
 
-    def make(*nodes: FakeNode, **options: Any) -> Cluster | Awaited:
+    def make(*nodes: FakeNode, **options: Any) -> Cluster | BlockingAdapter:
         addresses = ",".join(f"{host}:{port}" for host, port in (each.address for each in nodes))
-        own = type(surroundings)(surroundings.sleeps)
-        options = {"timeout": 5.0, "connect_timeout": TIMEOUT_S, "secret": SECRET, "surroundings": own, **options}
-        if form == "blocking":
+        own = type(env)(env.sleeps)
+        options = {"timeout": 5.0, "connect_timeout": TIMEOUT_S, "secret": SECRET, "env": own, **options}
+        if client_kind == "blocking":
             clients.append(Cluster.connect(addresses, **options))
         else:
-            clients.append(Awaited(addresses, options))
+            clients.append(BlockingAdapter(addresses, options))
         return clients[-1]
 
     yield make
     for each in clients:
-        each.end() if isinstance(each, Awaited) else each.close()
+        each.end() if isinstance(each, BlockingAdapter) else each.close()
 
 
 @pytest.fixture
-def play(form: str, surroundings: Still) -> Callable[..., Any]:
-    """Returns a function of (nodes, scene) that runs an async scene with the current form of the client."""
-    return lambda nodes, scene: play_blocks(form, surroundings, nodes, scene)
+def run_scenario(client_kind: str, env: NoSleepEnvironment) -> Callable[..., Any]:
+    """Returns a function of (nodes, scenario) that runs an async scenario with the current form of the client."""
+    return lambda nodes, scenario: run_with_client(client_kind, env, nodes, scenario)
 
 
 @pytest.fixture
-def no_latency(surroundings: Still, monkeypatch: pytest.MonkeyPatch) -> None:
+def no_latency(env: NoSleepEnvironment, monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets time pass only in the client's pauses, so that no deadline falls within an attempt. Nodes must answer."""
-    real_dial = type(surroundings).dial
+    real_dial = type(env).dial
 
-    async def dial(self: Still, address: Address, seconds: float) -> UntimedSocket:
+    async def dial(self: NoSleepEnvironment, address: Address, seconds: float) -> UntimedSocket:
         return UntimedSocket(await real_dial(self, address, TIMEOUT_S))
 
-    monkeypatch.setattr(type(surroundings), "dial", dial)
-    monkeypatch.setattr(Still, "now", lambda self: sum(self.sleeps))
+    monkeypatch.setattr(type(env), "dial", dial)
+    monkeypatch.setattr(NoSleepEnvironment, "now", lambda self: sum(self.sleeps))

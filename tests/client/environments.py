@@ -10,11 +10,11 @@ from typing import Any
 
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import aio
-from txstore.client.aio.streams import Loop
-from txstore.client.surroundings import Socket, Surroundings
+from txstore.client.aio import AsyncioEnvironment
+from txstore.client.environment import ClientEnvironment, Socket
 
 
-class Still(Surroundings):
+class NoSleepEnvironment(ClientEnvironment):
     """Uses the real clock and no randomness. A sleep is recorded and advances the clock without waiting."""
 
     def __init__(self, sleeps: list[float]) -> None:
@@ -27,11 +27,11 @@ class Still(Surroundings):
     async def sleep(self, seconds: float) -> None:
         self.sleeps.append(seconds)
 
-    def chance(self) -> float:
+    def random(self) -> float:
         return 0.0
 
 
-class StillLoop(Still, Loop):
+class NoSleepAsyncio(NoSleepEnvironment, AsyncioEnvironment):
     """Serves the async client."""
 
 
@@ -41,24 +41,24 @@ class UntimedSocket:
     def __init__(self, socket: Socket) -> None:
         self._socket = socket
 
-    async def receive(self, seconds: float, least: int = 1) -> bytes:
+    async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
         return await self._socket.receive(TIMEOUT_S)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._socket, name)
 
 
-class Awaited:
+class BlockingAdapter:
     """Runs an async client on a loop in its own thread, and offers each method as a blocking call."""
 
     def __init__(self, addresses: str, options: dict[str, Any]) -> None:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
-        self.cluster = aio.Cluster.connect(addresses, **options)
+        self.cluster = aio.AsyncCluster.connect(addresses, **options)
 
-    def on_behalf_of(self, user: int) -> Awaited:
-        other = object.__new__(Awaited)
+    def on_behalf_of(self, user: int) -> BlockingAdapter:
+        other = object.__new__(BlockingAdapter)
         other._loop, other.cluster = self._loop, self.cluster.on_behalf_of(user)
         return other
 
@@ -69,7 +69,7 @@ class Awaited:
 
         return call
 
-    def __enter__(self) -> Awaited:
+    def __enter__(self) -> BlockingAdapter:
         return self
 
     def __exit__(self, *_: object) -> None:

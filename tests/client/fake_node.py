@@ -1,8 +1,8 @@
-"""A scripted node on a real socket. It can answer, die before or after `Named`, or fall silent.
+"""A scripted node on a real socket. It can answer, die before or after `AttemptStarted`, or fall silent.
 
-Each `Call` runs the next step of `script`, and the last step repeats. A step is a function of the connection (`Talk`)
-and the message. `Begin` and `Within` use the lists `begin` and `within` in the same way. `fate` answers `AskFate`, and
-`AskStatus` is always answered. `greet` replaces the handshake.
+Each `ExecuteRequest` runs the next step of `script`, and the last step repeats. A step is a function of the connection
+(`FakeConnection`) and the message. `BeginRequest` and `TxnRequest` use the lists `begin` and `txn_script` in the same
+way. `txn_status` answers `TxnLookupRequest`, and `StatusRequest` is always answered. `greet` replaces the handshake.
 """
 
 from __future__ import annotations
@@ -22,43 +22,43 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello, encode_refusal
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo, encode_refusal
 from txstore.protocol.messages import (
     COMMIT,
     RUN,
-    AskFate,
-    AskStatus,
-    AskTables,
-    AskTrace,
-    AskTransactions,
-    Begin,
-    Call,
-    Done,
-    Failed,
-    FateIs,
+    AnnotateRequest,
+    AnnotateResponse,
+    AttemptStarted,
+    BeginRequest,
+    BeginResponse,
+    ErrorResponse,
+    ExecuteRequest,
+    ExecuteResponse,
     FromClient,
-    KeepNotes,
-    Named,
-    NotesKept,
-    Opened,
-    Ran,
-    StatusIs,
-    TablesAre,
-    TraceIs,
-    TransactionsAre,
-    Within,
+    StatusRequest,
+    StatusResponse,
+    TablesRequest,
+    TablesResponse,
+    TraceRequest,
+    TraceResponse,
+    TransactionsRequest,
+    TransactionsResponse,
+    TxnLookupRequest,
+    TxnLookupResponse,
+    TxnRequest,
+    TxnResponse,
 )
 from txstore.protocol.requests import (
     COMMITTED,
-    Begun,
     Column,
-    Fate,
+    OpenTxnInfo,
     Reply,
     Result,
-    Table,
+    TableInfo,
     Trace,
-    Transactions,
+    TxnStatus,
+    TxnSummaryPage,
 )
 
 SECRET = b"the secret of this test"
@@ -66,10 +66,10 @@ SECRET = b"the secret of this test"
 
 def txn_id(counter: int, node: int = 1) -> str:
     """Returns the id of the attempt with this counter."""
-    return ids.to_text(ids.mint(1 << 20, node, 1, counter, "c1", b"abc"))
+    return ids.to_text(ids.new_txn_id(1 << 20, node, 1, counter, "c1", b"abc"))
 
 
-class Talk:
+class FakeConnection:
     """One connection, from the node's side."""
 
     def __init__(self, node: FakeNode, connection: socket.socket) -> None:
@@ -105,17 +105,17 @@ class Talk:
             with self._socket:
                 if self.node.greet is not None:
                     self.node.greet(self)
-                self._listen(self._shake_hands())
+                self._listen(self._run_handshake())
         except OSError:
             return
         finally:
             self.node.ended.append(self)
 
-    def _shake_hands(self) -> Splitter:
-        mine = Hello(FORMAT, NODE, self.node.number, b"", b"i", os.urandom(NONCE_BYTES))
-        handshake, splitter = Handshake({CLIENT: self.node.secret}, mine, False), Splitter(MAX_HANDSHAKE_BYTES)
+    def _run_handshake(self) -> FrameDecoder:
+        local_info = PeerInfo(FORMAT, NODE, self.node.number, b"", b"i", os.urandom(NONCE_BYTES))
+        handshake, decoder = Handshake({CLIENT: self.node.secret}, local_info, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
         while not handshake.is_done:
-            for body in splitter.feed(self.read()):
+            for body in decoder.feed(self.read()):
                 try:
                     answers = handshake.receive(body)
                 except StoreError as error:
@@ -123,12 +123,12 @@ class Talk:
                     raise ConnectionError from error
                 for answer in answers:
                     self.send_bytes(answer)
-        splitter.limit = MAX_CLIENT_BYTES
-        return splitter
+        decoder.limit = MAX_CLIENT_BYTES
+        return decoder
 
-    def _listen(self, splitter: Splitter) -> None:
+    def _listen(self, decoder: FrameDecoder) -> None:
         while True:
-            for body in splitter.feed(self.read()):
+            for body in decoder.feed(self.read()):
                 self.node.on_message(self, self.node.codec.decode(body))
 
     def read(self) -> bytes:
@@ -139,7 +139,7 @@ class Talk:
         return data
 
 
-Step = Callable[[Talk, Any], None]
+Handler = Callable[[FakeConnection, Any], None]
 
 
 class FakeNode:
@@ -148,22 +148,22 @@ class FakeNode:
     def __init__(
         self,
         number: int,
-        *script: Step,
-        fate: Any = None,
+        *script: Handler,
+        txn_status: Any = None,
         secret: bytes = SECRET,
-        greet: Callable[[Talk], None] | None = None,
+        greet: Callable[[FakeConnection], None] | None = None,
     ) -> None:
         self.number = number
         self.secret = secret
         self.script = list(script) or [answered]
-        self.begin: list[Step] = [opened]
-        self.within: list[Step] = [ran]
-        self.fate: Any = fate or committed_fate
+        self.begin: list[Handler] = [accepts_begin]
+        self.txn_script: list[Handler] = [runs_statements]
+        self.txn_status: Any = txn_status or committed_status
         self.greet = greet
         self.gateway = 0
         self.tables: list[str] = []
         self.received: list[Any] = []
-        self.ended: list[Talk] = []
+        self.ended: list[FakeConnection] = []
         self.on_status: Callable[[], object] = lambda: None
         self.codec: Codec[FromClient] = Codec(FromClient)
         self.running = threading.Event()
@@ -174,16 +174,16 @@ class FakeNode:
         threading.Thread(target=self._accept, daemon=True).start()
 
     @property
-    def calls(self) -> list[Call]:
-        return [message for message in self.received if isinstance(message, Call)]
+    def calls(self) -> list[ExecuteRequest]:
+        return [message for message in self.received if isinstance(message, ExecuteRequest)]
 
     @property
-    def asked(self) -> list[Within]:
-        return [message for message in self.received if isinstance(message, Within)]
+    def txn_requests(self) -> list[TxnRequest]:
+        return [message for message in self.received if isinstance(message, TxnRequest)]
 
     @property
-    def questions(self) -> list[AskFate]:
-        return [message for message in self.received if isinstance(message, AskFate)]
+    def lookups(self) -> list[TxnLookupRequest]:
+        return [message for message in self.received if isinstance(message, TxnLookupRequest)]
 
     @property
     def connections(self) -> int:
@@ -199,28 +199,28 @@ class FakeNode:
         """Waits until the condition holds."""
         eventually(lambda: condition(self))
 
-    def on_message(self, talk: Talk, message: Any) -> None:
+    def on_message(self, peer: FakeConnection, message: Any) -> None:
         self.received.append(message)
-        if isinstance(message, Call):
-            _next(self.script)(talk, message)
-        elif isinstance(message, Begin):
-            _next(self.begin)(talk, message)
-        elif isinstance(message, Within):
-            _next(self.within)(talk, message)
-        elif isinstance(message, AskFate):
-            self._answer_fate(talk, message)
-        elif isinstance(message, AskStatus):
+        if isinstance(message, ExecuteRequest):
+            _next(self.script)(peer, message)
+        elif isinstance(message, BeginRequest):
+            _next(self.begin)(peer, message)
+        elif isinstance(message, TxnRequest):
+            _next(self.txn_script)(peer, message)
+        elif isinstance(message, TxnLookupRequest):
+            self._on_lookup(peer, message)
+        elif isinstance(message, StatusRequest):
             self.on_status()
-            talk.send(StatusIs(message.number, {"node": self.number, "wide": message.wide}))
-        elif isinstance(message, AskTransactions):
-            page = Transactions([], f"{message.filter} {message.limit} {message.after}", {self.number: 5})
-            talk.send(TransactionsAre(message.number, page))
-        elif isinstance(message, AskTrace):
-            talk.send(TraceIs(message.number, Trace(message.id, None, None, [], {self.number: 5})))
-        elif isinstance(message, KeepNotes):
-            talk.send(NotesKept(message.number))
-        elif isinstance(message, AskTables):
-            talk.send(TablesAre(message.number, self._page(message)))
+            peer.send(StatusResponse(message.number, {"node": self.number, "wide": message.wide}))
+        elif isinstance(message, TransactionsRequest):
+            page = TxnSummaryPage([], f"{message.filter} {message.limit} {message.after}", {self.number: 5})
+            peer.send(TransactionsResponse(message.number, page))
+        elif isinstance(message, TraceRequest):
+            peer.send(TraceResponse(message.number, Trace(message.id, None, None, [], {self.number: 5})))
+        elif isinstance(message, AnnotateRequest):
+            peer.send(AnnotateResponse(message.number))
+        elif isinstance(message, TablesRequest):
+            peer.send(TablesResponse(message.number, self._page(message)))
 
     def drop_connections(self) -> None:
         """Resets all connections and keeps listening, like a node after a fast restart."""
@@ -238,17 +238,17 @@ class FakeNode:
         self._listener.close()
         self.drop_connections()
 
-    def _answer_fate(self, talk: Talk, question: AskFate) -> None:
-        fate = self.fate(question)
-        if isinstance(fate, StoreError):
-            talk.send(Failed(question.number, fate.info))
-        elif fate is not None:
-            talk.send(FateIs(question.number, fate))
+    def _on_lookup(self, peer: FakeConnection, lookup: TxnLookupRequest) -> None:
+        txn_status = self.txn_status(lookup)
+        if isinstance(txn_status, StoreError):
+            peer.send(ErrorResponse(lookup.number, txn_status.info))
+        elif txn_status is not None:
+            peer.send(TxnLookupResponse(lookup.number, txn_status))
 
-    def _page(self, asked: AskTables) -> list[Table]:
+    def _page(self, asked: TablesRequest) -> list[TableInfo]:
         """Returns the requested page of the tables named in `tables`."""
         names = [name for name in sorted(self.tables) if (name == asked.name if asked.name else name > asked.after)]
-        return [Table(name, 1, [], [], []) for name in names[: asked.most]]
+        return [TableInfo(name, 1, [], [], []) for name in names[: asked.limit]]
 
     def _accept(self) -> None:
         while True:
@@ -257,134 +257,137 @@ class FakeNode:
             except OSError:
                 return
             self._sockets.append(connection)
-            threading.Thread(target=Talk(self, connection).serve, daemon=True).start()
+            threading.Thread(target=FakeConnection(self, connection).serve, daemon=True).start()
 
 
-def _next(script: list[Step]) -> Step:
+def _next(script: list[Handler]) -> Handler:
     return script.pop(0) if len(script) > 1 else script[0]
 
 
-def hangs(talk: Talk) -> None:
+def hangs(peer: FakeConnection) -> None:
     """Sends no greeting, and reads until the node is killed or the client disconnects."""
-    while talk.read():
+    while peer.read():
         continue
 
 
-def half_a_hello(talk: Talk) -> None:
-    talk.send_raw(b"\0\0\0\x40\x97\x01")
-    hangs(talk)
+def half_a_hello(peer: FakeConnection) -> None:
+    peer.send_raw(b"\0\0\0\x40\x97\x01")
+    hangs(peer)
 
 
-def closes(talk: Talk) -> None:
-    talk.close()
+def closes(peer: FakeConnection) -> None:
+    peer.close()
 
 
-def trickles(talk: Talk) -> None:
+def trickles(peer: FakeConnection) -> None:
     """Sends a Hello byte by byte, more slowly than any client waits."""
-    talk.send_raw(b"\0\0\x03\xff")
+    peer.send_raw(b"\0\0\x03\xff")
     for _ in range(1_000):
-        talk.send_raw(b"\x97")
+        peer.send_raw(b"\x97")
         threading.Event().wait(0.05)
 
 
-def named(talk: Talk, call: Call) -> str:
+def send_attempt_id(peer: FakeConnection, call: ExecuteRequest) -> str:
     """Sends the attempt's id, whose counter is the call's number."""
     txn = txn_id(call.number)
-    talk.send(Named(call.number, txn))
+    peer.send(AttemptStarted(call.number, txn))
     return txn
 
 
-def answered(talk: Talk, call: Call) -> None:
-    """Sends `Named`, then `Done` with one row: the node's number and the first parameter, if any."""
-    txn = named(talk, call)
+def answered(peer: FakeConnection, call: ExecuteRequest) -> None:
+    """Sends `AttemptStarted`, then `ExecuteResponse` with one row: the node's number and the first parameter, if
+    any."""
+    txn = send_attempt_id(peer, call)
     params = call.request.statements[0].params
-    row = [talk.node.number, params[0] if isinstance(params, list) and params else None]
+    row = [peer.node.number, params[0] if isinstance(params, list) and params else None]
     result = Result([Column("node", "INT"), Column("param", "INT")], [row], 1)
     reply = Reply(txn, COMMITTED, 77, 1, ["s1"], [result] * len(call.request.statements))
-    talk.send(Done(call.number, reply, talk.node.gateway))
+    peer.send(ExecuteResponse(call.number, reply, peer.node.gateway))
 
 
-def opened(talk: Talk, begin: Begin) -> None:
-    talk.send(Opened(begin.number, Begun(txn_id(begin.number, talk.node.number), 30_000, 300_000)))
+def accepts_begin(peer: FakeConnection, begin: BeginRequest) -> None:
+    peer.send(BeginResponse(begin.number, OpenTxnInfo(txn_id(begin.number, peer.node.number), 30_000, 300_000)))
 
 
-def ran(talk: Talk, within: Within) -> None:
+def runs_statements(peer: FakeConnection, request: TxnRequest) -> None:
     """Answers each statement with one row: the node's number and the first parameter, if any."""
-    if within.verb == COMMIT:
-        talk.send(Done(within.number, Reply(within.id, COMMITTED, 77, 1, ["s1"], [])))
+    if request.verb == COMMIT:
+        peer.send(ExecuteResponse(request.number, Reply(request.id, COMMITTED, 77, 1, ["s1"], [])))
         return
-    rows = [[talk.node.number, *list(each.params)[:1]] for each in within.statements] if within.verb == RUN else []
-    talk.send(Ran(within.number, [Result([Column("node", "INT"), Column("param", "INT")], [row], 1) for row in rows]))
+    rows = [[peer.node.number, *list(each.params)[:1]] for each in request.statements] if request.verb == RUN else []
+    peer.send(
+        TxnResponse(request.number, [Result([Column("node", "INT"), Column("param", "INT")], [row], 1) for row in rows])
+    )
 
 
-def refused(error: StoreError) -> Step:
-    def step(talk: Talk, asked: Any) -> None:
-        talk.send(Failed(asked.number, error.info))
-
-    return step
-
-
-def failed(error: StoreError) -> Step:
-    def step(talk: Talk, call: Call) -> None:
-        named(talk, call)
-        talk.send(Failed(call.number, error.info))
+def refused(error: StoreError) -> Handler:
+    def step(peer: FakeConnection, asked: Any) -> None:
+        peer.send(ErrorResponse(asked.number, error.info))
 
     return step
 
 
-def lost_before_named(talk: Talk, call: Call) -> None:
-    talk.close()
+def failed(error: StoreError) -> Handler:
+    def step(peer: FakeConnection, call: ExecuteRequest) -> None:
+        send_attempt_id(peer, call)
+        peer.send(ErrorResponse(call.number, error.info))
+
+    return step
 
 
-def reset_before_named(talk: Talk, call: Call) -> None:
-    talk.reset()
+def closes_before_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    peer.close()
 
 
-def lost_within_named(talk: Talk, call: Call) -> None:
-    talk.send_half(Named(call.number, txn_id(call.number)))
-    talk.close()
+def resets_before_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    peer.reset()
 
 
-def garbage_before_named(talk: Talk, call: Call) -> None:
-    talk.send_bytes(b"\xc1")
+def closes_within_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    peer.send_half(AttemptStarted(call.number, txn_id(call.number)))
+    peer.close()
 
 
-def lost_after_named(talk: Talk, call: Call) -> None:
-    named(talk, call)
-    talk.close()
+def garbage_before_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    peer.send_bytes(b"\xc1")
 
 
-def silent(talk: Talk, call: Call) -> None:
+def closes_after_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    send_attempt_id(peer, call)
+    peer.close()
+
+
+def silent(peer: FakeConnection, call: ExecuteRequest) -> None:
     """Neither answers nor closes the connection."""
 
 
-def stopped(talk: Talk, call: Call) -> None:
+def stopped(peer: FakeConnection, call: ExecuteRequest) -> None:
     """Stops reading on all connections, like a stopped process."""
-    talk.node.running.clear()
+    peer.node.running.clear()
 
 
-def silent_after_named(talk: Talk, call: Call) -> None:
-    named(talk, call)
+def silent_after_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    send_attempt_id(peer, call)
 
 
-def half_done(talk: Talk, call: Call) -> None:
-    txn = named(talk, call)
-    talk.send_half(Done(call.number, Reply(txn, COMMITTED, 77, 1, ["s1"], [Result()])))
+def half_response(peer: FakeConnection, call: ExecuteRequest) -> None:
+    txn = send_attempt_id(peer, call)
+    peer.send_half(ExecuteResponse(call.number, Reply(txn, COMMITTED, 77, 1, ["s1"], [Result()])))
 
 
-def strays(talk: Talk, call: Call) -> None:
+def unrelated_responses(peer: FakeConnection, call: ExecuteRequest) -> None:
     """Keeps sending answers that match no request."""
     for number in range(100_000, 200_000):
-        talk.send(StatusIs(number, {}))
+        peer.send(StatusResponse(number, {}))
         threading.Event().wait(0.01)
 
 
-def committed_fate(question: AskFate) -> Fate:
-    return Fate(question.id, COMMITTED, "happened", 99)
+def committed_status(lookup: TxnLookupRequest) -> TxnStatus:
+    return TxnStatus(lookup.id, COMMITTED, "happened", 99)
 
 
-def aborted_fate(question: AskFate) -> Fate:
-    return Fate(question.id, "aborted", "did_not_happen", 0, "fenced")
+def aborted_status(lookup: TxnLookupRequest) -> TxnStatus:
+    return TxnStatus(lookup.id, "aborted", "did_not_happen", 0, "fenced")
 
 
 MakeNode = Callable[..., FakeNode]

@@ -14,37 +14,37 @@ from tests.client.fake_node import (
     SECRET,
     FakeNode,
     answered,
+    closes_after_id,
     failed,
     hangs,
-    lost_after_named,
     silent,
-    silent_after_named,
+    silent_after_id,
 )
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import aio
 from txstore.errors import Unavailable
 
 MakeNode = Callable[..., FakeNode]
-Play = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
+RunScenario = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def play(request: pytest.FixtureRequest) -> Play:
-    """Runs a scene on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
+def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
+    """Runs a scenario on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
 
-    def run(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
         unseen: list[dict[str, Any]] = []
         with asyncio.Runner(loop_factory=request.param) as runner:
             runner.get_loop().set_exception_handler(lambda _, context: unseen.append(context))
-            runner.run(asyncio.wait_for(scene(), 60))
+            runner.run(asyncio.wait_for(scenario(), 60))
         assert unseen == []
 
     return run
 
 
-def connect(*nodes: FakeNode, **options: Any) -> aio.Cluster:
+def connect(*nodes: FakeNode, **options: Any) -> aio.AsyncCluster:
     addresses = ",".join("{}:{}".format(*each.address) for each in nodes)
-    return aio.Cluster.connect(
+    return aio.AsyncCluster.connect(
         addresses, **{"secret": SECRET, "timeout": TIMEOUT_S, "connect_timeout": TIMEOUT_S, **options}
     )
 
@@ -53,8 +53,8 @@ async def until(node: FakeNode, condition: Callable[[FakeNode], bool]) -> None:
     await asyncio.to_thread(node.until, condition)
 
 
-def no_answer(question: object) -> None:
-    """Leaves the question about the fate unanswered."""
+def no_answer(lookup: object) -> None:
+    """Leaves the request about the status unanswered."""
 
 
 def has_calls(node: FakeNode) -> bool:
@@ -65,18 +65,20 @@ def has_calls(node: FakeNode) -> bool:
 STEPS: dict[str, tuple[dict[str, Any], list[Any], Callable[[FakeNode], bool]]] = {
     "greeting": ({"greet": hangs}, [], lambda node: node.connections > 0),
     "before the name": ({}, [silent], has_calls),
-    "after the name": ({}, [silent_after_named], has_calls),
-    "at the fence": ({"fate": no_answer}, [lost_after_named], lambda node: len(node.questions) > 0),
+    "after the name": ({}, [silent_after_id], has_calls),
+    "at the fence": ({"txn_status": no_answer}, [closes_after_id], lambda node: len(node.lookups) > 0),
     "between attempts": ({}, [failed(Unavailable("later"))], lambda node: len(node.calls) > 3),
 }
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_call_that_is_cancelled_ends_at_once_and_leaves_nothing_behind(node: MakeNode, play: Play, step: str) -> None:
+def test_a_call_that_is_cancelled_ends_at_once_and_leaves_nothing_behind(
+    node: MakeNode, run_scenario: RunScenario, step: str
+) -> None:
     options, script, has_come = STEPS[step]
     n1 = node(1, *script, **options)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1, max_connections=1, connect_timeout=30.0) as cluster:
             task = asyncio.create_task(cluster.execute("UPDATE"))
             await until(n1, has_come)
@@ -87,13 +89,13 @@ def test_a_call_that_is_cancelled_ends_at_once_and_leaves_nothing_behind(node: M
             n1.script, n1.greet = [answered], None
             assert (await cluster.execute("SELECT 1")).row_count == 1
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, play: Play) -> None:
+def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, run_scenario: RunScenario) -> None:
     n1, n2 = node(1, silent, answered), node(2)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1, n2) as cluster:
             for n1.script in ([silent], [answered]):
                 tasks = [asyncio.create_task(cluster.execute("SELECT 1")) for _ in range(2)]
@@ -104,13 +106,13 @@ def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, play:
             first = [(await cluster.execute("SELECT 1")).rows[0][0] for _ in range(6)]
             assert first.count(1) == 3
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_a_call_that_is_cancelled_in_the_queue_is_not_served(node: MakeNode, play: Play) -> None:
-    n1 = node(1, silent_after_named, answered)
+def test_a_call_that_is_cancelled_in_the_queue_is_not_served(node: MakeNode, run_scenario: RunScenario) -> None:
+    n1 = node(1, silent_after_id, answered)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1, max_connections=1) as cluster:
             first, second, third = (asyncio.create_task(cluster.execute("UPDATE")) for _ in range(3))
             await until(n1, has_calls)
@@ -121,13 +123,15 @@ def test_a_call_that_is_cancelled_in_the_queue_is_not_served(node: MakeNode, pla
             with pytest.raises(asyncio.CancelledError):
                 await second
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_a_call_that_is_cancelled_just_as_its_turn_comes_passes_it_on(node: MakeNode, play: Play) -> None:
-    n1 = node(1, silent_after_named, answered)
+def test_a_call_that_is_cancelled_just_as_its_turn_comes_passes_it_on(
+    node: MakeNode, run_scenario: RunScenario
+) -> None:
+    n1 = node(1, silent_after_id, answered)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1, max_connections=1) as cluster:
             first, second, third = (asyncio.create_task(cluster.execute("UPDATE")) for _ in range(3))
             await until(n1, has_calls)
@@ -136,13 +140,13 @@ def test_a_call_that_is_cancelled_just_as_its_turn_comes_passes_it_on(node: Make
             second.cancel()
             assert (await third).row_count == 1
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_a_time_limit_around_a_call_cancels_it(node: MakeNode, play: Play) -> None:
+def test_a_time_limit_around_a_call_cancels_it(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1, silent, answered)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1) as cluster:
             call = asyncio.create_task(cluster.execute("UPDATE"))
             await until(n1, has_calls)
@@ -151,64 +155,64 @@ def test_a_time_limit_around_a_call_cancels_it(node: MakeNode, play: Play) -> No
                     await call
             assert (await cluster.execute("UPDATE")).row_count == 1
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_a_connection_that_ended_while_the_loop_was_busy_is_not_used(node: MakeNode, play: Play) -> None:
+def test_a_connection_that_ended_while_the_loop_was_busy_is_not_used(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1) as cluster:
             await cluster.execute("UPDATE")
             n1.drop_connections()  # the loop does not run before the next call
             assert (await cluster.execute("UPDATE")).row_count == 1
 
-    play(scene)
-    assert n1.questions == []
+    run_scenario(scenario)
+    assert n1.lookups == []
 
 
-def test_many_tasks_share_few_connections(node: MakeNode, play: Play) -> None:
+def test_many_tasks_share_few_connections(node: MakeNode, run_scenario: RunScenario) -> None:
     n1, n2 = node(1), node(2)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1, n2, max_connections=2) as cluster:
             results = await asyncio.gather(*(cluster.execute("SELECT $1", [number]) for number in range(200)))
             assert [result.rows[0][1] for result in results] == list(range(200))
 
-    play(scene)
+    run_scenario(scenario)
     assert (n1.connections, n2.connections) == (2, 2)
 
 
-def test_large_requests_and_answers_are_transferred_in_pieces(node: MakeNode, play: Play) -> None:
+def test_large_requests_and_answers_are_transferred_in_pieces(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with connect(n1) as cluster:
             text = "x" * (4 << 20)
             assert (await cluster.execute("SELECT $1", [text])).rows[0][1] == text
 
-    play(scene)
+    run_scenario(scenario)
 
 
-def test_a_client_works_in_a_new_loop_after_its_loop_has_closed(node: MakeNode, play: Play) -> None:
+def test_a_client_works_in_a_new_loop_after_its_loop_has_closed(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1)
     cluster = connect(n1)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         assert (await cluster.execute("SELECT 1")).row_count == 1
 
-    play(scene)
-    play(scene)
+    run_scenario(scenario)
+    run_scenario(scenario)
     asyncio.run(cluster.close())
     gc.collect()  # a loop that is closed leaves its transports to the collector
     n1.until(lambda _: n1.open_connections == 0)
     assert n1.connections == 2
 
 
-def test_a_client_refuses_another_loop_while_its_loop_is_open(node: MakeNode, play: Play) -> None:
+def test_a_client_refuses_another_loop_while_its_loop_is_open(node: MakeNode, run_scenario: RunScenario) -> None:
     cluster = connect(node(1))
 
-    async def scene() -> None:
+    async def scenario() -> None:
         await cluster.execute("SELECT 1")
 
         def elsewhere() -> None:
@@ -217,4 +221,4 @@ def test_a_client_refuses_another_loop_while_its_loop_is_open(node: MakeNode, pl
 
         await asyncio.to_thread(elsewhere)
 
-    play(scene)
+    run_scenario(scenario)

@@ -7,22 +7,22 @@ from typing import Any
 
 import pytest
 
-from tests.client.environments import Still
+from tests.client.environments import NoSleepEnvironment
 from tests.client.fake_node import (
+    FakeConnection,
     MakeClient,
     MakeNode,
-    Talk,
-    aborted_fate,
+    aborted_status,
     answered,
+    closes_after_id,
+    closes_before_id,
+    closes_within_id,
     failed,
-    garbage_before_named,
-    lost_after_named,
-    lost_before_named,
-    lost_within_named,
-    named,
-    reset_before_named,
+    garbage_before_id,
+    resets_before_id,
+    send_attempt_id,
     silent,
-    silent_after_named,
+    silent_after_id,
     stopped,
     txn_id,
 )
@@ -41,13 +41,13 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol.frames import MAX_CLIENT_BYTES
-from txstore.protocol.messages import AskFate, Call, Done, StatusIs
-from txstore.protocol.requests import EXPIRED, Fate, Request, Statement
+from txstore.protocol.messages import ExecuteRequest, ExecuteResponse, StatusResponse, TxnLookupRequest
+from txstore.protocol.requests import EXPIRED, Request, Statement, TxnStatus
 
 SELECT = Request([Statement("SELECT 1")], 5_000, True)
 
 
-def no_quorum(question: AskFate) -> StoreError:
+def no_quorum(lookup: TxnLookupRequest) -> StoreError:
     return Unavailable("no quorum")
 
 
@@ -57,7 +57,7 @@ def test_a_statement_gives_its_result(node: MakeNode, client: MakeClient) -> Non
     assert (result.rows, result.row_count) == ([[1, 5]], 1)
     (call,) = n1.calls
     assert call.request.statements == [Statement("UPDATE a SET b = $1", [5], 1)]
-    assert (call.named, call.age, call.request.read_only) == (True, "", None)
+    assert (call.single_attempt, call.priority, call.request.read_only) == (True, "", None)
 
 
 def test_several_statements_are_one_call(node: MakeNode, client: MakeClient) -> None:
@@ -96,11 +96,11 @@ def test_threads_get_their_own_answers(node: MakeNode, client: MakeClient) -> No
         assert list(answers) == list(range(160))
 
 
-def test_a_dead_node_is_skipped(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
+def test_a_dead_node_is_skipped(node: MakeNode, client: MakeClient, env: NoSleepEnvironment) -> None:
     n1, n2 = node(1), node(2)
     n1.kill()
     assert client(n1, n2).execute("SELECT 1").rows[0][0] == 2
-    assert surroundings.sleeps == []
+    assert env.sleeps == []
 
 
 def test_the_client_reconnects_to_a_restarted_node(node: MakeNode, client: MakeClient) -> None:
@@ -109,7 +109,7 @@ def test_the_client_reconnects_to_a_restarted_node(node: MakeNode, client: MakeC
     cluster.execute("SELECT 1")
     n1.drop_connections()
     assert cluster.execute("SELECT 2").rows == [[1, None]]
-    assert n1.questions == []
+    assert n1.lookups == []
 
 
 @pytest.mark.alone
@@ -126,34 +126,34 @@ def test_no_call_is_sent_to_a_node_that_stopped_while_idle(
 
 
 def test_a_call_lost_before_it_began_is_retried_on_another_node(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, lost_before_named), node(2)
+    n1, n2 = node(1, closes_before_id), node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert reply.results[0].rows[0][0] == 2
-    assert n2.questions == []
+    assert n2.lookups == []
 
 
-@pytest.mark.parametrize("step", [reset_before_named, lost_within_named, garbage_before_named])
-def test_a_loss_before_the_name_proves_nothing_unless_the_stream_ended_cleanly(
+@pytest.mark.parametrize("step", [resets_before_id, closes_within_id, garbage_before_id])
+def test_a_loss_before_the_attempt_id_proves_nothing_unless_the_stream_ended_cleanly(
     node: MakeNode, client: MakeClient, step: Any
 ) -> None:
     n1, n2 = node(1, step), node(2)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.transaction == ""
-    assert (n2.calls, n2.questions) == ([], [])
+    assert (n2.calls, n2.lookups) == ([], [])
 
 
-def test_a_lost_commit_reply_is_resolved_by_its_fate(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, lost_after_named), node(2)
+def test_a_lost_commit_reply_is_resolved_by_its_status(node: MakeNode, client: MakeClient) -> None:
+    n1, n2 = node(1, closes_after_id), node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert (reply.id, reply.state, reply.commit_ts) == (txn_id(n1.calls[0].number), "committed", 99)
     assert (reply.results, reply.results_lost) == ([], True)
-    assert [(each.id, each.fence) for each in n2.questions] == [(reply.id, True)]
+    assert [(each.id, each.fence) for each in n2.lookups] == [(reply.id, True)]
     assert n2.calls == []
 
 
 def test_execute_raises_results_lost_after_a_lost_commit_reply(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, lost_after_named), node(2)
+    n1, n2 = node(1, closes_after_id), node(2)
     with pytest.raises(ResultsLost) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.outcome == "happened"
@@ -161,22 +161,24 @@ def test_execute_raises_results_lost_after_a_lost_commit_reply(node: MakeNode, c
 
 
 def test_a_lost_attempt_that_was_aborted_is_retried(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, lost_after_named), node(2, fate=aborted_fate)
+    n1, n2 = node(1, closes_after_id), node(2, txn_status=aborted_status)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert (reply.attempts, reply.results_lost) == (2, False)
-    assert n2.calls[0].age == ""  # the time in an id may be older than the request
+    assert n2.calls[0].priority == ""  # the time in an id may be older than the request
 
 
-def test_a_fence_is_retried_until_the_home_answers(node: MakeNode, client: MakeClient) -> None:
-    answers = [Unavailable("no leader"), Unavailable("no leader"), Fate(txn_id(1), "committed", "happened", 5)]
-    n1, n2 = node(1, lost_after_named), node(2, fate=lambda _: answers.pop(0))
-    n1.fate = n2.fate
+def test_a_fence_is_retried_until_the_commit_group_answers(node: MakeNode, client: MakeClient) -> None:
+    answers = [Unavailable("no leader"), Unavailable("no leader"), TxnStatus(txn_id(1), "committed", "happened", 5)]
+    n1, n2 = node(1, closes_after_id), node(2, txn_status=lambda _: answers.pop(0))
+    n1.txn_status = n2.txn_status
     assert client(n1, n2).submit(Request([Statement("UPDATE")], 5_000)).commit_ts == 5
 
 
-@pytest.mark.parametrize("fate", [no_quorum, lambda question: Fate(question.id, EXPIRED, "unknown")])
-def test_an_outcome_is_unknown_only_if_the_fate_is_unknown(node: MakeNode, client: MakeClient, fate: Any) -> None:
-    n1, n2 = node(1, lost_after_named, fate=fate), node(2, fate=fate)
+@pytest.mark.parametrize("txn_status", [no_quorum, lambda lookup: TxnStatus(lookup.id, EXPIRED, "unknown")])
+def test_an_outcome_is_unknown_only_if_the_status_is_unknown(
+    node: MakeNode, client: MakeClient, txn_status: Any
+) -> None:
+    n1, n2 = node(1, closes_after_id, txn_status=txn_status), node(2, txn_status=txn_status)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.transaction == txn_id(n1.calls[0].number)
@@ -189,16 +191,16 @@ def test_the_client_resolves_an_outcome_that_the_gateway_does_not_know(node: Mak
 
 
 @pytest.mark.alone
-def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_naming_it(
+def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_sending_its_id(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(submission, "RESERVE_S", 4.8)
     monkeypatch.setattr(submission, "RESERVE_SHARE", 1.0)
-    n1, n2 = node(1, silent_after_named), node(2, fate=aborted_fate)
+    n1, n2 = node(1, silent_after_id), node(2, txn_status=aborted_status)
     with pytest.raises(Unavailable) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.outcome == "did_not_happen"
-    assert [each.fence for each in n2.questions] == [True]
+    assert [each.fence for each in n2.lookups] == [True]
 
 
 @pytest.mark.alone
@@ -214,20 +216,20 @@ def test_a_node_that_says_nothing_at_all_leaves_the_outcome_unknown(node: MakeNo
 def test_a_read_does_not_wait_for_a_silent_node(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchange, "SILENCE_S", 0.05)
+    monkeypatch.setattr(exchange, "PROBE_INTERVAL_S", 0.05)
     n1, n2 = node(1, stopped), node(2)
     assert client(n1, n2).submit(SELECT).results[0].rows[0][0] == 2
 
 
-@pytest.mark.parametrize("step", [lost_before_named, reset_before_named, lost_after_named])
-def test_a_lost_read_is_repeated_without_asking_for_its_fate(node: MakeNode, client: MakeClient, step: Any) -> None:
+@pytest.mark.parametrize("step", [closes_before_id, resets_before_id, closes_after_id])
+def test_a_lost_read_is_repeated_without_asking_for_its_status(node: MakeNode, client: MakeClient, step: Any) -> None:
     n1, n2 = node(1, step), node(2)
     assert client(n1, n2).submit(SELECT).results[0].rows[0][0] == 2
-    assert n2.questions == []
+    assert n2.lookups == []
 
 
 def test_a_request_of_plain_selects_is_read_only_by_default(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, reset_before_named), node(2)
+    n1, n2 = node(1, resets_before_id), node(2)
     cluster = client(n1, n2)
     assert cluster.execute("Select 1").rows[0][0] == 2
     cluster.submit(Request([Statement("SELECT 1"), Statement("DELETE")], 5_000))
@@ -236,13 +238,15 @@ def test_a_request_of_plain_selects_is_read_only_by_default(node: MakeNode, clie
     assert [call.request.read_only for call in n2.calls] == [True, None, False, None]
 
 
-def test_a_conflict_is_retried_with_the_age_it_names(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
+def test_a_conflict_is_retried_with_the_priority_it_names(
+    node: MakeNode, client: MakeClient, env: NoSleepEnvironment
+) -> None:
     n1 = node(1, failed(Conflict("wounded", detail={"age": "00ff"})), failed(Conflict("wounded")), answered)
     reply = client(n1).execute_many([("UPDATE", [])])
-    assert [call.age for call in n1.calls] == ["", "00ff", "00ff"]
+    assert [call.priority for call in n1.calls] == ["", "00ff", "00ff"]
     assert reply.attempts == 3
-    assert len(surroundings.sleeps) == 2
-    assert surroundings.sleeps[1] == 2 * surroundings.sleeps[0]
+    assert len(env.sleeps) == 2
+    assert env.sleeps[1] == 2 * env.sleeps[0]
 
 
 def test_each_attempt_is_given_less_time(node: MakeNode, client: MakeClient) -> None:
@@ -254,11 +258,11 @@ def test_each_attempt_is_given_less_time(node: MakeNode, client: MakeClient) -> 
     assert times[-1] < times[0]
 
 
-WAITED = Conflict("its time was up", conflict=ConflictInfo(cause="timed_out", waited_ms=5_000))
+LOCK_TIMEOUT = Conflict("its time was up", conflict=ConflictInfo(cause="timed_out", waited_ms=5_000))
 
 
 @pytest.mark.parametrize(
-    "error", [ConstraintViolation("twice"), TransactionAborted("fenced"), BadRequest("no"), WAITED]
+    "error", [ConstraintViolation("twice"), TransactionAborted("fenced"), BadRequest("no"), LOCK_TIMEOUT]
 )
 def test_an_error_that_a_retry_cannot_fix_is_raised_at_once(
     node: MakeNode, client: MakeClient, error: StoreError
@@ -291,28 +295,28 @@ def test_a_call_fails_as_unavailable_when_all_nodes_are_dead(node: MakeNode, cli
         cluster.status()
 
 
-def test_a_wrong_secret_fails_at_once(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
+def test_a_wrong_secret_fails_at_once(node: MakeNode, client: MakeClient, env: NoSleepEnvironment) -> None:
     with pytest.raises(AuthenticationFailed):
         client(node(1), secret=b"another").execute("SELECT 1")
-    assert surroundings.sleeps == []
+    assert env.sleeps == []
 
 
 def test_answers_to_other_requests_are_ignored(node: MakeNode, client: MakeClient) -> None:
-    def stray(talk: Talk, call: Call) -> None:
-        talk.send(StatusIs(call.number - 1, {}))
-        answered(talk, call)
+    def stray(peer: FakeConnection, call: ExecuteRequest) -> None:
+        peer.send(StatusResponse(call.number - 1, {}))
+        answered(peer, call)
 
     assert client(node(1, stray)).execute("SELECT 1").rows == [[1, None]]
 
 
 def test_an_answer_of_the_wrong_type_counts_as_lost(node: MakeNode, client: MakeClient) -> None:
-    def confused(talk: Talk, call: Call) -> None:
-        named(talk, call)
-        talk.send(StatusIs(call.number, {}))
+    def confused(peer: FakeConnection, call: ExecuteRequest) -> None:
+        send_attempt_id(peer, call)
+        peer.send(StatusResponse(call.number, {}))
 
-    def garbage(talk: Talk, call: Call) -> None:
-        named(talk, call)
-        talk.send_bytes(b"\xc1")
+    def garbage(peer: FakeConnection, call: ExecuteRequest) -> None:
+        send_attempt_id(peer, call)
+        peer.send_bytes(b"\xc1")
 
     for step in (confused, garbage):
         assert client(node(1, step), node(2)).submit(Request([Statement("UPDATE")], 5_000)).results_lost
@@ -360,10 +364,10 @@ def test_malformed_addresses_are_refused(addresses: str) -> None:
         Cluster.connect(addresses, secret="s")
 
 
-def test_done_is_accepted_without_a_preceding_named(node: MakeNode, client: MakeClient) -> None:
-    def unnamed(talk: Talk, call: Call) -> None:
+def test_a_response_is_accepted_without_a_preceding_attempt_id(node: MakeNode, client: MakeClient) -> None:
+    def unnamed(peer: FakeConnection, call: ExecuteRequest) -> None:
         from txstore.protocol.requests import Reply, Result
 
-        talk.send(Done(call.number, Reply(txn_id(1), "committed", 1, 1, [], [Result()])))
+        peer.send(ExecuteResponse(call.number, Reply(txn_id(1), "committed", 1, 1, [], [Result()])))
 
     assert client(node(1, unnamed)).execute("SELECT 1").row_count == 0

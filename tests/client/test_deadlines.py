@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.client.fake_node import SECRET, txn_id
-from tests.client.virtual import CALLS, DIALS, FATES, HANDSHAKES, Plan, VirtualSurroundings, World
-from txstore.client.calls import Calls
-from txstore.client.pool import Limits, Pool
+from tests.client.virtual import CALLS, DIALS, HANDSHAKES, LOOKUPS, ClusterModel, FaultPlan, VirtualEnvironment
+from txstore.client.base import BaseCluster
+from txstore.client.pool import ConnectionPool, PoolLimits
 from txstore.client.threads import run
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
 from txstore.protocol.credentials import CLIENT, Credential
@@ -23,122 +23,126 @@ KEY = "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
 READ = [Statement("SELECT 1")]
 
 plans = st.builds(
-    Plan,
-    dial=st.sampled_from((*["well"] * 4, *DIALS)),
-    handshake=st.sampled_from((*["well"] * 8, *HANDSHAKES)),
+    FaultPlan,
+    dial=st.sampled_from((*["healthy"] * 4, *DIALS)),
+    handshake=st.sampled_from((*["healthy"] * 8, *HANDSHAKES)),
     call=st.sampled_from(CALLS),
-    fate=st.sampled_from(("well", *FATES)),
+    txn_status=st.sampled_from(("healthy", *LOOKUPS)),
     delay=st.sampled_from((0.0, 0.0, 0.001, 0.2, 1.1, 30.0)),
     commits=st.booleans(),
 )
-casts = st.lists(st.lists(plans, min_size=1, max_size=3), min_size=1, max_size=3)
+cluster_plans = st.lists(st.lists(plans, min_size=1, max_size=3), min_size=1, max_size=3)
 timeouts = st.sampled_from((0.001, 0.05, 0.4, 1.0, 5.0, 10.0))
 
 
-class Scene:
+class Scenario:
     """A client of virtual nodes."""
 
-    def __init__(self, cast: list[list[Plan]], timeout: float) -> None:
-        self.world = World()
+    def __init__(self, cast: list[list[FaultPlan]], timeout: float) -> None:
+        self.model = ClusterModel()
         self.timeout = timeout
-        self.surroundings = VirtualSurroundings(self.world, dict(enumerate([list(plans) for plans in cast], 1)))
-        addresses = [("n", node) for node in self.surroundings.plans]
-        self.calls = Calls(Pool(addresses, Credential.given(CLIENT, SECRET), self.surroundings, Limits()), timeout)
+        self.env = VirtualEnvironment(self.model, dict(enumerate([list(plans) for plans in cast], 1)))
+        addresses = [("n", node) for node in self.env.plans]
+        self.calls = BaseCluster(
+            ConnectionPool(addresses, Credential.given(CLIENT, SECRET), self.env, PoolLimits()), timeout
+        )
 
     def ask(self, call: Any) -> Any:
         """Returns the call's result or its StoreError, and asserts that it ended within the timeout."""
-        begun = self.world.now
+        started = self.model.now
         try:
             return run(call)
         except StoreError as error:
             return error
         finally:
-            assert self.world.now - begun <= self.timeout + 1e-6
+            assert self.model.now - started <= self.timeout + 1e-6
 
     def submit(self, statements: list[Statement], key: str = "") -> Any:
         return self.ask(self.calls.submit(Request(statements, round(self.timeout * 1000), key=key)))
 
     def all_released(self) -> bool:
         """Returns whether every connection permit was released."""
-        return self.calls._pool._admission._in_use == [0] * len(self.surroundings.plans)
+        return self.calls._pool._slots._in_use == [0] * len(self.env.plans)
 
 
 @settings(max_examples=1_000, deadline=None)
-@given(casts, timeouts, st.sampled_from(("", KEY)))
-def test_a_write_ends_in_time_and_reports_its_true_outcome(cast: list[list[Plan]], timeout: float, key: str) -> None:
-    scene = Scene(cast, timeout)
-    told = scene.submit(WRITE, key)
-    committed = scene.world.committed()
+@given(cluster_plans, timeouts, st.sampled_from(("", KEY)))
+def test_a_write_ends_in_time_and_reports_its_true_outcome(
+    cast: list[list[FaultPlan]], timeout: float, key: str
+) -> None:
+    scenario = Scenario(cast, timeout)
+    outcome = scenario.submit(WRITE, key)
+    committed = scenario.model.committed()
     assert len(committed) <= 1, "the write committed twice"
-    if not isinstance(told, StoreError):
-        assert committed == [told.id]
-    elif told.info.outcome == DID_NOT_HAPPEN:
+    if not isinstance(outcome, StoreError):
+        assert committed == [outcome.id]
+    elif outcome.info.outcome == DID_NOT_HAPPEN:
         assert committed == []
-    elif told.info.outcome == HAPPENED:
-        assert committed == [told.info.transaction]
+    elif outcome.info.outcome == HAPPENED:
+        assert committed == [outcome.info.transaction]
     else:
-        assert told.info.outcome == UNKNOWN
-    assert scene.all_released()
+        assert outcome.info.outcome == UNKNOWN
+    assert scenario.all_released()
 
 
 @settings(max_examples=300, deadline=None)
-@given(casts, timeouts)
-def test_a_read_ends_in_time_and_is_never_unknown(cast: list[list[Plan]], timeout: float) -> None:
-    scene = Scene(cast, timeout)
-    told = scene.submit(READ)
-    assert not isinstance(told, StoreError) or told.info.outcome == DID_NOT_HAPPEN
-    assert scene.all_released()
+@given(cluster_plans, timeouts)
+def test_a_read_ends_in_time_and_is_never_unknown(cast: list[list[FaultPlan]], timeout: float) -> None:
+    scenario = Scenario(cast, timeout)
+    outcome = scenario.submit(READ)
+    assert not isinstance(outcome, StoreError) or outcome.info.outcome == DID_NOT_HAPPEN
+    assert scenario.all_released()
 
 
 @settings(max_examples=300, deadline=None)
-@given(casts, timeouts, st.booleans())
-def test_fate_fence_and_status_end_in_time(cast: list[list[Plan]], timeout: float, fence: bool) -> None:
-    scene = Scene(cast, timeout)
-    scene.ask(scene.calls.fence(txn_id(1)) if fence else scene.calls.fate(txn_id(1)))
-    scene.ask(scene.calls.status())
-    assert scene.all_released()
+@given(cluster_plans, timeouts, st.booleans())
+def test_lookup_fence_and_status_end_in_time(cast: list[list[FaultPlan]], timeout: float, fence: bool) -> None:
+    scenario = Scenario(cast, timeout)
+    scenario.ask(scenario.calls.fence(txn_id(1)) if fence else scenario.calls.txn_status(txn_id(1)))
+    scenario.ask(scenario.calls.status())
+    assert scenario.all_released()
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.lists(plans, min_size=1, max_size=3), min_size=2, max_size=2))
-def test_one_healthy_node_suffices_for_a_read_unless_another_keeps_it_waiting(cast: list[list[Plan]]) -> None:
+def test_one_healthy_node_suffices_for_a_read_unless_another_keeps_it_waiting(cast: list[list[FaultPlan]]) -> None:
     """The client assumes that a node is still working as long as it keeps sending."""
     keeps_waiting = ("trickles", "strays", "named, trickles", "named, strays")
     for plan in (plan for plans in cast for plan in plans):
         plan.handshake = "hangs" if plan.handshake in keeps_waiting else plan.handshake
         plan.call = "silent" if plan.call in keeps_waiting else plan.call
-    scene = Scene([*cast, [Plan()]], 10.0)
-    assert not isinstance(scene.submit(READ), StoreError)
+    scenario = Scenario([*cast, [FaultPlan()]], 10.0)
+    assert not isinstance(scenario.submit(READ), StoreError)
 
 
 @pytest.mark.parametrize(("call", "longest_s"), [("named, silent", 2.5), ("takes nothing", 5.0), ("silent", 0.0)])
 def test_a_stopped_node_is_abandoned_long_before_the_timeout(call: str, longest_s: float) -> None:
     """A named transaction is fenced and retried on another node. A query is simply retried there."""
-    scene = Scene([[Plan()], [Plan(call=call, commits=False)]], 10.0)
+    scenario = Scenario([[FaultPlan()], [FaultPlan(call=call, commits=False)]], 10.0)
     if longest_s:
-        assert scene.submit(WRITE).state == "committed"
-        assert scene.world.now - 100.0 < longest_s
-    scene = Scene([[Plan()], [Plan(call=call)]], 10.0)
-    assert scene.submit(READ).state == "committed"
-    assert scene.world.now - 100.0 < 5.0
+        assert scenario.submit(WRITE).state == "committed"
+        assert scenario.model.now - 100.0 < longest_s
+    scenario = Scenario([[FaultPlan()], [FaultPlan(call=call)]], 10.0)
+    assert scenario.submit(READ).state == "committed"
+    assert scenario.model.now - 100.0 < 5.0
 
 
-@pytest.mark.parametrize("step", [field.name for field in fields(Plan) if field.type == "str"])
+@pytest.mark.parametrize("step", [field.name for field in fields(FaultPlan) if field.type == "str"])
 def test_the_client_survives_every_recoverable_fault(step: str) -> None:
     """A write succeeds with one healthy and one faulty node.
 
     Without a key, the outcome is unknown only where no client could know it. With a key, the write fails only if the
     faulty node keeps sending and so seems to be working.
     """
-    for does in {"dial": DIALS, "handshake": HANDSHAKES, "call": CALLS, "fate": FATES}[step]:
-        broken = Plan(**{step: does})  # type: ignore[arg-type]
-        scene = Scene([[Plan()], [broken]], 10.0)  # the client tries the second node first
-        told = scene.submit(WRITE)
-        keyed = Scene([[Plan()], [broken]], 10.0).submit(WRITE, KEY)
-        assert isinstance(keyed, StoreError) == ((step, does) == ("call", "strays")), (does, keyed)
+    for behavior in {"dial": DIALS, "handshake": HANDSHAKES, "call": CALLS, "txn_status": LOOKUPS}[step]:
+        broken = FaultPlan(**{step: behavior})  # type: ignore[arg-type]
+        scenario = Scenario([[FaultPlan()], [broken]], 10.0)  # the client tries the second node first
+        outcome = scenario.submit(WRITE)
+        keyed = Scenario([[FaultPlan()], [broken]], 10.0).submit(WRITE, KEY)
+        assert isinstance(keyed, StoreError) == ((step, behavior) == ("call", "strays")), (behavior, keyed)
         is_hopeless = step == "call" and (
-            does.startswith(("silent", "resets", "half name", "garbage", "strays")) and "named" not in does
+            behavior.startswith(("silent", "resets", "half name", "garbage", "strays")) and "named" not in behavior
         )
-        assert isinstance(told, StoreError) == is_hopeless, (does, told)
+        assert isinstance(outcome, StoreError) == is_hopeless, (behavior, outcome)
         if is_hopeless:
-            assert told.info.outcome == UNKNOWN
+            assert outcome.info.outcome == UNKNOWN

@@ -12,12 +12,12 @@ import atexit, socket, threading
 
 is_exiting = threading.Event()
 atexit.register(lambda: (is_exiting.set(), daemon.join()))  # this runs after the client's handler
-from txstore.client.threads import Threads, run
+from txstore.client.threads import BlockingEnvironment, run
 
 def dial():
     is_exiting.wait()
     with socket.create_server(("127.0.0.1", 0)) as server:
-        run(Threads().dial(("localhost", server.getsockname()[1]), 120)).close()
+        run(BlockingEnvironment().dial(("localhost", server.getsockname()[1]), 120)).close()
     print("connected")
 
 daemon = threading.Thread(target=dial, daemon=True)

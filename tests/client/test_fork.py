@@ -17,19 +17,13 @@ ROOT = Path(__file__).resolve().parents[2]
 # Counts the sockets of this process that are connected to the node.
 SOCKETS = """
 import asyncio, os, socket, sys, threading
+import psutil
 from txstore.client import Cluster, aio
 
 host, _, port = sys.argv[1].rpartition(":")
 
 def sockets():
-    found = 0
-    for descriptor in os.listdir("/proc/self/fd"):
-        try:
-            with socket.socket(fileno=os.dup(int(descriptor))) as each:
-                found += each.getpeername() == (host, int(port))
-        except OSError:
-            continue
-    return found
+    return sum(each.raddr == (host, int(port)) for each in psutil.Process().net_connections("tcp"))
 
 options = {"secret": os.environ["SECRET"], "timeout": 60}
 """
@@ -57,7 +51,7 @@ async def child(cluster):
     print("child", before, (await cluster.execute("SELECT $1", [7])).rows[0][1], sockets(), flush=True)
 
 async def parent():
-    cluster = aio.Cluster.connect(sys.argv[1], **options)
+    cluster = aio.AsyncCluster.connect(sys.argv[1], **options)
     await cluster.execute("SELECT 1")
     task = asyncio.create_task(cluster.execute("UPDATE"))
     await asyncio.to_thread(input)
@@ -86,6 +80,6 @@ def test_a_forked_child_shares_no_connection_and_both_processes_keep_working(
     pipe = subprocess.PIPE
     with subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
         n1.until(lambda _: len(n1.calls) == 2)
-        said, complaints = process.communicate("\n", timeout=60)
-    assert said.split("\n")[:2] == ["child 0 7 1", "parent 2 8"], complaints
+        output, errors = process.communicate("\n", timeout=60)
+    assert output.split("\n")[:2] == ["child 0 7 1", "parent 2 8"], errors
     assert n1.connections == 3

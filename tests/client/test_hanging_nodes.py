@@ -11,21 +11,21 @@ from typing import Any
 
 import pytest
 
-from tests.client.environments import Awaited
+from tests.client.environments import BlockingAdapter
 from tests.client.fake_node import (
     SECRET,
     FakeNode,
     closes,
+    closes_within_id,
     half_a_hello,
-    half_done,
+    half_response,
     hangs,
-    lost_within_named,
     silent,
-    silent_after_named,
+    silent_after_id,
     stopped,
-    strays,
     trickles,
     txn_id,
+    unrelated_responses,
 )
 from txstore.client import Cluster, aio
 from txstore.errors import StoreError
@@ -33,44 +33,44 @@ from txstore.protocol.requests import Request, Statement
 
 TIMEOUT_S, GRACE_S = 0.5, 1.0  # the grace allows for a busy machine; test_deadlines.py has none
 GREETINGS: list[Any] = [hangs, half_a_hello, closes, trickles]
-STEPS: list[Any] = [silent, stopped, silent_after_named, half_done, lost_within_named, strays]
+STEPS: list[Any] = [silent, stopped, silent_after_id, half_response, closes_within_id, unrelated_responses]
 
 
-def no_answer(question: object) -> None:
-    """Leaves the question about the fate unanswered."""
+def no_answer(lookup: object) -> None:
+    """Leaves the request about the status unanswered."""
 
 
 @pytest.fixture
-def connect(form: str) -> Iterator[Callable[[str], Any]]:
+def connect(client_kind: str) -> Iterator[Callable[[str], Any]]:
     """Returns a factory for clients that use the real clock."""
     clients: list[Any] = []
 
     def make(addresses: str) -> Any:
         options = {"secret": SECRET, "timeout": TIMEOUT_S}
-        blocking = form == "blocking"
-        clients.append(Cluster.connect(addresses, **options) if blocking else Awaited(addresses, options))
+        blocking = client_kind == "blocking"
+        clients.append(Cluster.connect(addresses, **options) if blocking else BlockingAdapter(addresses, options))
         return clients[-1]
 
     yield make
     for each in clients:
-        each.end() if isinstance(each, Awaited) else each.close()
+        each.end() if isinstance(each, BlockingAdapter) else each.close()
 
 
-def must_be_over_in_time(cluster: Any) -> None:
+def assert_calls_end_in_time(cluster: Any) -> None:
     """Makes every kind of call concurrently, and asserts that each fails in time."""
 
     def take(call: Callable[[], Any]) -> float:
-        begun = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(StoreError):
             call()
-        return time.monotonic() - begun
+        return time.monotonic() - started
 
     request = Request([Statement("UPDATE")], round(TIMEOUT_S * 1000))
     calls: list[Callable[[], Any]] = [
         lambda: cluster.submit(request),
         lambda: cluster.execute("UPDATE $1", ["x" * (3 << 20)]),
         lambda: cluster.query("SELECT 1"),
-        lambda: cluster.fate(txn_id(1)),
+        lambda: cluster.txn_status(txn_id(1)),
         lambda: cluster.fence(txn_id(1)),
     ]
     with ThreadPoolExecutor(len(calls)) as threads:
@@ -87,7 +87,7 @@ def addresses_of(*nodes: FakeNode) -> str:
 def test_calls_end_in_time_if_no_node_greets(
     node: Callable[..., FakeNode], connect: Callable[[str], Any], greet: Any
 ) -> None:
-    must_be_over_in_time(connect(addresses_of(node(1, greet=greet), node(2, greet=greet))))
+    assert_calls_end_in_time(connect(addresses_of(node(1, greet=greet), node(2, greet=greet))))
 
 
 @pytest.mark.alone
@@ -95,7 +95,9 @@ def test_calls_end_in_time_if_no_node_greets(
 def test_calls_end_in_time_if_no_node_answers(
     node: Callable[..., FakeNode], connect: Callable[[str], Any], step: Any
 ) -> None:
-    must_be_over_in_time(connect(addresses_of(node(1, step, fate=no_answer), node(2, step, fate=no_answer))))
+    assert_calls_end_in_time(
+        connect(addresses_of(node(1, step, txn_status=no_answer), node(2, step, txn_status=no_answer)))
+    )
 
 
 @pytest.mark.alone
@@ -107,7 +109,7 @@ def test_calls_end_in_time_if_connecting_hangs(connect: Callable[[str], Any]) ->
             for each in waiting:
                 each.setblocking(False)
                 each.connect_ex(full.getsockname())
-            must_be_over_in_time(connect("{}:{}".format(*full.getsockname())))
+            assert_calls_end_in_time(connect("{}:{}".format(*full.getsockname())))
         finally:
             for each in waiting:
                 each.close()
@@ -128,7 +130,7 @@ def test_calls_end_in_time_if_name_resolution_hangs(
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
     try:
-        must_be_over_in_time(connect("slow.example:7101"))
+        assert_calls_end_in_time(connect("slow.example:7101"))
     finally:
         released.set()
 
@@ -137,4 +139,4 @@ def test_both_clients_have_the_same_methods() -> None:
     def names(cls: type) -> set[str]:
         return {name for name in dir(cls) if not name.startswith("_")}
 
-    assert names(Cluster) == names(aio.Cluster)
+    assert names(Cluster) == names(aio.AsyncCluster)

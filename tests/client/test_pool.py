@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.client.environments import Still
-from tests.client.fake_node import SECRET, FakeNode, Talk, answered, hangs, silent, stopped
+from tests.client.environments import NoSleepEnvironment
+from tests.client.fake_node import SECRET, FakeConnection, FakeNode, answered, hangs, silent, stopped
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 
@@ -23,13 +23,13 @@ class Gate:
     """A step that holds calls in `waiting` and answers them once it is opened."""
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[Talk, Any]] = []
+        self.waiting: list[tuple[FakeConnection, Any]] = []
         self._is_open = threading.Event()
 
-    def __call__(self, talk: Talk, call: Any) -> None:
-        self.waiting.append((talk, call))
+    def __call__(self, peer: FakeConnection, call: Any) -> None:
+        self.waiting.append((peer, call))
         self._is_open.wait(30)
-        answered(talk, call)
+        answered(peer, call)
 
     def open(self) -> None:
         self._is_open.set()
@@ -75,20 +75,20 @@ def test_a_call_that_gets_no_connection_in_time_did_not_happen(
 def test_a_call_that_waits_is_served_when_the_one_before_it_fails(
     node: MakeNode, client: MakeClient, threads: Any
 ) -> None:
-    reached, go_on = threading.Event(), threading.Event()
+    reached, resume = threading.Event(), threading.Event()
 
-    def lost(talk: Talk, call: Any) -> None:
+    def lost(peer: FakeConnection, call: Any) -> None:
         reached.set()
-        go_on.wait(30)
-        talk.close()
+        resume.wait(30)
+        peer.close()
 
     n1 = node(1, lost, answered)
     cluster = client(n1, max_connections=1, timeout=30.0)
     first = threads.submit(cluster.execute, "UPDATE")
     assert reached.wait(30)
     second = threads.submit(cluster.execute, "UPDATE")
-    n1.until(lambda _: len(pool_of(cluster)._admission._queue) == 1)
-    go_on.set()
+    n1.until(lambda _: len(pool_of(cluster)._slots._queue) == 1)
+    resume.set()
     assert (first.result().row_count, second.result().row_count) == (1, 1)
 
 
@@ -96,7 +96,7 @@ def test_calls_are_served_in_order_of_arrival(node: MakeNode, client: MakeClient
     gate = Gate()
     n1 = node(1, gate)
     cluster = client(n1, max_connections=1, timeout=30.0)
-    queue = pool_of(cluster)._admission._queue
+    queue = pool_of(cluster)._slots._queue
     calls = []
     for number in range(6):
         calls += [threads.submit(cluster.execute, "SELECT $1", [number])]
@@ -113,7 +113,7 @@ def test_closing_a_client_refuses_waiting_calls_and_lets_running_calls_finish(
     n1 = node(1, gate)
     cluster = client(n1, max_connections=1, timeout=30.0)
     first, second = call_all(threads, cluster, 2)
-    n1.until(lambda _: len(gate.waiting) == 1 and len(pool_of(cluster)._admission._queue) == 1)
+    n1.until(lambda _: len(gate.waiting) == 1 and len(pool_of(cluster)._slots._queue) == 1)
     cluster.close()
     gate.open()
     ends = [call.exception(30) for call in (first, second)]
@@ -122,7 +122,7 @@ def test_closing_a_client_refuses_waiting_calls_and_lets_running_calls_finish(
 
 
 def test_a_connection_that_was_idle_for_too_long_is_closed(
-    node: MakeNode, client: MakeClient, surroundings: Still, threads: Any
+    node: MakeNode, client: MakeClient, env: NoSleepEnvironment, threads: Any
 ) -> None:
     gate = Gate()
     n1 = node(1, gate)
@@ -131,10 +131,10 @@ def test_a_connection_that_was_idle_for_too_long_is_closed(
     n1.until(lambda _: len(gate.waiting) == 5)
     gate.open()
     assert [call.result().row_count for call in calls] == [1] * 5
-    surroundings.sleeps.append(5_800.0)
+    env.sleeps.append(5_800.0)
     cluster.execute("SELECT 1")
     assert n1.open_connections == 5
-    surroundings.sleeps.append(3_000.0)
+    env.sleeps.append(3_000.0)
     cluster.execute("SELECT 1")
     n1.until(lambda _: n1.open_connections == 1)
     assert n1.connections == 5
@@ -155,7 +155,7 @@ def test_connections_are_replaced_when_the_credential_changes(
 
 
 @pytest.mark.alone
-def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClient, surroundings: Still) -> None:
+def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClient, env: NoSleepEnvironment) -> None:
     n1, n2 = node(1, greet=hangs), node(2)
     cluster = client(n1, n2, connect_timeout=0.1)
 
@@ -166,10 +166,10 @@ def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClie
         return n1.connections - before
 
     assert tries(10) == 1
-    surroundings.sleeps.append(1.1)
+    env.sleeps.append(1.1)
     assert tries(10) == 1
     n1.greet = None
-    surroundings.sleeps.append(1.1)
+    env.sleeps.append(1.1)
     assert cluster.execute("SELECT 1").rows[0][0] == 1
     assert {cluster.execute("SELECT 1").rows[0][0] for _ in range(4)} == {1, 2}
 
@@ -178,7 +178,7 @@ def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClie
 def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distrusted(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("txstore.client.exchange.SILENCE_S", 0.1)
+    monkeypatch.setattr("txstore.client.exchange.PROBE_INTERVAL_S", 0.1)
     n1, n2 = node(1, stopped), node(2)
     cluster = client(n1, n2, timeout=30.0, connect_timeout=0.2)
     assert cluster.query("SELECT 1")[0][0] == 2
@@ -192,14 +192,14 @@ def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A connection that still owes an answer is not reused."""
-    monkeypatch.setattr("txstore.client.exchange.SILENCE_S", 0.05)
+    monkeypatch.setattr("txstore.client.exchange.PROBE_INTERVAL_S", 0.05)
     pings = threading.Semaphore(0)
 
-    def late(talk: Talk, call: Any) -> None:
+    def late(peer: FakeConnection, call: Any) -> None:
         def answer() -> None:
             for _ in range(4):
                 assert pings.acquire(timeout=30)
-            answered(talk, call)
+            answered(peer, call)
 
         threading.Thread(target=answer, daemon=True).start()
 
@@ -258,4 +258,4 @@ def test_an_invalid_timeout_is_refused_before_anything_is_sent(node: MakeNode, c
 
 
 def pool_of(cluster: Any) -> Any:
-    return (cluster._calls if isinstance(cluster, Cluster) else cluster.cluster)._pool
+    return (cluster._base if isinstance(cluster, Cluster) else cluster.cluster)._pool

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from txstore.client.bulk import formats, records
-from txstore.client.bulk.layout import Layout
+from txstore.client.bulk.layout import TableLayout
 from txstore.errors import NotSupported, StoreError
 
-LAYOUT = Layout("t", [["t", name, name, "text", "text", False, False, None, None, None] for name in "ab"])
+LAYOUT = TableLayout("t", [["t", name, name, "text", "text", False, False, None, None, None] for name in "ab"])
 TEXTS = st.text('",\r\n\\. x\ufeff\u2028', max_size=5)
 
 

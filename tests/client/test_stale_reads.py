@@ -18,13 +18,13 @@ MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
 
 
-@pytest.mark.parametrize("age", [2, 2.0, timedelta(seconds=2)])
+@pytest.mark.parametrize("staleness", [2, 2.0, timedelta(seconds=2)])
 def test_the_request_carries_max_staleness_and_the_session_token(
-    node: MakeNode, client: MakeClient, age: float | timedelta
+    node: MakeNode, client: MakeClient, staleness: float | timedelta
 ) -> None:
     n1 = node(1)
     cluster = client(n1)
-    cluster.query("SELECT", [3], max_staleness=age, session_token=2**63 - 1)
+    cluster.query("SELECT", [3], max_staleness=staleness, session_token=2**63 - 1)
     cluster.execute_many([("SELECT", [3])], max_staleness=0.0001)
     cluster.query("SELECT", [3])
     stated = [(call.request.max_staleness_ms, call.request.session_token) for call in n1.calls]
@@ -65,7 +65,7 @@ def test_an_invalid_staleness_or_token_is_refused_before_anything_is_sent(
     assert n1.calls == []
 
 
-def test_stale_reads_rotate_over_the_nodes_despite_advice(node: MakeNode, client: MakeClient) -> None:
+def test_stale_reads_rotate_over_the_nodes_despite_a_gateway_hint(node: MakeNode, client: MakeClient) -> None:
     nodes = [node(number) for number in (1, 2, 3)]
     for each in nodes:
         each.gateway = 2

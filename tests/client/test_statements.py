@@ -23,7 +23,7 @@ FORM = r"\(sql, params\) or \(sql, params, expect_rows\), not "
 
 
 @pytest.mark.parametrize(
-    ("statements", "words"),
+    ("statements", "message"),
     [
         (["SELECT 1", "SELECT 2"], FORM + "str"),
         ([("SELECT 1", []), ("SELECT 2",)], FORM + "a tuple of 1"),
@@ -38,10 +38,10 @@ FORM = r"\(sql, params\) or \(sql, params, expect_rows\), not "
     ],
 )
 def test_a_malformed_list_of_statements_is_refused(
-    node: MakeNode, client: MakeClient, statements: Any, words: str
+    node: MakeNode, client: MakeClient, statements: Any, message: str
 ) -> None:
     n1 = node(1)
-    with pytest.raises(BadRequest, match=words):
+    with pytest.raises(BadRequest, match=message):
         client(n1).execute_many(statements)
     assert n1.connections == 0
 
@@ -75,12 +75,21 @@ def test_a_parameter_of_an_unsupported_type_is_refused(node: MakeNode, client: M
     assert n1.connections == 0
 
 
-class Words(str):
+class StrSubclass(str):
     """A subclass of str, like Django's SafeString."""
 
 
 def test_types_that_are_sent_as_text_or_bytes_are_accepted() -> None:
-    values = [UUID(int=1), Decimal("1.5"), date(2026, 1, 1), Words("x"), bytearray(b"x"), datetime.now(UTC), None, True]
+    values = [
+        UUID(int=1),
+        Decimal("1.5"),
+        date(2026, 1, 1),
+        StrSubclass("x"),
+        bytearray(b"x"),
+        datetime.now(UTC),
+        None,
+        True,
+    ]
     assert statement("SELECT 1", values).params == values
 
 

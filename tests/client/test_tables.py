@@ -5,24 +5,24 @@ from __future__ import annotations
 import pytest
 
 from tests.client.fake_node import MakeClient, MakeNode
-from txstore.client import calls
+from txstore.client import base
 from txstore.errors import NotFound
-from txstore.protocol.messages import AskTables
+from txstore.protocol.messages import TablesRequest
 
 NAMES = ["a", "b", "c", "d", "e"]
 
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "TABLES_PER_PAGE", 2)
+    monkeypatch.setattr(base, "TABLES_PER_PAGE", 2)
 
 
 def test_all_tables_are_fetched_in_several_pages(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     n1.tables = NAMES
     assert [table.name for table in client(n1).tables()] == NAMES
-    asked = [message for message in n1.received if isinstance(message, AskTables)]
-    assert [(each.after, each.most) for each in asked] == [("", 2), ("b", 2), ("d", 2)]
+    asked = [message for message in n1.received if isinstance(message, TablesRequest)]
+    assert [(each.after, each.limit) for each in asked] == [("", 2), ("b", 2), ("d", 2)]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from tests.client.fake_node import FakeNode, txn_id
 from txstore.client import Cluster
 from txstore.errors import BadRequest, NotFound, Unavailable
-from txstore.protocol.requests import Note
+from txstore.protocol.requests import TraceAnnotation
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
@@ -42,19 +42,19 @@ def test_a_malformed_id_is_not_found_without_asking_a_node(node: MakeNode, clien
     assert n1.received == []
 
 
-def test_many_notes_go_in_one_message(node: MakeNode, client: MakeClient) -> None:
+def test_many_annotations_go_in_one_message(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     notes = [(txn_id(4), 5, "prepared", "billing", ""), (txn_id(5), 6, "committed", "billing", "late")]
-    client(n1).note(notes)
+    client(n1).annotate(notes)
     (message,) = n1.received
-    assert message.notes == [Note(*note) for note in notes]
+    assert message.notes == [TraceAnnotation(*note) for note in notes]
 
 
 @pytest.mark.parametrize("wrong", [(txn_id(4), "now", "prepared", "billing", ""), (txn_id(4), 5), "prepared", None])
-def test_a_malformed_note_is_refused_and_nothing_is_sent(wrong: Any, node: MakeNode, client: MakeClient) -> None:
+def test_a_malformed_annotation_is_refused_and_nothing_is_sent(wrong: Any, node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
     with pytest.raises(BadRequest, match="none was kept"):
-        client(n1).note([(txn_id(4), 5, "prepared", "billing", ""), wrong])
+        client(n1).annotate([(txn_id(4), 5, "prepared", "billing", ""), wrong])
     assert n1.received == []
 
 

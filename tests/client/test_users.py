@@ -10,11 +10,11 @@ import pytest
 from tests.client.fake_node import FakeNode, txn_id
 from txstore.errors import BadRequest
 from txstore.protocol import ids
-from txstore.protocol.messages import AskFate, AskStatus, Begin, Call, Within
+from txstore.protocol.messages import BeginRequest, ExecuteRequest, StatusRequest, TxnLookupRequest, TxnRequest
 
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Any]
-Play = Callable[..., Any]
+RunScenario = Callable[..., Any]
 
 
 def users(node: FakeNode) -> list[tuple[type, int]]:
@@ -26,22 +26,22 @@ def test_requests_on_behalf_of_a_user_carry_the_user_number(node: MakeNode, clie
     program = client(n1)
     user = program.on_behalf_of(7)
     user.execute("UPDATE")
-    user.fate(txn_id(4))
+    user.txn_status(txn_id(4))
     user.status()
     program.execute("UPDATE")
-    assert users(n1) == [(Call, 7), (AskFate, 7), (AskStatus, 7), (Call, 0)]
+    assert users(n1) == [(ExecuteRequest, 7), (TxnLookupRequest, 7), (StatusRequest, 7), (ExecuteRequest, 0)]
     assert n1.connections == 1
 
 
-def test_interactive_requests_carry_the_user_number(node: MakeNode, play: Play) -> None:
+def test_interactive_requests_carry_the_user_number(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1)
 
-    async def scene(cluster: Any) -> None:
+    async def scenario(cluster: Any) -> None:
         async with cluster.on_behalf_of(7).transaction() as txn:
             await txn.execute("UPDATE")
 
-    play([n1], scene)
-    assert users(n1) == [(Begin, 7), (Within, 7), (Within, 7)]
+    run_scenario([n1], scenario)
+    assert users(n1) == [(BeginRequest, 7), (TxnRequest, 7), (TxnRequest, 7)]
 
 
 @pytest.mark.parametrize("number", [-1, ids.MAX_USER + 1])

@@ -1,8 +1,8 @@
 """Runs the real client code against in-memory nodes in virtual time.
 
-A `VirtualNode` follows a plan that says what it does at each step of a connection, and when. The `World` records the
-outcome of every attempt, including those that begin after the client has given up. A test can therefore check exactly
-when a call ended, and compare its result with what happened.
+A `VirtualNode` follows a plan that says what it does at each step of a connection, and when. The `ClusterModel` records
+the outcome of every attempt, including those that begin after the client has given up. A test can therefore check
+exactly when a call ended, and compare its result with what happened.
 """
 
 from __future__ import annotations
@@ -15,77 +15,77 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.client.fake_node import SECRET, txn_id
-from txstore.client.surroundings import Address, Surroundings
-from txstore.client.threads import BlockingTurn
+from txstore.client.environment import Address, ClientEnvironment
+from txstore.client.threads import BlockingWakeup
 from txstore.errors import Conflict, TransactionAborted, Unavailable
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, Splitter, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, Hello
+from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo
 from txstore.protocol.messages import (
-    AskFate,
-    AskStatus,
-    Call,
-    Done,
-    Failed,
-    FateIs,
+    AttemptStarted,
+    ErrorResponse,
+    ExecuteRequest,
+    ExecuteResponse,
     FromClient,
-    Named,
-    StatusIs,
+    StatusRequest,
+    StatusResponse,
     ToClient,
+    TxnLookupRequest,
+    TxnLookupResponse,
 )
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, Fate, Reply, Result
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, Reply, Result, TxnStatus
 
 requests: Codec[FromClient] = Codec(FromClient)
 answers: Codec[ToClient] = Codec(ToClient)
 
-# The possible behaviours of a node when it is dialled, in the handshake, on a call and on a question about a fate.
-DIALS = ("well", "refused", "hangs")
-HANDSHAKES = ("well", "hangs", "closes", "half", "trickles", "garbage")
+# The possible behaviours of a node when it is dialled, in the handshake, on a call and on a request about a status.
+DIALS = ("healthy", "refused", "hangs")
+HANDSHAKES = ("healthy", "hangs", "closes", "half", "trickles", "garbage")
 CALLS = (
-    "well", "conflict", "later", "takes nothing", "silent", "silent, begins", "closes", "resets", "resets, begins",
+    "healthy", "conflict", "later", "takes nothing", "silent", "silent, begins", "closes", "resets", "resets, begins",
     "half name", "half name, begins", "garbage, begins", "named, silent", "named, closes", "named, resets",
     "named, half", "named, trickles", "named, strays", "strays", "takes long",
 )  # fmt: skip
-FATES = ("well", "later", "silent", "closes", "resets", "half", "trickles", "strays", "garbage")
+LOOKUPS = ("healthy", "later", "silent", "closes", "resets", "half", "trickles", "strays", "garbage")
 
 
 @dataclass
-class Plan:
+class FaultPlan:
     """A node's behaviour on one connection.
 
     The node waits `delay` seconds before each action. `commits` says whether the attempts that it begins commit.
     """
 
-    dial: str = "well"
-    handshake: str = "well"
-    call: str = "well"
-    fate: str = "well"
+    dial: str = "healthy"
+    handshake: str = "healthy"
+    call: str = "healthy"
+    txn_status: str = "healthy"
     delay: float = 0.0
     commits: bool = True
 
 
 @dataclass
-class World:
+class ClusterModel:
     """Holds the clock and the outcome of every attempt. Only the first attempt to commit under a key succeeds."""
 
     now: float = 100.0
     states: dict[str, str] = field(default_factory=dict)
     bound: dict[str, str] = field(default_factory=dict)  # key -> the id that was committed under it
     counter: Callable[[], int] = field(default_factory=lambda: itertools.count(1).__next__)
-    _coming: list[tuple[float, str, str]] = field(default_factory=list)  # (when it would commit, id, key)
+    _pending: list[tuple[float, str, str]] = field(default_factory=list)  # (when it would commit, id, key)
 
     def begin(self, at: float, commits: bool, key: str = "") -> str:
         txn = txn_id(self.counter())
         self.states[txn] = ACTIVE if commits else ABORTED
-        heapq.heappush(self._coming, (at, txn, key))
+        heapq.heappush(self._pending, (at, txn, key))
         return txn
 
-    def fate(self, id: str, fence: bool) -> Fate:
+    def txn_status(self, id: str, fence: bool) -> TxnStatus:
         state = self.state(id)
         if fence and state == ACTIVE:
             state = self.states[id] = ABORTED
         outcome = {COMMITTED: "happened", ABORTED: "did_not_happen", ACTIVE: "unknown"}[state]
-        return Fate(id, state, outcome, 7)
+        return TxnStatus(id, state, outcome, 7)
 
     def state(self, id: str) -> str:
         self._settle(self.now)
@@ -97,86 +97,86 @@ class World:
         return [id for id, state in self.states.items() if state == COMMITTED]
 
     def _settle(self, until: float) -> None:
-        while self._coming and self._coming[0][0] <= until:
-            _, txn, key = heapq.heappop(self._coming)
+        while self._pending and self._pending[0][0] <= until:
+            _, txn, key = heapq.heappop(self._pending)
             if self.states[txn] == ACTIVE:
                 is_first = not key or self.bound.setdefault(key, txn) == txn
                 self.states[txn] = COMMITTED if is_first else ABORTED
 
 
-class VirtualSurroundings(Surroundings):
+class VirtualEnvironment(ClientEnvironment):
     """`plans[node]` has one plan for each connection to that node, in order. The last plan repeats."""
 
-    def __init__(self, world: World, plans: dict[int, list[Plan]]) -> None:
-        self.world = world
+    def __init__(self, model: ClusterModel, plans: dict[int, list[FaultPlan]]) -> None:
+        self.model = model
         self.plans = plans
         self.opened: list[VirtualSocket] = []
 
     def now(self) -> float:
-        return self.world.now
+        return self.model.now
 
-    def chance(self) -> float:
+    def random(self) -> float:
         return 0.5
 
     async def sleep(self, seconds: float) -> None:
-        self.world.now += seconds
+        self.model.now += seconds
 
     async def dial(self, address: Address, seconds: float) -> VirtualSocket:
         plans = self.plans[address[1]]
         plan = plans.pop(0) if len(plans) > 1 else plans[0]
         if plan.dial == "hangs" or plan.delay >= seconds:
-            self.world.now += seconds
+            self.model.now += seconds
             raise TimeoutError("timed out")
-        self.world.now += plan.delay
+        self.model.now += plan.delay
         if plan.dial == "refused":
             raise ConnectionRefusedError("refused")
-        self.opened.append(VirtualSocket(self.world, plan))
+        self.opened.append(VirtualSocket(self.model, plan))
         return self.opened[-1]
 
     def spawn(self, work: object) -> None:
         raise AssertionError("these tests start no work in the background")
 
-    def turn(self) -> BlockingTurn:
+    def new_wakeup(self) -> BlockingWakeup:
         raise AssertionError("one call at a time never waits for a connection")
 
 
 # A node writes bytes, b"" to close, None to reset, or a function that computes the bytes when they arrive.
-Coming = bytes | None | Callable[[], bytes]
+Incoming = bytes | None | Callable[[], bytes]
 
 
 class VirtualSocket:
     """The client's end of a connection. It queues the node's writes by their arrival time."""
 
-    def __init__(self, world: World, plan: Plan) -> None:
+    def __init__(self, model: ClusterModel, plan: FaultPlan) -> None:
         self.is_open = True
-        self._world = world
-        self._coming: list[tuple[float, int, Coming]] = []
+        self._model = model
+        self._pending: list[tuple[float, int, Incoming]] = []
         self._order = itertools.count()
-        self._node = VirtualNode(self, world, plan)
+        self._node = VirtualNode(self, model, plan)
 
-    def write(self, after: float, data: Coming) -> None:
-        heapq.heappush(self._coming, (self._world.now + after, next(self._order), data))
+    def write(self, after: float, data: Incoming) -> None:
+        heapq.heappush(self._pending, (self._model.now + after, next(self._order), data))
 
     async def send(self, data: bytes, seconds: float) -> None:
         if not self.is_open:
             raise ConnectionError("closed")
         if self._node.takes_nothing:
-            self._world.now += max(0.0, seconds)
+            self._model.now += max(0.0, seconds)
             raise TimeoutError("not taken")
         self._node.receive(data)
 
-    async def receive(self, seconds: float, least: int = 1) -> bytes:
+    async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
         assert self.is_open, "the client read from a closed connection"
-        until, taken = self._world.now + max(0.0, seconds), b""
-        while len(taken) < least:
-            if not self._coming or self._coming[0][0] > until:
-                self._world.now = until
+        until, taken = self._model.now + max(0.0, seconds), b""
+        while len(taken) < min_bytes:
+            if not self._pending or self._pending[0][0] > until:
+                self._model.now = until
                 break
-            at, order, data = heapq.heappop(self._coming)
-            self._world.now = max(self._world.now, at)
+            at, order, data = heapq.heappop(self._pending)
+            self._model.now = max(self._model.now, at)
             piece = data() if callable(data) else data
             if not piece and taken:  # earlier bytes are delivered before a close or reset
-                heapq.heappush(self._coming, (at, order, piece))
+                heapq.heappush(self._pending, (at, order, piece))
                 break
             if piece is None:
                 raise ConnectionResetError("reset")
@@ -187,8 +187,8 @@ class VirtualSocket:
             raise TimeoutError
         return taken
 
-    def is_quiet(self) -> bool:
-        return self.is_open and not any(at <= self._world.now for at, _, _ in self._coming)
+    def is_idle(self) -> bool:
+        return self.is_open and not any(at <= self._model.now for at, _, _ in self._pending)
 
     def close(self) -> None:
         self.is_open = False
@@ -200,15 +200,15 @@ class VirtualSocket:
 class VirtualNode:
     """Follows its plan on one socket."""
 
-    def __init__(self, socket: VirtualSocket, world: World, plan: Plan) -> None:
+    def __init__(self, socket: VirtualSocket, model: ClusterModel, plan: FaultPlan) -> None:
         self.takes_nothing = False
-        self._socket, self._world, self._plan = socket, world, plan
-        self._handshake = Handshake({CLIENT: SECRET}, Hello(FORMAT, NODE, 1, b"", b"i", b"n" * NONCE_BYTES), False)
-        self._splitter = Splitter(MAX_HANDSHAKE_BYTES)
+        self._socket, self._model, self._plan = socket, model, plan
+        self._handshake = Handshake({CLIENT: SECRET}, PeerInfo(FORMAT, NODE, 1, b"", b"i", b"n" * NONCE_BYTES), False)
+        self._decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._is_dead = False
 
     def receive(self, data: bytes) -> None:
-        for body in self._splitter.feed(data):
+        for body in self._decoder.feed(data):
             if self._is_dead:
                 continue
             if self._handshake.is_done:
@@ -218,64 +218,67 @@ class VirtualNode:
 
     def _on_handshake(self, body: bytes) -> None:
         for answer in self._handshake.receive(body):
-            self._spoilt(self._plan.handshake, encode_frame(answer))
-        self._splitter.limit = MAX_CLIENT_BYTES
+            self._write_with_fault(self._plan.handshake, encode_frame(answer))
+        self._decoder.limit = MAX_CLIENT_BYTES
         self.takes_nothing = self._handshake.is_done and self._plan.call == "takes nothing"
 
     def _on_message(self, message: FromClient) -> None:
-        if isinstance(message, Call):
+        if isinstance(message, ExecuteRequest):
             self._on_call(message)
-        elif isinstance(message, AskFate):
-            if self._plan.fate == "later":
-                self._say(Failed(message.number, Unavailable("no leader").info))
+        elif isinstance(message, TxnLookupRequest):
+            if self._plan.txn_status == "later":
+                self._send(ErrorResponse(message.number, Unavailable("no leader").info))
             else:
-                self._spoilt(self._plan.fate, self._frame(FateIs(message.number, self._world.fate(message.id, True))))
-        elif isinstance(message, AskStatus):
-            self._say(StatusIs(message.number, {}))
+                self._write_with_fault(
+                    self._plan.txn_status,
+                    self._frame(TxnLookupResponse(message.number, self._model.txn_status(message.id, True))),
+                )
+        elif isinstance(message, StatusRequest):
+            self._send(StatusResponse(message.number, {}))
 
-    def _on_call(self, call: Call) -> None:
-        plan, does = self._plan, self._plan.call
-        if does in ("conflict", "later"):
-            error = Conflict("wounded") if does == "conflict" else Unavailable("no quorum")
-            self._say(Named(call.number, self._world.begin(0, False)))
-            self._say(Failed(call.number, error.info))
+    def _on_call(self, call: ExecuteRequest) -> None:
+        plan, behavior = self._plan, self._plan.call
+        if behavior in ("conflict", "later"):
+            error = Conflict("wounded") if behavior == "conflict" else Unavailable("no quorum")
+            self._send(AttemptStarted(call.number, self._model.begin(0, False)))
+            self._send(ErrorResponse(call.number, error.info))
             return
-        takes = 3.0 if does == "takes long" else plan.delay
-        begins = "begins" in does or "named" in does or does in ("well", "takes long")
+        takes = 3.0 if behavior == "takes long" else plan.delay
+        begins = "begins" in behavior or "named" in behavior or behavior in ("healthy", "takes long")
         key = call.request.key
-        txn = self._world.begin(self._world.now + takes, plan.commits, key) if begins else ""
-        name = self._frame(Named(call.number, txn))
-        if does.startswith("named") or does in ("well", "takes long"):
+        txn = self._model.begin(self._model.now + takes, plan.commits, key) if begins else ""
+        name = self._frame(AttemptStarted(call.number, txn))
+        if behavior.startswith("named") or behavior in ("healthy", "takes long"):
             self._socket.write(plan.delay, name)
-        if does in ("well", "takes long"):
+        if behavior in ("healthy", "takes long"):
             self._socket.write(max(takes, plan.delay), lambda: self._frame(self._end(call, txn)))
-        elif does.startswith("named, "):
-            self._spoilt(does.removeprefix("named, "), self._frame(self._end(call, txn)))
-        elif does.startswith("half name"):
-            self._spoilt("half", name)
+        elif behavior.startswith("named, "):
+            self._write_with_fault(behavior.removeprefix("named, "), self._frame(self._end(call, txn)))
+        elif behavior.startswith("half name"):
+            self._write_with_fault("half", name)
         else:
-            self._spoilt(does.removesuffix(", begins"), b"")
+            self._write_with_fault(behavior.removesuffix(", begins"), b"")
 
-    def _end(self, call: Call, txn: str) -> Done | Failed:
+    def _end(self, call: ExecuteRequest, txn: str) -> ExecuteResponse | ErrorResponse:
         """Returns the answer that matches the attempt's current state."""
-        is_done = self._world.state(txn) == COMMITTED
-        known = txn if is_done else self._world.bound.get(call.request.key, "")
+        is_done = self._model.state(txn) == COMMITTED
+        known = txn if is_done else self._model.bound.get(call.request.key, "")
         if known:
             results = [Result()] * len(call.request.statements)
-            return Done(call.number, Reply(known, COMMITTED, 7, 1, ["s1"], results, repeated=not is_done))
+            return ExecuteResponse(call.number, Reply(known, COMMITTED, 7, 1, ["s1"], results, repeated=not is_done))
         error = TransactionAborted("fenced") if self._plan.commits else Conflict("wounded", transaction=txn)
-        return Failed(call.number, error.info)
+        return ErrorResponse(call.number, error.info)
 
-    def _spoilt(self, how: str, frame: bytes) -> None:
-        """Writes the frame if `how` is "well". Otherwise misbehaves in that way and ignores all further input."""
+    def _write_with_fault(self, how: str, frame: bytes) -> None:
+        """Writes the frame if `how` is "healthy". Otherwise misbehaves in that way and ignores all further input."""
         delay = self._plan.delay
-        if how == "well":
+        if how == "healthy":
             self._socket.write(delay, frame)
             return
         self._is_dead = True
         if how in ("closes", "garbage", "half"):
-            spoilt = {"closes": b"", "garbage": encode_frame(b"\xc1"), "half": frame[: len(frame) // 2]}[how]
-            self._socket.write(delay, spoilt)
+            damaged = {"closes": b"", "garbage": encode_frame(b"\xc1"), "half": frame[: len(frame) // 2]}[how]
+            self._socket.write(delay, damaged)
             self._socket.write(delay, b"")
         elif how == "resets":
             self._socket.write(delay, None)
@@ -284,9 +287,9 @@ class VirtualNode:
                 self._socket.write(delay + place * 0.3, frame[place : place + 1])
         elif how == "strays":
             for place in range(2_000):
-                self._socket.write(delay + place * 0.01, self._frame(StatusIs(999_999, {})))
+                self._socket.write(delay + place * 0.01, self._frame(StatusResponse(999_999, {})))
 
-    def _say(self, message: Any) -> None:
+    def _send(self, message: Any) -> None:
         self._socket.write(self._plan.delay, self._frame(message))
 
     def _frame(self, message: Any) -> bytes:

@@ -24,16 +24,16 @@ REPORT_EVERY = 250
 
 def _one(seed: int) -> tuple[int, int, list[str]]:
     """Returns the seed, the number of membership changes, and the failures."""
-    broken, changed = [], 0
+    failures, changed = [], 0
     for core in (PaxosReplica, RaftReplica):
         for kind in (RandomSchedule, ChangingMembers):
             schedule = kind(core, seed)
             try:
                 schedule.run(STEPS)
             except Exception:  # the code under test may raise anything
-                broken.append(f"{kind.__name__}({core.__name__}, {seed}).run({STEPS})\n{traceback.format_exc(-3)}")
+                failures.append(f"{kind.__name__}({core.__name__}, {seed}).run({STEPS})\n{traceback.format_exc(-3)}")
             changed += getattr(schedule, "changed", 0)
-    return seed, changed, broken
+    return seed, changed, failures
 
 
 def main() -> int:
@@ -44,11 +44,11 @@ def main() -> int:
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     began, failed, changes = time.monotonic(), 0, 0
     with multiprocessing.Pool(PROCESSES) as pool:
-        for done, (seed, changed, broken) in enumerate(pool.imap(_one, seeds), start=1):
+        for done, (seed, changed, failures) in enumerate(pool.imap(_one, seeds), start=1):
             changes += changed
-            failed += bool(broken)
-            for words in broken:
-                print(f"FAILED {words}", flush=True)
+            failed += bool(failures)
+            for failure in failures:
+                print(f"FAILED {failure}", flush=True)
             if done % REPORT_EVERY == 0:
                 print(f"{done} seeds, {failed} failed; the last was {seed}", flush=True)
     seconds = time.monotonic() - began

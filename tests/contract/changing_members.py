@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from nodes.core.membership import ChangeRefused, Joined, Members, promoted, with_learner, without
+from nodes.core.membership import ChangeRefused, Members, ReplicaAdded, promoted, with_learner, without
 from nodes.core.replicated_log import NotLeader, ReplicatedLog
 from tests.contract.log_cluster import LogCluster
 from tests.contract.random_schedule import SMALL, RandomSchedule, Timing
@@ -18,14 +18,16 @@ from tests.contract.random_schedule import SMALL, RandomSchedule, Timing
 class ChangingMembers(RandomSchedule):
     def __init__(self, core: type[ReplicatedLog], seed: int) -> None:
         super().__init__(core, seed)
-        founders = tuple(range(1, self.rng.choice((1, 2, 3, 3, 4, 5)) + 1))
-        spares = tuple(range(len(founders) + 1, 11))
+        initial_nodes = tuple(range(1, self.rng.choice((1, 2, 3, 3, 4, 5)) + 1))
+        spares = tuple(range(len(initial_nodes) + 1, 11))
         timing = self.rng.choice((Timing(), SMALL))
-        self.cluster = LogCluster(core, founders, seed, timing, eager=self.rng.choice((None, 1)), spares=spares)
+        self.cluster = LogCluster(
+            core, initial_nodes, seed, timing, preferred=self.rng.choice((None, 1)), spares=spares
+        )
         self.absent = set(spares)
         self.left = dict.fromkeys(self.cluster.nodes, 0)  # the slot at which each node left
         self.joined = dict.fromkeys(self.cluster.nodes, 0)
-        self.announcements: list[tuple[int, Joined]] = []
+        self.announcements: list[tuple[int, ReplicaAdded]] = []
         self.changed = self.joins = 0
         self.actions |= {self.change: 15, self.announce: 3, self.hear: 20}
 
@@ -43,27 +45,27 @@ class ChangingMembers(RandomSchedule):
             self.cluster.pump(node)
 
     def _step(self, leader: int, members: Members) -> Members | None:
-        near = [node for node in members.learners if self.cluster[leader].is_near(node)]
+        caught_up = [node for node in members.learners if self.cluster[leader].is_caught_up(node)]
         others = [node for node in self.cluster.nodes if node not in members.all + members.former]
         what = self.rng.choice(("learn", "vote", "vote", "leave"))
         if what == "learn" and others:
             return with_learner(members, self.rng.choice(others))
-        if what == "vote" and near:
-            return promoted(members, self.rng.choice(near), self.rng.choice(members.voters))
-        going = self.rng.choice(members.all)
-        return without(members, going) if what == "leave" else None
+        if what == "vote" and caught_up:
+            return promoted(members, self.rng.choice(caught_up), self.rng.choice(members.voters))
+        outgoing = self.rng.choice(members.all)
+        return without(members, outgoing) if what == "leave" else None
 
     def announce(self) -> None:
         """Lets each serving leader announce the members. The announcements arrive after any delay."""
         for leader in self.cluster.leaders():
-            if (joined := self.cluster.invitation(leader)) is not None:
+            if (joined := self.cluster.join_record(leader)) is not None:
                 self.announcements += [(node, joined) for node in self.cluster.nodes]
 
     def hear(self) -> None:
         if self.announcements:
             self._hear(*self.announcements.pop(self.rng.randrange(len(self.announcements))))
 
-    def _hear(self, node: int, announcement: Joined) -> None:
+    def _hear(self, node: int, announcement: ReplicaAdded) -> None:
         if node in self.absent:
             if node in announcement.members.all and announcement.slot > self.left[node]:
                 self.absent.discard(node)
@@ -88,15 +90,15 @@ class ChangingMembers(RandomSchedule):
         if down:
             self.cluster.start(self.rng.choice(down))
 
-    def hold_disk(self) -> None:
-        self.cluster.hold_disk(self.rng.choice(sorted(set(self.cluster.nodes) - self.absent)))
+    def stall_disk(self) -> None:
+        self.cluster.stall_disk(self.rng.choice(sorted(set(self.cluster.nodes) - self.absent)))
 
     # -- healing
     def heal_and_converge(self) -> None:
         cluster = self.cluster
         cluster.heal()
         for node in cluster.nodes:
-            cluster.members[node].disk_holds = False
+            cluster.members[node].is_disk_stalled = False
             if node in self.absent:
                 continue
             if cluster.members[node].core is None:

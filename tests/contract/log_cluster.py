@@ -15,8 +15,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.entry import Entry
-from nodes.core.membership import MARK, Configuration, Joined, decode_members, founded
-from nodes.core.replicated_log import TICK_MS, LogEffects, Point, ReplicatedLog, Timing
+from nodes.core.membership import (
+    CONFIG_CHANGE_PREFIX,
+    Configuration,
+    ReplicaAdded,
+    decode_members,
+    initial_configuration,
+)
+from nodes.core.replicated_log import TICK_MS, LogEffects, LogPosition, ReplicatedLog, Timing
 
 NODES = (1, 2, 3)
 
@@ -27,11 +33,11 @@ class Envelope(msgspec.Struct):
     message: Any
 
 
-class Copied(NamedTuple):
+class Snapshot(NamedTuple):
     """Holds a store copy in transit, and the epoch in which its sender led."""
 
     applied: list[Entry]
-    point: Point
+    position: LogPosition
     epoch: int
     known: Configuration | None
 
@@ -43,8 +49,8 @@ class Member:
         self.node = node
         self.core: ReplicatedLog | None = None
         self.journal: list[Any] = []  # durable records
-        self.unsynced: list[tuple[int, list[Any], list[tuple[int, Any]]]] = []  # (mark, records, promises)
-        self.disk_holds = False
+        self.unsynced: list[tuple[int, list[Any], list[tuple[int, Any]]]] = []  # (write_seq, records, promises)
+        self.is_disk_stalled = False
         self.applied: list[Entry] = []  # the contents of the store
         self.stored = 0  # the number of applied entries that are durable
         self.reads: list[tuple[int, bool]] = []
@@ -61,12 +67,12 @@ class Member:
     @property
     def known(self) -> Configuration | None:
         """Returns the members according to the store."""
-        changes = [entry for entry in self.applied if entry.data.startswith(MARK)]
+        changes = [entry for entry in self.applied if entry.data.startswith(CONFIG_CHANGE_PREFIX)]
         return Configuration(changes[-1].slot, decode_members(changes[-1].data)) if changes else None
 
     @property
-    def point(self) -> Point:
-        return Point(len(self.applied), self.newest_epoch)
+    def position(self) -> LogPosition:
+        return LogPosition(len(self.applied), self.newest_epoch)
 
     @property
     def data(self) -> list[bytes]:
@@ -75,7 +81,8 @@ class Member:
 
 
 class LogCluster:
-    """`eager` names the preferred leader, if any. Time passes only by explicit ticks, and messages wait in `queue`."""
+    """`preferred` names the preferred leader, if any. Time passes only by explicit ticks, and messages wait in
+    `queue`."""
 
     def __init__(
         self,
@@ -83,28 +90,28 @@ class LogCluster:
         nodes: tuple[int, ...] = NODES,
         seed: int = 0,
         timing: Timing | None = None,
-        eager: int | None = 1,
+        preferred: int | None = 1,
         started: bool = True,
         spares: tuple[int, ...] = (),
     ) -> None:
         """`spares` hold no replica before they `join`."""
-        self.founders = nodes
+        self.initial_nodes = nodes
         nodes = nodes + spares
         self.core_class = core
         self.nodes = nodes
         self.rng = random.Random(seed)
         self.timing = timing or Timing()
-        self.eager = eager
+        self.preferred = preferred
         self.queue: list[Envelope] = []
         self.cut: set[tuple[int, int]] = set()  # directed pairs
         self.watch: Callable[[int, LogEffects], None] | None = None
-        self.truth: dict[int, Entry] = {}  # the entry that was first applied at each slot
-        self._asked_at: dict[tuple[int, int], int] = {}  # (node, token) -> slots applied anywhere when it was asked
+        self.chosen: dict[int, Entry] = {}  # the entry that was first applied at each slot
+        self._requested_at: dict[tuple[int, int], int] = {}  # (node, token) -> slots applied anywhere when it was asked
         self.members = {node: Member(node) for node in nodes}
         messages = importlib.import_module(core.__module__.rpartition(".")[0] + ".messages")
         self._messages = msgspec.msgpack.Decoder(messages.Message)
         self._records = msgspec.msgpack.Decoder(messages.Record)
-        for node in self.founders if started else ():
+        for node in self.initial_nodes if started else ():
             self.start(node)
 
     # -- starting and crashing
@@ -113,9 +120,9 @@ class LogCluster:
         rng = random.Random(self.rng.getrandbits(64))
         records = [self._records.decode(record) for record in member.journal]
         member.stored = len(member.applied)  # startup syncs the entries that survived
-        eager = node == self.eager
-        known = member.known or founded(*self.founders)
-        member.core = self.core_class(node, known, records, rng, self.timing, eager, member.point)
+        preferred = node == self.preferred
+        known = member.known or initial_configuration(*self.initial_nodes)
+        member.core = self.core_class(node, known, records, rng, self.timing, preferred, member.position)
         member.epoch = 0
         member.unsynced = []
         self.pump(node)
@@ -142,13 +149,13 @@ class LogCluster:
         self.members[node].applied, self.members[node].stored = [], 0
         self.start(node)
 
-    def invitation(self, leader: int) -> Joined | None:
+    def join_record(self, leader: int) -> ReplicaAdded | None:
         """Returns the members that this leader would announce, or None if it does not serve or is not settled."""
         known, core = self.members[leader].known, self[leader]
-        is_told = self.serving(leader) and core.configuration == known and core.is_settled
-        return Joined(*known) if known is not None and is_told else None
+        is_announced = self.serving(leader) and core.configuration == known and core.is_settled
+        return ReplicaAdded(*known) if known is not None and is_announced else None
 
-    def join(self, node: int, joined: Joined) -> None:
+    def join(self, node: int, joined: ReplicaAdded) -> None:
         """Starts an empty replica from an invitation."""
         member = self.members[node]
         member.applied, member.stored = [], 0
@@ -188,29 +195,29 @@ class LogCluster:
         self[envelope.to].receive(envelope.sender, envelope.message)
         self.pump(envelope.to)
 
-    def deliver_all(self, most: int = 20_000) -> None:
-        for _ in range(most):
+    def deliver_all(self, limit: int = 20_000) -> None:
+        for _ in range(limit):
             if not self.queue:
                 return
             self.deliver()
         raise AssertionError("the messages never end")
 
     # -- disk
-    def hold_disk(self, node: int) -> None:
-        self.members[node].disk_holds = True
+    def stall_disk(self, node: int) -> None:
+        self.members[node].is_disk_stalled = True
 
     def release_disk(self, node: int) -> None:
-        self.members[node].disk_holds = False
+        self.members[node].is_disk_stalled = False
         self.sync(node)
 
     def sync(self, node: int, count: int | None = None) -> None:
         """Makes the node's oldest `count` drains durable, or all of them."""
         member = self.members[node]
         for _ in range(len(member.unsynced) if count is None else count):
-            mark, records, promises = member.unsynced.pop(0)
+            write_seq, records, sends_after_sync = member.unsynced.pop(0)
             member.journal.extend(records)
-            self[node].on_durable(mark)
-            self._post(node, promises)
+            self[node].on_durable(write_seq)
+            self._post(node, sends_after_sync)
         self.pump(node)
 
     # -- the store
@@ -229,26 +236,26 @@ class LogCluster:
         assert not member.unsynced, "all records must be durable first"
         member.journal = [msgspec.msgpack.encode(record) for record in self[node].state_records(entries)]
 
-    def copy(self, node: int) -> Copied:
+    def copy(self, node: int) -> Snapshot:
         member = self.members[node]
-        return Copied(list(member.applied), member.point, self[node].epoch, member.known)
+        return Snapshot(list(member.applied), member.position, self[node].epoch, member.known)
 
-    def install(self, node: int, copied: Copied) -> bool:
+    def install(self, node: int, snapshot: Snapshot) -> bool:
         """Installs the copy if it is newer, leaves no gap before the log, and the node does not lead."""
         member = self.members[node]
-        if member.core is None or member.core.leads or copied.point.slot <= len(member.applied):
+        if member.core is None or member.core.leads or snapshot.position.slot <= len(member.applied):
             return False
-        if copied.point.slot < member.core.first_slot - 1:
+        if snapshot.position.slot < member.core.first_slot - 1:
             return False
-        member.applied, member.stored = list(copied.applied), copied.point.slot
-        member.core.install(copied.point, copied.epoch, copied.known)
+        member.applied, member.stored = list(snapshot.applied), snapshot.position.slot
+        member.core.install(snapshot.position, snapshot.epoch, snapshot.known)
         self.pump(node)
         return True
 
-    def serve_laggards(self) -> None:
+    def send_snapshots(self) -> None:
         for node in self.leaders():
             without_store = [peer for peer in self.up() if self[peer].lacks_store]
-            for peer in (*self[node].laggards(), *without_store):
+            for peer in (*self[node].lagging_peers(), *without_store):
                 if (node, peer) not in self.cut and self.members[peer].core is not None:
                     self.install(peer, self.copy(node))
 
@@ -265,15 +272,15 @@ class LogCluster:
             for node in self.up():
                 self.tick(node)
             self.deliver_all()
-            self.serve_laggards()
+            self.send_snapshots()
 
-    def run_until(self, happened: Callable[[], bool], most: int = 200) -> int:
-        """Runs until the condition holds, and returns the number of ticks. Fails after `most` ticks."""
-        for ticks in range(most):
+    def run_until(self, happened: Callable[[], bool], limit: int = 200) -> int:
+        """Runs until the condition holds, and returns the number of ticks. Fails after `limit` ticks."""
+        for ticks in range(limit):
             if happened():
                 return ticks
             self.run()
-        raise AssertionError(f"did not happen within {most} ticks")
+        raise AssertionError(f"did not happen within {limit} ticks")
 
     # -- requests
     def leaders(self) -> list[int]:
@@ -288,9 +295,9 @@ class LogCluster:
     def everyone_has(self, data: list[bytes]) -> bool:
         return all(self.members[node].data == data for node in self.up())
 
-    def elect(self, most: int = 200) -> int:
+    def elect(self, limit: int = 200) -> int:
         """Runs until a node serves, and returns the serving node with the newest epoch."""
-        self.run_until(lambda: any(self.serving(node) for node in self.up()), most)
+        self.run_until(lambda: any(self.serving(node) for node in self.up()), limit)
         return max((self[node].epoch, node) for node in self.up() if self.serving(node))[1]
 
     def propose(self, node: int, data: bytes) -> int:
@@ -307,7 +314,7 @@ class LogCluster:
     def confirm(self, node: int, *tokens: int, is_read: bool = True) -> None:
         """Requests all tokens between the same two drains."""
         for token in tokens:
-            self._asked_at[node, token] = len(self.truth) if is_read else 0
+            self._requested_at[node, token] = len(self.chosen) if is_read else 0
             self[node].confirm(token, is_read)
         self.pump(node)
 
@@ -320,30 +327,30 @@ class LogCluster:
                 break
             effects = self[node].drain()
             assert not self[node].needs_drain(), "one drain must return all effects"
-            self._carry_out(member, effects)
+            self._perform(member, effects)
         else:
             raise AssertionError("the drains never end")
         self._check_core(member, self[node])
 
-    def _carry_out(self, member: Member, effects: LogEffects) -> None:
-        assert bool(effects.records) == bool(effects.mark), "records and mark go together"
+    def _perform(self, member: Member, effects: LogEffects) -> None:
+        assert bool(effects.records) == bool(effects.write_seq), "records and write_seq go together"
         if self.watch:
             self.watch(member.node, effects)
         member.drains.append(effects)
         self._apply(member, effects.entries)
         self._answer(member, effects.reads)
         self._post(member.node, effects.sends)
-        if effects.mark == 0:
-            self._post(member.node, effects.promises)
+        if effects.write_seq == 0:
+            self._post(member.node, effects.sends_after_sync)
             return
         records = [msgspec.msgpack.encode(record) for record in effects.records]
-        member.unsynced.append((effects.mark, records, effects.promises))
-        if not member.disk_holds:
-            mark, records, promises = member.unsynced.pop()
+        member.unsynced.append((effects.write_seq, records, effects.sends_after_sync))
+        if not member.is_disk_stalled:
+            write_seq, records, sends_after_sync = member.unsynced.pop()
             assert not member.unsynced, "a drain was synced before an older one"
             member.journal.extend(records)
-            self[member.node].on_durable(mark)
-            self._post(member.node, promises)
+            self[member.node].on_durable(write_seq)
+            self._post(member.node, sends_after_sync)
 
     def _post(self, sender: int, messages: list[tuple[int, Any]]) -> None:
         for to, message in messages:
@@ -356,14 +363,14 @@ class LogCluster:
     def _apply(self, member: Member, entries: list[Entry]) -> None:
         for entry in entries:
             assert entry.slot == len(member.applied) + 1, f"n{member.node} applies {entry.slot} out of order"
-            known = self.truth.setdefault(entry.slot, entry)
+            known = self.chosen.setdefault(entry.slot, entry)
             assert known == entry, f"slot {entry.slot}: {known} and {entry}"
             assert entry.epoch >= member.newest_epoch or not entry.data, "an older epoch follows a newer one"
             member.applied.append(entry)
 
     def _answer(self, member: Member, reads: list[tuple[int, bool]]) -> None:
         for token, confirmed in reads:
-            asked_at = self._asked_at.pop((member.node, token))
+            asked_at = self._requested_at.pop((member.node, token))
             if confirmed and self.serving(member.node):
                 assert len(member.applied) >= asked_at, f"n{member.node} confirms a read that is stale"
             member.reads.append((token, confirmed))

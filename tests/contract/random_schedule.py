@@ -10,7 +10,7 @@ import random
 from contextlib import suppress
 
 from nodes.core.replicated_log import NotLeader, ReplicatedLog, Timing
-from tests.contract.log_cluster import Copied, Envelope, LogCluster
+from tests.contract.log_cluster import Envelope, LogCluster, Snapshot
 
 SMALL = Timing(max_batch_bytes=120, max_inflight_bytes=400)  # small limits exercise paging and flow control
 
@@ -20,14 +20,14 @@ class RandomSchedule:
         self.rng = random.Random(seed)
         nodes = tuple(range(1, self.rng.choice((3, 3, 3, 5)) + 1))
         timing = self.rng.choice((Timing(), SMALL))
-        self.cluster = LogCluster(core, nodes, seed, timing, eager=self.rng.choice((None, 1)))
+        self.cluster = LogCluster(core, nodes, seed, timing, preferred=self.rng.choice((None, 1)))
         self.proposed = 0
         self.actions = {
             self.deliver: 60, self.tick_all: 6, self.tick_one: 8, self.propose: 10, self.confirm: 3, self.lose: 4,
-            self.repeat: 4, self.hold_disk: 1, self.sync_some: 4, self.crash: 0.5, self.start: 1.5, self.cut: 0.3,
+            self.repeat: 4, self.stall_disk: 1, self.sync_some: 4, self.crash: 0.5, self.start: 1.5, self.cut: 0.3,
             self.cut_one_way: 0.2, self.heal: 0.6, self.transfer: 0.3, self.lose_connection: 0.3,
         }  # fmt: skip
-        self.copies: list[Copied] = []
+        self.copies: list[Snapshot] = []
         if self.rng.random() < 0.7:
             self.actions |= {self.store: 1, self.compact: 1, self.drop_journal: 0.5, self.copy: 0.4, self.install: 0.6}
             self.actions |= {self.lose_store: 0.2}
@@ -49,7 +49,7 @@ class RandomSchedule:
         leader = cluster.elect(400)
         cluster.propose(leader, b"the end")
         cluster.run_until(lambda: all(member.data[-1:] == [b"the end"] for member in cluster.members.values()), 400)
-        assert all(len(member.applied) == len(cluster.truth) for member in cluster.members.values())
+        assert all(len(member.applied) == len(cluster.chosen) for member in cluster.members.values())
 
     # -- actions
     def deliver(self) -> None:
@@ -100,8 +100,8 @@ class RandomSchedule:
             self.cluster[node].transfer(self.rng.choice((None, *self.cluster.nodes)))
             self.cluster.pump(node)
 
-    def hold_disk(self) -> None:
-        self.cluster.hold_disk(self.rng.choice(self.cluster.nodes))
+    def stall_disk(self) -> None:
+        self.cluster.stall_disk(self.rng.choice(self.cluster.nodes))
 
     def sync_some(self) -> None:
         node = self.rng.choice(self.cluster.nodes)

@@ -14,7 +14,7 @@ def without_store(cluster: LogCluster) -> None:
     cluster.run(3)
     cluster.store(3)
     cluster.compact(3, 10)
-    cluster.serve_laggards = lambda: None  # type: ignore[method-assign]  # each test installs copies itself
+    cluster.send_snapshots = lambda: None  # type: ignore[method-assign]  # each test installs copies itself
     cluster.lose_store(3)
 
 
@@ -53,22 +53,22 @@ def test_a_replica_without_a_store_votes_but_never_leads(cluster: LogCluster) ->
 
 def test_a_replica_applies_the_rest_of_its_log_after_installing_a_copy(cluster: LogCluster) -> None:
     without_store(cluster)
-    copied = cluster.copy(1)
+    snapshot = cluster.copy(1)
     cluster.propose(1, b"new")
     cluster.run(3)
     cluster.partition((1, 2), (3,))
-    assert cluster.install(3, copied)
+    assert cluster.install(3, snapshot)
     assert cluster.members[3].data == [*DATA, b"new"]
     assert not cluster[3].lacks_store
 
 
 def test_a_replica_without_a_store_does_not_block_an_election_by_answering_first(core: type[ReplicatedLog]) -> None:
     """n3 has compacted entries that only it knows to be chosen. The others hold them, and send them in many pages."""
-    cluster = LogCluster(core, timing=Timing(max_batch_bytes=120), eager=3)
+    cluster = LogCluster(core, timing=Timing(max_batch_bytes=120), preferred=3)
     assert cluster.elect() == 3
     cluster.run(3)
-    cluster.hold_disk(1)
-    cluster.hold_disk(2)
+    cluster.stall_disk(1)
+    cluster.stall_disk(2)
     cluster.propose_many(3, DATA)
     cluster.deliver_all()
     cluster.cut = {(3, 1), (3, 2)}

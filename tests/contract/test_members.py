@@ -14,7 +14,7 @@ Core = type[ReplicatedLog]
 
 @pytest.fixture
 def cluster(core: Core) -> LogCluster:
-    """Returns the founders n1, n2 and n3, of which n1 serves, and the empty spares n4 and n5."""
+    """Returns the initial nodes n1, n2 and n3, of which n1 serves, and the empty spares n4 and n5."""
     cluster = LogCluster(core, spares=(4, 5))
     assert cluster.elect() == 1
     cluster.run(3)
@@ -35,18 +35,18 @@ def members(cluster: LogCluster, node: int) -> Members:
 def join(cluster: LogCluster, node: int) -> None:
     """Lets n1 add the node as a learner, and waits until it has caught up."""
     change(cluster, 1, with_learner(members(cluster, 1), node))
-    cluster.run_until(lambda: cluster.invitation(1) is not None)
-    invitation = cluster.invitation(1)
-    assert invitation is not None
-    cluster.join(node, invitation)
-    cluster.run_until(lambda: cluster[1].is_near(node))
+    cluster.run_until(lambda: cluster.join_record(1) is not None)
+    join_record = cluster.join_record(1)
+    assert join_record is not None
+    cluster.join(node, join_record)
+    cluster.run_until(lambda: cluster[1].is_caught_up(node))
 
 
-def replace(cluster: LogCluster, going: int, node: int) -> None:
-    """Lets n1 promote the learner `node`, and then remove `going`."""
-    change(cluster, 1, promoted(members(cluster, 1), node, going))
+def replace(cluster: LogCluster, outgoing: int, node: int) -> None:
+    """Lets n1 promote the learner `node`, and then remove `outgoing`."""
+    change(cluster, 1, promoted(members(cluster, 1), node, outgoing))
     cluster.run_until(lambda: cluster[1].is_settled)
-    change(cluster, 1, without(members(cluster, 1), going))
+    change(cluster, 1, without(members(cluster, 1), outgoing))
     cluster.run_until(lambda: cluster[1].is_settled)
 
 
@@ -77,14 +77,14 @@ def test_a_learner_gets_a_store_with_the_members_in_it(cluster: LogCluster) -> N
     cluster.propose_many(1, [b"%d" % number for number in range(20)])
     cluster.run(3)
     change(cluster, 1, with_learner(members(cluster, 1), 4))
-    cluster.run_until(lambda: cluster.invitation(1) is not None)
+    cluster.run_until(lambda: cluster.join_record(1) is not None)
     for node in (1, 2, 3):
         cluster.store(node)
         cluster.compact(node, len(cluster.members[node].applied))
-    invitation = cluster.invitation(1)
-    assert invitation is not None
-    cluster.join(4, invitation)
-    cluster.run_until(lambda: cluster[1].is_near(4))
+    join_record = cluster.join_record(1)
+    assert join_record is not None
+    cluster.join(4, join_record)
+    cluster.run_until(lambda: cluster[1].is_caught_up(4))
     assert members(cluster, 4).learners == (4,)
     cluster.restart(4)
     assert members(cluster, 4).learners == (4,)
@@ -189,17 +189,17 @@ def test_installing_a_store_discards_an_unchosen_change(core: Core) -> None:
 
 
 def test_a_candidate_stops_counting_itself_when_a_store_removes_it(core: Core) -> None:
-    cluster = LogCluster(core, nodes=(1, 2, 3, 4), eager=2)
+    cluster = LogCluster(core, nodes=(1, 2, 3, 4), preferred=2)
     assert cluster.elect() == 2
     cluster.run(3)
     cluster.partition((1,), (2, 3, 4))
     change(cluster, 2, without(members(cluster, 2), 1))
     cluster.run_until(lambda: cluster[2].is_settled)
     cluster.run(3)
-    copied = cluster.copy(2)
+    snapshot = cluster.copy(2)
     for _ in range(40):  # n1 starts a pre-vote
         cluster.tick(1)
-    assert cluster.install(1, copied)
+    assert cluster.install(1, snapshot)
     cluster.queue.clear()
     cluster.crash(2)
     cluster.partition((1, 3, 4), (2,))
@@ -229,7 +229,7 @@ def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogClu
     change(cluster, 1, without(members(cluster, 1), 3))
     cluster.run_until(lambda: cluster[1].is_settled)
     cluster.leave(3)
-    cluster.hold_disk(1)
+    cluster.stall_disk(1)
     slot = change(cluster, 1, without(members(cluster, 1), 2))
     waiting = cluster.members[1].unsynced
     while cluster[1].chosen_slot < slot:
@@ -239,7 +239,7 @@ def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogClu
     if cluster[1].configuration.members.voters == (1,) and cluster[1].is_settled:
         cluster.leave(2)
     cluster.restart(1)
-    cluster.members[1].disk_holds = False
+    cluster.members[1].is_disk_stalled = False
     cluster.run_until(lambda: bool(cluster.leaders()), 400)
 
 
@@ -279,7 +279,8 @@ def test_a_candidate_with_outdated_members_cannot_win(cluster: LogCluster) -> No
 
 
 def test_a_candidate_that_finds_newer_members_needs_a_majority_of_them(cluster: LogCluster) -> None:
-    """n3 knows only the founders, and learns from n2 that n4 votes too. The entries that n1 and n4 chose survive."""
+    """n3 knows only the initial nodes, and learns from n2 that n4 votes too. The entries that n1 and n4 chose
+    survive."""
     cluster.partition((1, 2, 4), (3,))
     join(cluster, 4)
     replace(cluster, 2, 4)

@@ -1,4 +1,4 @@
-"""Tests lock modes, waiting in order of age and wounds, and compares random histories with a model (case C15)."""
+"""Tests lock modes, waiting in order of priority and wounds, and compares random histories with a model (case C15)."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from itertools import combinations, product
 
 import pytest
 
-from nodes.core.locks import CONFLICT, IS, IX, JOIN, MODES, NAMES, SIX, LockTable, Node, S, X
+from nodes.core.locks import CONFLICT, IS, IX, JOIN, MODE_NAMES, MODES, SIX, LockTable, Resource, S, X
 
 # This is Gray's compatibility matrix, with rows and columns in the order IS IX S SIX X.
 COMPATIBLE = ("yyyyn", "yynnn", "ynynn", "ynnnn", "nnnnn")
-TABLE: Node = (2, b"")
-ROW: Node = (2, b"a")
-OTHER: Node = (2, b"b")
+TABLE: Resource = (2, b"")
+ROW: Resource = (2, b"a")
+OTHER: Resource = (2, b"b")
 
 
-def ask(locks: LockTable, txn: bytes, *need: tuple[Node, int]) -> bool:
-    """Uses the name as the age, so `a` is older than `b`."""
+def acquire(locks: LockTable, txn: bytes, *need: tuple[Resource, int]) -> bool:
+    """Uses the name as the priority, so `a` is older than `b`."""
     return locks.request(txn, txn, list(need))
 
 
@@ -28,8 +28,8 @@ def ask(locks: LockTable, txn: bytes, *need: tuple[Node, int]) -> bool:
 def test_two_modes_conflict_as_gray_says(a: int, b: int) -> None:
     assert CONFLICT[a][b] == (COMPATIBLE[a][b] == "n")
     locks = LockTable()
-    assert ask(locks, b"a", (ROW, a))
-    assert ask(locks, b"b", (ROW, b)) == (COMPATIBLE[a][b] == "y")
+    assert acquire(locks, b"a", (ROW, a))
+    assert acquire(locks, b"b", (ROW, b)) == (COMPATIBLE[a][b] == "y")
 
 
 @pytest.mark.parametrize(("a", "b"), list(product(range(5), repeat=2)))
@@ -44,16 +44,16 @@ def test_a_join_is_the_weakest_mode_that_forbids_what_both_forbid(a: int, b: int
 
 
 def test_modes_are_known_by_name() -> None:
-    assert [MODES[name] for name in NAMES] == [IS, IX, S, SIX, X]
+    assert [MODES[name] for name in MODE_NAMES] == [IS, IX, S, SIX, X]
 
 
 def test_intention_to_write_and_a_read_of_the_whole_table_join_to_six() -> None:
     locks = LockTable()
-    assert ask(locks, b"a", (TABLE, IX), (ROW, X))
-    assert ask(locks, b"a", (TABLE, S))
+    assert acquire(locks, b"a", (TABLE, IX), (ROW, X))
+    assert acquire(locks, b"a", (TABLE, S))
     assert locks.held_by(b"a") == {TABLE: SIX, ROW: X}
-    assert ask(locks, b"b", (TABLE, IS), (OTHER, S))
-    assert not ask(locks, b"c", (TABLE, IX))
+    assert acquire(locks, b"b", (TABLE, IS), (OTHER, S))
+    assert not acquire(locks, b"c", (TABLE, IX))
 
 
 # -- all or nothing
@@ -61,9 +61,9 @@ def test_intention_to_write_and_a_read_of_the_whole_table_join_to_six() -> None:
 
 def test_a_request_gets_all_its_locks_or_waits_and_keeps_its_earlier_ones() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, X))
-    ask(locks, b"b", (TABLE, IX))
-    assert not ask(locks, b"b", (OTHER, X), (ROW, X))
+    acquire(locks, b"a", (ROW, X))
+    acquire(locks, b"b", (TABLE, IX))
+    assert not acquire(locks, b"b", (OTHER, X), (ROW, X))
     assert locks.held_by(b"b") == {TABLE: IX}
     assert locks.release(b"a") == [b"b"]
     assert locks.held_by(b"b") == {TABLE: IX, OTHER: X, ROW: X}
@@ -71,9 +71,9 @@ def test_a_request_gets_all_its_locks_or_waits_and_keeps_its_earlier_ones() -> N
 
 def test_a_held_lock_is_granted_again_despite_waiters() -> None:
     locks = LockTable()
-    ask(locks, b"b", (ROW, X))
-    assert not ask(locks, b"a", (ROW, X))
-    assert ask(locks, b"b", (ROW, S))
+    acquire(locks, b"b", (ROW, X))
+    assert not acquire(locks, b"a", (ROW, X))
+    assert acquire(locks, b"b", (ROW, S))
     assert locks.held_by(b"b") == {ROW: X}
 
 
@@ -82,37 +82,37 @@ def test_a_held_lock_is_granted_again_despite_waiters() -> None:
 
 def test_a_younger_request_queues_behind_an_older_conflicting_waiter() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, S))
-    assert not ask(locks, b"b", (ROW, X))
-    assert not ask(locks, b"c", (ROW, S)), "an older writer waits"
+    acquire(locks, b"a", (ROW, S))
+    assert not acquire(locks, b"b", (ROW, X))
+    assert not acquire(locks, b"c", (ROW, S)), "an older writer waits"
     assert locks.release(b"a") == [b"b"]
     assert locks.release(b"b") == [b"c"]
 
 
 def test_an_older_request_passes_a_younger_waiter() -> None:
     locks = LockTable()
-    ask(locks, b"b", (ROW, S))
-    assert not ask(locks, b"c", (ROW, X))
-    assert ask(locks, b"a", (ROW, S))
+    acquire(locks, b"b", (ROW, S))
+    assert not acquire(locks, b"c", (ROW, X))
+    assert acquire(locks, b"a", (ROW, S))
 
 
 def test_an_older_waiter_that_does_not_conflict_is_passed() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, X))
-    assert not ask(locks, b"b", (ROW, S), (OTHER, S))
-    assert ask(locks, b"c", (OTHER, S))
-    assert not ask(locks, b"d", (OTHER, X)), "b waits for both of its nodes"
+    acquire(locks, b"a", (ROW, X))
+    assert not acquire(locks, b"b", (ROW, S), (OTHER, S))
+    assert acquire(locks, b"c", (OTHER, S))
+    assert not acquire(locks, b"d", (OTHER, X)), "b waits for both of its nodes"
 
 
-def test_an_upgrade_queues_in_order_of_age() -> None:
+def test_an_upgrade_queues_in_order_of_priority() -> None:
     """An upgrade that jumped the queue could deadlock with an older transaction that waits for it."""
     locks = LockTable()
     for txn in (b"a", b"b", b"c"):
-        ask(locks, txn, (ROW, S))
-    assert not ask(locks, b"c", (ROW, X))
-    assert not ask(locks, b"b", (ROW, X))
+        acquire(locks, txn, (ROW, S))
+    assert not acquire(locks, b"c", (ROW, X))
+    assert not acquire(locks, b"b", (ROW, X))
     assert locks.waiting() == [b"b", b"c"]
-    assert list(locks.wounds_of(b"b")) == [b"c"]
+    assert list(locks.victims_of(b"b")) == [b"c"]
     assert locks.release(b"c") == []
     assert locks.release(b"a") == [b"b"]
     assert locks.held_by(b"b") == {ROW: X}
@@ -120,11 +120,11 @@ def test_an_upgrade_queues_in_order_of_age() -> None:
 
 def test_an_upgrade_of_a_younger_one_waits_behind_an_older_newcomer() -> None:
     locks = LockTable()
-    ask(locks, b"c", (TABLE, IS))
-    ask(locks, b"d", (TABLE, IX))
-    assert not ask(locks, b"b", (TABLE, S))
-    assert not ask(locks, b"c", (TABLE, IX)), "b is older and waits for S"
-    assert list(locks.wounds_of(b"b")) == [b"d"]
+    acquire(locks, b"c", (TABLE, IS))
+    acquire(locks, b"d", (TABLE, IX))
+    assert not acquire(locks, b"b", (TABLE, S))
+    assert not acquire(locks, b"c", (TABLE, IX)), "b is older and waits for S"
+    assert list(locks.victims_of(b"b")) == [b"d"]
     assert locks.release(b"d") == [b"b"]
     assert locks.is_waiting(b"c")
 
@@ -135,59 +135,59 @@ def test_an_upgrade_of_a_younger_one_waits_behind_an_older_newcomer() -> None:
 def test_an_older_waiter_wounds_the_younger_holders_in_its_way_and_no_others() -> None:
     locks = LockTable()
     for txn in (b"a", b"c", b"d"):
-        ask(locks, txn, (ROW, S))
-    ask(locks, b"e", (OTHER, S))
-    assert not ask(locks, b"b", (ROW, X))
-    assert list(locks.wounds_of(b"b")) == [b"c", b"d"]
+        acquire(locks, txn, (ROW, S))
+    acquire(locks, b"e", (OTHER, S))
+    assert not acquire(locks, b"b", (ROW, X))
+    assert list(locks.victims_of(b"b")) == [b"c", b"d"]
 
 
 def test_a_younger_waiter_wounds_nobody() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, X))
-    assert not ask(locks, b"b", (ROW, X))
-    assert list(locks.wounds_of(b"b")) == []
+    acquire(locks, b"a", (ROW, X))
+    assert not acquire(locks, b"b", (ROW, X))
+    assert list(locks.victims_of(b"b")) == []
     assert locks.blocker_of(b"b") == (b"a", ROW)
 
 
-def test_the_age_decides_and_not_the_id() -> None:
+def test_the_priority_decides_and_not_the_id() -> None:
     locks = LockTable()
     assert locks.request(b"first id", b"9", [(ROW, X)])
     assert not locks.request(b"later id", b"1", [(ROW, X)])
-    assert locks.wounds_of(b"later id") == {b"first id": ROW}
+    assert locks.victims_of(b"later id") == {b"first id": ROW}
 
 
-def test_the_id_breaks_a_tie_of_ages_so_there_is_no_deadlock() -> None:
+def test_the_id_breaks_a_tie_of_priorities_so_there_is_no_deadlock() -> None:
     locks = LockTable()
     assert locks.request(b"a", b"5", [(ROW, X)])
     assert locks.request(b"b", b"5", [(OTHER, X)])
     assert not locks.request(b"a", b"5", [(OTHER, X)])
     assert not locks.request(b"b", b"5", [(ROW, X)])
-    assert (locks.wounds_of(b"a"), locks.wounds_of(b"b")) == ({b"b": OTHER}, {})
+    assert (locks.victims_of(b"a"), locks.victims_of(b"b")) == ({b"b": OTHER}, {})
 
 
 # -- release
 
 
-def test_a_release_grants_in_order_of_age() -> None:
+def test_a_release_grants_in_order_of_priority() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, X))
+    acquire(locks, b"a", (ROW, X))
     for txn in (b"d", b"b", b"c"):
-        assert not ask(locks, txn, (ROW, S))
+        assert not acquire(locks, txn, (ROW, S))
     assert locks.release(b"a") == [b"b", b"c", b"d"]
 
 
 def test_releasing_a_waiter_unblocks_the_waiters_behind_it() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, S))
-    assert not ask(locks, b"b", (ROW, X))
-    assert not ask(locks, b"c", (ROW, S))
+    acquire(locks, b"a", (ROW, S))
+    assert not acquire(locks, b"b", (ROW, X))
+    assert not acquire(locks, b"c", (ROW, S))
     assert locks.release(b"b") == [b"c"]
 
 
 def test_a_released_transaction_leaves_nothing() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, X), (TABLE, IX))
-    assert not ask(locks, b"b", (ROW, X), (TABLE, IX))
+    acquire(locks, b"a", (ROW, X), (TABLE, IX))
+    assert not acquire(locks, b"b", (ROW, X), (TABLE, IX))
     locks.release(b"b")
     locks.release(b"a")
     assert (len(locks), locks.waiting(), locks.conflicting([(ROW, X)])) == (0, [], {})
@@ -196,10 +196,10 @@ def test_a_released_transaction_leaves_nothing() -> None:
 
 def test_one_transaction_waits_for_one_request_at_a_time() -> None:
     locks = LockTable()
-    ask(locks, b"a", (ROW, X))
-    assert not ask(locks, b"b", (ROW, X))
+    acquire(locks, b"a", (ROW, X))
+    assert not acquire(locks, b"b", (ROW, X))
     with pytest.raises(AssertionError):
-        ask(locks, b"b", (OTHER, X))
+        acquire(locks, b"b", (OTHER, X))
 
 
 def test_prepares_that_conflict_cannot_be_rebuilt() -> None:
@@ -217,10 +217,10 @@ class Model:
 
     def __init__(self) -> None:
         self.locks = LockTable()
-        self.held: dict[bytes, dict[Node, int]] = {}
-        self.needs: dict[bytes, dict[Node, int]] = {}
+        self.held: dict[bytes, dict[Resource, int]] = {}
+        self.needs: dict[bytes, dict[Resource, int]] = {}
 
-    def request(self, txn: bytes, need: dict[Node, int]) -> None:
+    def request(self, txn: bytes, need: dict[Resource, int]) -> None:
         self.needs[txn] = need
         if self.locks.request(txn, txn, list(need.items())):
             self._granted(txn)
@@ -229,45 +229,45 @@ class Model:
         self.held.pop(txn, None)
         self.needs.pop(txn, None)
         granted = self.locks.release(txn)
-        assert granted == sorted(granted), "locks are granted in order of age"
+        assert granted == sorted(granted), "locks are granted in order of priority"
         for other in granted:
             self._granted(other)
 
     def _granted(self, txn: bytes) -> None:
         held = self.held.setdefault(txn, {})
-        for node, mode in self.needs.pop(txn).items():
-            held[node] = JOIN[held[node]][mode] if node in held else mode
+        for resource, mode in self.needs.pop(txn).items():
+            held[resource] = JOIN[held[resource]][mode] if resource in held else mode
 
-    def target(self, txn: bytes, node: Node) -> int:
-        now, mode = self.held.get(txn, {}).get(node), self.needs[txn][node]
+    def target(self, txn: bytes, resource: Resource) -> int:
+        now, mode = self.held.get(txn, {}).get(resource), self.needs[txn][resource]
         return mode if now is None else JOIN[now][mode]
 
     def blockers(self, txn: bytes) -> tuple[set[bytes], set[bytes]]:
         """Returns the conflicting holders, and the older conflicting waiters."""
         holders, waiters = set(), set()
-        for node in self.needs[txn]:
-            target = self.target(txn, node)
-            if self.held.get(txn, {}).get(node) == target:
+        for resource in self.needs[txn]:
+            target = self.target(txn, resource)
+            if self.held.get(txn, {}).get(resource) == target:
                 continue
-            holders |= {o for o, h in self.held.items() if o != txn and node in h and CONFLICT[h[node]][target]}
-            older = [o for o, need in self.needs.items() if o < txn and node in need]
-            waiters |= {o for o in older if CONFLICT[self.target(o, node)][target]}
+            holders |= {o for o, h in self.held.items() if o != txn and resource in h and CONFLICT[h[resource]][target]}
+            older = [o for o, need in self.needs.items() if o < txn and resource in need]
+            waiters |= {o for o in older if CONFLICT[self.target(o, resource)][target]}
         return holders, waiters
 
     def check(self) -> None:
         for a, b in combinations(self.held, 2):
-            for node in self.held[a].keys() & self.held[b].keys():
-                assert not CONFLICT[self.held[a][node]][self.held[b][node]], "two holders conflict"
+            for resource in self.held[a].keys() & self.held[b].keys():
+                assert not CONFLICT[self.held[a][resource]][self.held[b][resource]], "two holders conflict"
         assert {txn: self.locks.held_by(txn) for txn in self.held} == self.held
         assert self.locks.waiting() == sorted(self.needs)
         for txn in self.needs:
             holders, waiters = self.blockers(txn)
             assert holders | waiters, "a transaction waits although nothing blocks it"
             # Every blocker is older or wounded, so the waits form no cycle.
-            assert set(self.locks.wounds_of(txn)) == {other for other in holders if other > txn}
+            assert set(self.locks.victims_of(txn)) == {other for other in holders if other > txn}
 
 
-def some_need(rng: random.Random) -> dict[Node, int]:
+def some_need(rng: random.Random) -> dict[Resource, int]:
     key = bytes([rng.randrange(97, 100)])
     return rng.choice(
         [
@@ -293,7 +293,7 @@ def test_random_transactions_never_conflict_and_all_of_them_end(seed: int, offse
         model.check()
     while model.held or model.needs:
         for txn in sorted(model.needs):
-            for victim in model.locks.wounds_of(txn) if txn in model.needs else ():
+            for victim in model.locks.victims_of(txn) if txn in model.needs else ():
                 model.release(victim)
                 model.check()
         oldest = min([*model.held, *model.needs])

@@ -1,4 +1,4 @@
-"""Tests `Oracle` and `TimestampDesk` (cases O01, O02, O05 to O07). The coordinator's tests cover the quorum round."""
+"""Tests `Oracle` and `TimestampBatcher` (cases O01, O02, O05 to O07), without the quorum round."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from nodes.core.oracle import SHIFT, Oracle, TimestampDesk, TimestampReply, TimestampRequest, at_ms
+from nodes.core.oracle import LOGICAL_BITS, Oracle, TimestampBatcher, TimestampRequest, TimestampResponse, at_ms
 
 CLOCK_MS = 1_700_000_000_000
 AHEAD_MS = 3_000
@@ -26,7 +26,7 @@ def leading(reserved: int = 0, clock_ms: int = CLOCK_MS) -> Oracle:
 def test_o01_values_rise_when_the_clock_steps_back() -> None:
     """O01: the leader's wall clock steps back by ten seconds."""
     oracle = leading()
-    values = [oracle.take(1, CLOCK_MS + step) for step in (0, 5, -10_000, -10_000, -9_000, 6)]
+    values = [oracle.allocate(1, CLOCK_MS + step) for step in (0, 5, -10_000, -10_000, -9_000, 6)]
     assert values == sorted(set(values))
     assert min(values) > 0
 
@@ -37,17 +37,17 @@ def test_o02_a_new_leader_starts_above_the_highest_reservation_in_the_log() -> N
     a.lead(0)
     reserved = a.reserve(AHEAD_MS, CLOCK_MS)
     a.on_reserved(reserved)
-    last = a.take(reserved - at_ms(CLOCK_MS) + 1, CLOCK_MS) + reserved - at_ms(CLOCK_MS)
+    last = a.allocate(reserved - at_ms(CLOCK_MS) + 1, CLOCK_MS) + reserved - at_ms(CLOCK_MS)
     assert last == reserved
     b = leading(reserved, CLOCK_MS - 5_000)
-    assert b.take(1, CLOCK_MS - 5_000) == last + 1
+    assert b.allocate(1, CLOCK_MS - 5_000) == last + 1
 
 
 def test_o02_a_new_leader_gives_nothing_before_a_reservation_of_its_own() -> None:
     """O02: a leader must not use an earlier leader's reservation."""
     oracle = Oracle()
     oracle.lead(at_ms(CLOCK_MS + 60_000))
-    assert oracle.take(1, CLOCK_MS) == 0
+    assert oracle.allocate(1, CLOCK_MS) == 0
 
 
 def test_o05_nothing_is_given_above_the_applied_reservation() -> None:
@@ -55,23 +55,23 @@ def test_o05_nothing_is_given_above_the_applied_reservation() -> None:
     oracle = leading()
     limit = oracle.limit
     assert oracle.reserve(AHEAD_MS, CLOCK_MS + AHEAD_MS) > limit
-    room = limit - at_ms(CLOCK_MS) + 1
-    assert oracle.take(room, CLOCK_MS) == at_ms(CLOCK_MS)
-    assert oracle.take(1, CLOCK_MS) == 0
+    extra = limit - at_ms(CLOCK_MS) + 1
+    assert oracle.allocate(extra, CLOCK_MS) == at_ms(CLOCK_MS)
+    assert oracle.allocate(1, CLOCK_MS) == 0
     oracle.on_reserved(oracle.proposed)
-    assert oracle.take(1, CLOCK_MS) == limit + 1
+    assert oracle.allocate(1, CLOCK_MS) == limit + 1
 
 
 def test_o05_a_clock_beyond_the_reservation_does_not_exceed_it() -> None:
     oracle = leading()
-    assert oracle.take(1, CLOCK_MS + 2 * AHEAD_MS) <= oracle.limit
+    assert oracle.allocate(1, CLOCK_MS + 2 * AHEAD_MS) <= oracle.limit
 
 
 def test_a_refused_take_uses_nothing_up() -> None:
     oracle = leading()
-    given = oracle.given
-    assert oracle.take(oracle.limit + 1, CLOCK_MS) == 0
-    assert oracle.given == given
+    last_issued = oracle.last_issued
+    assert oracle.allocate(oracle.limit + 1, CLOCK_MS) == 0
+    assert oracle.last_issued == last_issued
 
 
 def test_a_reservation_is_renewed_when_less_than_half_is_left_and_proposed_once() -> None:
@@ -87,8 +87,8 @@ def test_successive_leaders_do_not_drive_time_away_from_the_clock() -> None:
     oracle = leading()
     for _ in range(20):
         oracle = leading(oracle.limit)
-        assert oracle.take(1_000, CLOCK_MS) > 0
-    assert oracle.given < at_ms(CLOCK_MS + 2 * AHEAD_MS)
+        assert oracle.allocate(1_000, CLOCK_MS) > 0
+    assert oracle.last_issued < at_ms(CLOCK_MS + 2 * AHEAD_MS)
 
 
 def test_values_ahead_of_the_clock_never_run_out() -> None:
@@ -96,7 +96,7 @@ def test_values_ahead_of_the_clock_never_run_out() -> None:
     last = 0
     for _ in range(200):
         oracle.on_reserved(oracle.reserve(AHEAD_MS, CLOCK_MS))
-        first = oracle.take(100_000, CLOCK_MS)
+        first = oracle.allocate(100_000, CLOCK_MS)
         assert first > last
         last = first + 99_999
 
@@ -111,13 +111,13 @@ def test_an_older_reservation_applied_later_does_not_lower_the_limit() -> None:
 def test_o07_the_counter_carries_into_the_milliseconds() -> None:
     """O07: more than 2^16 values are issued in one millisecond."""
     oracle = leading()
-    first = oracle.take(1, CLOCK_MS)
+    first = oracle.allocate(1, CLOCK_MS)
     assert first == at_ms(CLOCK_MS)
-    assert oracle.take(1 << SHIFT, CLOCK_MS) == first + 1
-    following = oracle.take(1, CLOCK_MS)
-    assert following == first + 1 + (1 << SHIFT)
-    assert following >> SHIFT == CLOCK_MS + 1
-    assert oracle.take(1, CLOCK_MS + 1) == following + 1
+    assert oracle.allocate(1 << LOGICAL_BITS, CLOCK_MS) == first + 1
+    following = oracle.allocate(1, CLOCK_MS)
+    assert following == first + 1 + (1 << LOGICAL_BITS)
+    assert following >> LOGICAL_BITS == CLOCK_MS + 1
+    assert oracle.allocate(1, CLOCK_MS + 1) == following + 1
 
 
 @pytest.mark.fuzz
@@ -141,88 +141,88 @@ def test_no_value_is_issued_twice_across_leaders(seed: int, offset: int) -> None
             oracle.on_reserved(in_log.pop(0))
         else:
             count = rng.choice([1, 3, 70_000])
-            first = oracle.take(count, clock)
+            first = oracle.allocate(count, clock)
             assert first == 0 or first > last
             assert first == 0 or first + count - 1 <= reserved
             last = first + count - 1 if first else last
 
 
-# -- the desk
+# -- the batcher
 
 
-class Desk:
-    """Wraps a desk on n3 after its second start, and records the value that each caller got."""
+class BatcherHarness:
+    """Wraps a batcher on n3 after its second start, and records the value that each caller got."""
 
     def __init__(self, boot: int = 2) -> None:
-        self.desk = TimestampDesk(3, boot)
-        self.got: dict[str, int] = {}
+        self.batcher = TimestampBatcher(3, boot)
+        self.received: dict[str, int] = {}
 
-    def ask(self, *names: str) -> None:
+    def enqueue(self, *names: str) -> None:
         for name in names:
-            self.desk.ask(lambda ts, name=name: self._take(name, ts))  # type: ignore[misc]
+            self.batcher.enqueue(lambda ts, name=name: self._take(name, ts))  # type: ignore[misc]
 
     def _take(self, name: str, ts: int) -> None:
-        assert name not in self.got, "each caller gets one value"
-        self.got[name] = ts
+        assert name not in self.received, "each caller gets one value"
+        self.received[name] = ts
 
 
 def test_callers_in_one_turn_share_a_message() -> None:
-    node = Desk()
-    assert node.desk.flush(0) is None
-    node.ask("a", "b", "c")
-    assert node.desk.is_gathering
-    assert node.desk.flush(0) == TimestampRequest(3, 2, 1, 3)
-    assert not node.desk.is_gathering
-    node.desk.on_reply(TimestampReply(2, 1, 700))
-    assert node.got == {"a": 700, "b": 701, "c": 702}
+    node = BatcherHarness()
+    assert node.batcher.flush(0) is None
+    node.enqueue("a", "b", "c")
+    assert node.batcher.has_queued
+    assert node.batcher.flush(0) == TimestampRequest(3, 2, 1, 3)
+    assert not node.batcher.has_queued
+    node.batcher.on_response(TimestampResponse(2, 1, 700))
+    assert node.received == {"a": 700, "b": 701, "c": 702}
 
 
 def test_a_reply_serves_only_callers_that_waited_when_the_request_was_first_sent() -> None:
-    node = Desk()
-    node.ask("a")
-    node.desk.flush(0)
-    node.ask("late")
-    node.desk.on_reply(TimestampReply(2, 1, 700))
-    assert node.got == {"a": 700}
-    assert node.desk.flush(1) == TimestampRequest(3, 2, 2, 1)
-    node.desk.on_reply(TimestampReply(2, 2, 800))
-    assert node.got == {"a": 700, "late": 800}
+    node = BatcherHarness()
+    node.enqueue("a")
+    node.batcher.flush(0)
+    node.enqueue("late")
+    node.batcher.on_response(TimestampResponse(2, 1, 700))
+    assert node.received == {"a": 700}
+    assert node.batcher.flush(1) == TimestampRequest(3, 2, 2, 1)
+    node.batcher.on_response(TimestampResponse(2, 2, 800))
+    assert node.received == {"a": 700, "late": 800}
 
 
 def test_o06_reordered_replies_reach_their_own_callers() -> None:
     """O06: the replies to two batches arrive in reverse order, and one arrives twice."""
-    node = Desk()
-    node.ask("a", "b")
-    node.desk.flush(0)
-    node.ask("c")
-    node.desk.flush(1)
-    for reply in (TimestampReply(2, 2, 900), TimestampReply(2, 1, 500), TimestampReply(2, 2, 950)):
-        node.desk.on_reply(reply)
-    assert node.got == {"a": 500, "b": 501, "c": 900}
+    node = BatcherHarness()
+    node.enqueue("a", "b")
+    node.batcher.flush(0)
+    node.enqueue("c")
+    node.batcher.flush(1)
+    for reply in (TimestampResponse(2, 2, 900), TimestampResponse(2, 1, 500), TimestampResponse(2, 2, 950)):
+        node.batcher.on_response(reply)
+    assert node.received == {"a": 500, "b": 501, "c": 900}
 
 
 def test_o06_a_lost_request_is_resent_for_its_original_callers() -> None:
     """O06: the resent request has the same number and count, and the first reply counts."""
-    node = Desk()
-    node.ask("a", "b")
-    sent = node.desk.flush(0)
-    node.ask("late")
-    assert node.desk.repeat(3, 4) == []
-    assert node.desk.repeat(4, 4) == [sent]
-    assert node.desk.repeat(5, 4) == [], "the timeout starts again"
-    assert node.desk.repeat(8, 4) == [sent]
-    node.desk.on_reply(TimestampReply(2, 1, 600))
-    node.desk.on_reply(TimestampReply(2, 1, 650))
-    assert node.got == {"a": 600, "b": 601}
-    assert node.desk.repeat(99, 4) == []
+    node = BatcherHarness()
+    node.enqueue("a", "b")
+    sent = node.batcher.flush(0)
+    node.enqueue("late")
+    assert node.batcher.overdue(3, 4) == []
+    assert node.batcher.overdue(4, 4) == [sent]
+    assert node.batcher.overdue(5, 4) == [], "the timeout starts again"
+    assert node.batcher.overdue(8, 4) == [sent]
+    node.batcher.on_response(TimestampResponse(2, 1, 600))
+    node.batcher.on_response(TimestampResponse(2, 1, 650))
+    assert node.received == {"a": 600, "b": 601}
+    assert node.batcher.overdue(99, 4) == []
 
 
 def test_o06_a_reply_from_before_a_restart_is_dropped() -> None:
     """O06: request numbers start again at every boot, so the boot is part of a request's identity."""
-    node = Desk(boot=3)
-    node.ask("a")
-    node.desk.flush(0)
-    node.desk.on_reply(TimestampReply(2, 1, 500))
-    assert node.got == {}
-    node.desk.on_reply(TimestampReply(3, 1, 501))
-    assert node.got == {"a": 501}
+    node = BatcherHarness(boot=3)
+    node.enqueue("a")
+    node.batcher.flush(0)
+    node.batcher.on_response(TimestampResponse(2, 1, 500))
+    assert node.received == {}
+    node.batcher.on_response(TimestampResponse(3, 1, 501))
+    assert node.received == {"a": 501}

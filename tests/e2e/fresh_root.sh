@@ -34,7 +34,7 @@ inside() {
 
 step() { printf '\n== %s\n' "$1"; }
 
-# `refuses COMMAND WORDS` checks that the command exits with 2, prints the words, and creates no .venv.
+# `refuses COMMAND MESSAGE` checks that the command exits with 2, prints the message, and creates no .venv.
 refuses() {
     step "$1 names: $2"
     status=0

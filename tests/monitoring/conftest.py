@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from tests.support.statuses import forget, status
+from tests.support.statuses import reset_caches, status
 
-answers: dict[str, Any] = {}
+_responses: dict[str, Any] = {}
 
 
 class FakeCluster:
-    """Returns or raises the entry in `answers`."""
+    """Returns or raises the entry in `_responses`."""
 
     def status(self, wide: bool, timeout: float) -> Any:
         return self._answer("status")
@@ -23,8 +23,8 @@ class FakeCluster:
     def submit(self, request: Any) -> Any:
         return self._answer("submit")
 
-    def _answer(self, question: str) -> Any:
-        answer = answers[question]
+    def _answer(self, query: str) -> Any:
+        answer = _responses[query]
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -35,9 +35,9 @@ def fake_cluster() -> FakeCluster:
 
 
 @pytest.fixture
-def told(settings: Any, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """Returns the fake cluster's answers. `told["status"]` is healthy until a test changes it, and is never cached."""
+def responses(settings: Any, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Returns the fake cluster's answers. The status is healthy until a test changes it, and is never cached."""
     settings.STORE_CLIENT = f"{__name__}.fake_cluster"
-    forget(monkeypatch)
-    answers["status"] = status()
-    return answers
+    reset_caches(monkeypatch)
+    _responses["status"] = status()
+    return _responses

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from monitoring.checks import canary
-from monitoring.checks.canary import FILL, LOOK, MOVE, ROWS, SUM, Canary
+from monitoring.checks.canary import INSERT_ROWS, ROWS, SELECT_ROW, SUM, UPDATE_ROW, Canary
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, StoreError, Unavailable
-from txstore.protocol.requests import COMMITTED, Fate, Reply, Request, Result
-from txstore.protocol.workload import MAKE_CANARY
+from txstore.protocol.requests import COMMITTED, Reply, Request, Result, TxnStatus
+from txstore.protocol.workload import CREATE_CANARY
 
 TXN = "t" + "a" * 40
 
@@ -23,25 +23,25 @@ class FakeStore:
         self.exists = False
         self.turns: dict[int, int] = {}
         self.fails: dict[str, list[StoreError]] = {}
-        self.fate = Fate(TXN, COMMITTED, "happened")
-        self.said: list[str] = []
+        self.status = TxnStatus(TXN, COMMITTED, "happened")
+        self.executed: list[str] = []
         self.fenced: list[str] = []
 
     def submit(self, request: Request) -> Reply:
         sql = request.statements[0].sql
-        self.said.append(sql)
+        self.executed.append(sql)
         assert 0 < request.timeout_ms <= 3_000
         if self.fails.get(sql):
             raise self.fails[sql].pop(0)
-        if sql == MAKE_CANARY:
+        if sql == CREATE_CANARY:
             self._make()
         elif not self.exists:
             raise BadRequest("relation does not exist", sqlstate="42P01")
-        elif sql == FILL:
+        elif sql == INSERT_ROWS:
             self._fill()
-        elif sql == MOVE:
+        elif sql == UPDATE_ROW:
             return self._move(request)
-        elif sql == LOOK:
+        elif sql == SELECT_ROW:
             return self._look(request.statements[0].params[0])
         elif sql == SUM:
             return reply([], [[str(sum(self.turns.values()))]])
@@ -71,9 +71,9 @@ class FakeStore:
             raise ExpectationFailed("returned 0 rows, 1 were expected")
         return reply([self.shards[row]], [[self.turns[row]]])
 
-    def fence(self, id: str, timeout: float) -> Fate:
+    def fence(self, id: str, timeout: float) -> TxnStatus:
         self.fenced.append(id)
-        return self.fate
+        return self.status
 
 
 def reply(shards: list[str], rows: list[list[Any]] | None = None) -> Reply:
@@ -84,25 +84,25 @@ def reply(shards: list[str], rows: list[list[Any]] | None = None) -> Reply:
 def store() -> FakeStore:
     found = FakeStore()
     Canary(found).run()
-    found.said.clear()
+    found.executed.clear()
     return found
 
 
-def test_the_first_trial_makes_the_table_and_its_rows():
+def test_the_first_probe_makes_the_table_and_its_rows():
     store = FakeStore()
-    trial = Canary(store).run()
-    assert (trial.state, trial.words[:22]) == ("ok", "committed on s1 and s2")
-    assert store.said.count(MAKE_CANARY) == store.said.count(FILL) == 1
+    result = Canary(store).run()
+    assert (result.state, result.message[:22]) == ("ok", "committed on s1 and s2")
+    assert store.executed.count(CREATE_CANARY) == store.executed.count(INSERT_ROWS) == 1
 
 
-def test_later_trials_make_nothing_and_the_table_never_grows(store):
+def test_later_probes_make_nothing_and_the_table_never_grows(store):
     pair = None
     for _ in range(5):
         one = Canary(store, pair)
         assert one.run().state == "ok"
         pair = one.pair
-    assert MAKE_CANARY not in store.said
-    assert store.said.count(LOOK) == 2  # where the rows live is looked up once
+    assert CREATE_CANARY not in store.executed
+    assert store.executed.count(SELECT_ROW) == 2  # where the rows live is looked up once
     assert len(store.turns) == ROWS
 
 
@@ -114,7 +114,7 @@ def test_a_table_without_rows_is_filled():
 
 def test_two_canaries_may_make_the_table_at_once():
     store = FakeStore()
-    store.fails[LOOK] = [BadRequest("relation does not exist", sqlstate="42P01")]
+    store.fails[SELECT_ROW] = [BadRequest("relation does not exist", sqlstate="42P01")]
     store.exists = True
     store._fill()
     assert Canary(store).run().state == "ok"
@@ -122,8 +122,8 @@ def test_two_canaries_may_make_the_table_at_once():
 
 def test_with_one_shard_its_rows_live_together():
     store = FakeStore(dict.fromkeys(range(1, ROWS + 1), "s1"))
-    trial = Canary(store).run()
-    assert (trial.state, trial.words[:15]) == ("ok", "committed on s1")
+    result = Canary(store).run()
+    assert (result.state, result.message[:15]) == ("ok", "committed on s1")
 
 
 def test_rows_that_moved_together_are_looked_for_again(store):
@@ -133,49 +133,49 @@ def test_rows_that_moved_together_are_looked_for_again(store):
     second = Canary(store, one.pair)
     assert second.run().state == "ok"
     third = Canary(store, second.pair)
-    assert "s4 and s9" in third.run().words
+    assert "s4 and s9" in third.run().message
 
 
 def test_half_a_transaction_in_a_snapshot_fails(store):
     store.turns[3] += 1
-    trial = Canary(store).run()
-    assert (trial.state, trial.words) == (
+    result = Canary(store).run()
+    assert (result.state, result.message) == (
         "fail",
         "a snapshot of txstore_canary adds up to 1 instead of zero",
     )
 
 
 def test_an_unknown_outcome_is_fenced_and_never_just_tried_again(store):
-    store.fails[MOVE] = [OutcomeUnknown("the answer was lost", transaction=TXN)]
-    trial = Canary(store).run()
-    assert (trial.state, trial.words[:28]) == ("ok", "committed, as its fate says,")
+    store.fails[UPDATE_ROW] = [OutcomeUnknown("the answer was lost", transaction=TXN)]
+    result = Canary(store).run()
+    assert (result.state, result.message[:30]) == ("ok", "committed, as its status says,")
     assert store.fenced == [TXN]
-    assert store.said.count(MOVE) == 1
+    assert store.executed.count(UPDATE_ROW) == 1
 
 
 @pytest.mark.parametrize(
-    ("state", "words"), [("aborted", "fenced: it did not happen"), ("expired", "the answer was lost")]
+    ("state", "message"), [("aborted", "fenced: it did not happen"), ("expired", "the answer was lost")]
 )
-def test_an_unknown_outcome_fails_unless_the_fence_finds_a_commit(store, state, words):
-    store.fails[MOVE] = [OutcomeUnknown("the answer was lost", transaction=TXN)]
-    store.fate = Fate(TXN, state, "did_not_happen")
-    with pytest.raises(StoreError, match=words):
+def test_an_unknown_outcome_fails_unless_the_fence_finds_a_commit(store, state, message):
+    store.fails[UPDATE_ROW] = [OutcomeUnknown("the answer was lost", transaction=TXN)]
+    store.status = TxnStatus(TXN, state, "did_not_happen")
+    with pytest.raises(StoreError, match=message):
         Canary(store).run()
-    assert store.said.count(MOVE) == 1
+    assert store.executed.count(UPDATE_ROW) == 1
 
 
 def test_an_unknown_outcome_without_an_id_fails(store):
-    store.fails[MOVE] = [OutcomeUnknown("no id was heard")]
+    store.fails[UPDATE_ROW] = [OutcomeUnknown("no id was heard")]
     with pytest.raises(OutcomeUnknown):
         Canary(store).run()
     assert store.fenced == []
 
 
 def test_a_refused_transaction_is_not_retried(store):
-    store.fails[MOVE] = [Unavailable("no quorum")]
+    store.fails[UPDATE_ROW] = [Unavailable("no quorum")]
     with pytest.raises(Unavailable):
         Canary(store).run()
-    assert store.said.count(MOVE) == 1
+    assert store.executed.count(UPDATE_ROW) == 1
 
 
 def test_a_table_that_is_dropped_meanwhile_is_made_again(store):

@@ -1,46 +1,46 @@
-"""Tests how the check of registered databases judges each condition."""
+"""Tests how the check of registered databases evaluates each condition."""
 
 from __future__ import annotations
 
 import pytest
 
-from monitoring.checks.databases import Condition, Prepared
-from monitoring.checks.rules import Databases
-from monitoring.checks.verdicts import FAIL, OK, WARN, Sample
+from monitoring.checks.rules import DatabasesCheck
+from monitoring.checks.states import FAIL, OK, WARN, CheckSample
+from txstore.atomic.checks import DatabaseHealth, PreparedTxn
 
 
-def judged(*conditions: Condition) -> list[Sample]:
-    return Databases().judge(conditions, {})
+def evaluate(*conditions: DatabaseHealth) -> list[CheckSample]:
+    return DatabasesCheck().evaluate(conditions, {})
 
 
-def holding(name: str, age_s: float, newer: int = 5) -> Condition:
-    return Condition("billing", "", 100, Prepared(name, "app", age_s, newer))
+def holding(name: str, age_s: float, newer: int = 5) -> DatabaseHealth:
+    return DatabaseHealth("billing", "", 100, PreparedTxn(name, "app", age_s, newer))
 
 
 def test_each_database_is_a_subject_and_without_one_all_is_well():
-    assert [(each.subject, each.state) for each in judged()] == [("cluster", OK)]
-    found = judged(Condition("billing", "", 25), Condition("shipping", "Connection refused"))
+    assert [(each.subject, each.state) for each in evaluate()] == [("cluster", OK)]
+    found = evaluate(DatabaseHealth("billing", "", 25), DatabaseHealth("shipping", "Connection refused"))
     assert [(each.subject, each.state) for each in found] == [("billing", OK), ("shipping", FAIL)]
-    assert found[1].words == "shipping cannot be reached: Connection refused"
+    assert found[1].message == "shipping cannot be reached: Connection refused"
 
 
-@pytest.mark.parametrize(("places", "state"), [(0, FAIL), (24, WARN), (25, OK)])
-def test_a_low_limit_on_prepared_transactions_is_reported_with_the_setting(places, state):
-    (found,) = judged(Condition("billing", "", places))
+@pytest.mark.parametrize(("max_prepared", "state"), [(0, FAIL), (24, WARN), (25, OK)])
+def test_a_low_limit_on_prepared_transactions_is_reported_with_the_setting(max_prepared, state):
+    (found,) = evaluate(DatabaseHealth("billing", "", max_prepared))
     assert found.state == state
-    assert ("set `max_prepared_transactions = 100` in its postgresql.conf" in found.words) == (state != OK)
+    assert ("set `max_prepared_transactions = 100` in its postgresql.conf" in found.message) == (state != OK)
 
 
 @pytest.mark.parametrize(("age_s", "state"), [(59, OK), (60, WARN), (600, FAIL)])
 def test_an_old_prepared_transaction_is_reported_with_its_owner_and_advice(age_s, state):
-    (foreign,), (own,) = judged(holding("nightly", age_s)), judged(holding("txstore:abc:1:2:0", age_s))
+    (foreign,), (own,) = evaluate(holding("nightly", age_s)), evaluate(holding("txstore:abc:1:2:0", age_s))
     assert (foreign.state, own.state, foreign.value) == (state, state, age_s)
     if state != OK:
-        assert f"'nightly' of app for {age_s} s: its program, or you, must end it" in foreign.words
-        assert "txstore ends it as soon as" in own.words
+        assert f"'nightly' of app for {age_s} s: its program, or you, must end it" in foreign.message
+        assert "txstore ends it as soon as" in own.message
 
 
 def test_blocked_vacuum_is_reported():
-    (found,) = judged(holding("nightly", 30, newer=10_000_000))
+    (found,) = evaluate(holding("nightly", 30, newer=10_000_000))
     assert found.state == WARN
-    assert "vacuum of billing is held back" in found.words
+    assert "vacuum of billing is held back" in found.message

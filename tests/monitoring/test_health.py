@@ -10,14 +10,14 @@ import pytest
 from django.utils import timezone
 from django_celery_beat.models import CrontabSchedule, IntervalSchedule, PeriodicTask, SolarSchedule
 
-from monitoring.checks import health as health_module
-from monitoring.checks.ages import Ages
-from monitoring.checks.health import SELFCHECK, health, schedules, stale_at
-from monitoring.checks.record import Run, record
 from monitoring.checks.rules import CHECKS
-from monitoring.checks.verdicts import OK, Sample
-from monitoring.models import SignOfLife
-from tests.support.statuses import forget, node, status
+from monitoring.checks.schedule import SELFCHECK_TASK, schedules, stale_at
+from monitoring.checks.states import OK, CheckSample
+from monitoring.health import overall
+from monitoring.health.overall import AgeTracker, health
+from monitoring.health.record import CheckRun, record
+from monitoring.models import Heartbeat
+from tests.support.statuses import node, reset_caches, status
 
 NOW = datetime(2026, 3, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
@@ -26,17 +26,17 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture(autouse=True)
-def _(told: dict[str, Any]) -> None:
+def _(responses: dict[str, Any]) -> None:
     """Provides a healthy cluster."""
 
 
-def health_at(now: datetime, ages: Ages | None = None) -> dict[str, Any]:
+def health_at(now: datetime, ages: AgeTracker | None = None) -> dict[str, Any]:
     """Returns the health while the worker and beat run. Without `ages`, the process has just started."""
     for program in ("worker", "beat"):
-        SignOfLife.objects.update_or_create(program=program, defaults={"at": now})
+        Heartbeat.objects.update_or_create(program=program, defaults={"at": now})
     with pytest.MonkeyPatch.context() as patch:
-        forget(patch)
-        patch.setattr(health_module, "ages", ages or Ages())
+        reset_caches(patch)
+        patch.setattr(overall, "ages", ages or AgeTracker())
         patch.setattr(timezone, "now", lambda: now)
         return health()
 
@@ -48,7 +48,9 @@ def all_ok() -> None:
 
 
 def run(name: str, state: str, number: int) -> None:
-    record(Run(f"{name} {number}", name, NOW + number * SECOND, 3), [Sample("n1", state, f"is {state}", 1.0)], 1)
+    record(
+        CheckRun(f"{name} {number}", name, NOW + number * SECOND, 3), [CheckSample("n1", state, f"is {state}", 1.0)], 1
+    )
 
 
 def of(name: str, now: datetime = NOW) -> dict[str, Any]:
@@ -59,7 +61,7 @@ def task(name: str) -> PeriodicTask:
     return PeriodicTask.objects.get(args=json.dumps([name]))
 
 
-def test_a_new_home_is_unknown_until_the_checks_have_run():
+def test_a_new_cluster_is_unknown_until_the_checks_have_run():
     assert health_at(NOW)["state"] == "unknown"
     assert of("canary") == {
         "check": "canary",
@@ -96,7 +98,7 @@ def test_a_self_check_counts_when_enabled_and_its_anomalies_always():
     run("self_check", "fail", 2)
     assert health_at(NOW)["state"] == "fail"
     run("self_check", "warn", 3)
-    PeriodicTask.objects.filter(task=SELFCHECK).update(enabled=True)
+    PeriodicTask.objects.filter(task=SELFCHECK_TASK).update(enabled=True)
     assert health_at(NOW)["state"] == "warn"
     assert of("self_check")["enabled"]
 
@@ -113,7 +115,7 @@ def test_a_check_that_does_not_run_any_more_is_unknown():
 
 def test_a_check_that_is_switched_on_again_has_time_for_its_first_run():
     passed_s = [0.0]
-    ages = Ages(lambda: passed_s[0])
+    ages = AgeTracker(lambda: passed_s[0])
 
     def state_after(seconds: int, canary: bool) -> str:
         """Runs all checks except the canary, and returns the overall state."""
@@ -129,8 +131,8 @@ def test_a_check_that_is_switched_on_again_has_time_for_its_first_run():
 
 
 @pytest.mark.usefixtures("all_ok")
-def test_a_dead_node_counts_before_a_check_has_seen_it(told):
-    told["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
+def test_a_dead_node_counts_before_a_check_has_seen_it(responses):
+    responses["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
     found = health_at(NOW)
     (reason,) = found["reasons"]
     assert (found["state"], found["serves"], reason["subject"]) == ("fail", True, "n2")

@@ -10,10 +10,11 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from benchmarks import days
-from monitoring.history import anomalies, baseline, measure, pages, rollup, series, store
-from monitoring.history.models import Anomaly, Rollup
+from monitoring import scrapes
+from monitoring.history import anomalies, backtest, baseline, rollup, series, store
 from monitoring.history.store import DAY, HOUR, MINUTE, STEP, Period
-from monitoring.metrics import recent
+from monitoring.models import Rollup, SeriesAnomaly
+from monitoring.pages import dashboard, history
 from nodes.metrics.definitions import METRICS
 from tests.support.fake_admin import cluster as cluster
 from tests.support.fake_admin import node, status
@@ -27,12 +28,12 @@ def scrape(second, *more, clock_s=0):
     """Adds a scrape of a node that aborts two transactions a second."""
     own = {"txstore_node_up": 1, "txstore_node_starts_total": 1, "txstore_node_uptime_seconds": second}
     aborts = sample("txstore_aborts_total", 2 * second, node="n1", cause="wounded")
-    recent.keep([*(sample(name, value, node="n1") for name, value in own.items()), aborts, *more])
-    rollup.add_scrape(T0 + second + clock_s)
+    scrapes.save([*(sample(name, value, node="n1") for name, value in own.items()), aborts, *more])
+    rollup.add_scrape(T0 + second + clock_s, dashboard.cluster)
 
 
 def line(span, until_s, name):
-    return next(each for each in pages.charts(span, until_s)["data"]["charts"] if each["name"] == name)["lines"][0]
+    return next(each for each in history.charts(span, until_s)["data"]["charts"] if each["name"] == name)["lines"][0]
 
 
 def test_every_essential_metric_has_a_chart_and_every_chart_has_its_metric_and_label():
@@ -62,21 +63,21 @@ def test_a_past_minute_shows_its_worst_moment(cluster, admin_client):
 def test_a_clock_that_jumps_neither_stops_nor_deletes_the_history_nor_changes_a_rate(cluster, jump_s):
     for second in range(0, 250, STEP):
         scrape(second, clock_s=jump_s * (second > 125))
-    store.thin()
+    store.prune()
     minutes = store.read(MINUTE, 0, 2 * T0)
     assert {T0, (T0 + 180 + jump_s) // MINUTE * MINUTE} <= minutes.keys()
     assert {each.values["aborts:"] for each in minutes.values()} == {2}
 
 
-def test_minutes_are_thinned_to_hours_which_the_pages_then_show(monkeypatch):
-    monkeypatch.setitem(store.KEPT_S, MINUTE, 10 * MINUTE)
+def test_minutes_are_pruned_to_hours_which_the_pages_then_show(monkeypatch):
+    monkeypatch.setitem(store.RETENTION_S, MINUTE, 10 * MINUTE)
     for minute in range(70):
         rollup.add_minute(T0 // MINUTE + minute, {"cpu:n1": 0.5})
-    store.thin()
+    store.prune()
     assert Rollup.objects.filter(width_s=MINUTE).count() == 10
-    assert [pages.minute(T0 + at * MINUTE)["period"] for at in (59, 60)] == ["hour", "minute"]
-    assert pages.minute(T0)["values"][0]["value"] == "50 %"
-    assert pages.charts("1h", T0 + HOUR)["resolution"] == "ten minutes"
+    assert [history.minute(T0 + at * MINUTE)["period"] for at in (59, 60)] == ["hour", "minute"]
+    assert history.minute(T0)["values"][0]["value"] == "50 %"
+    assert history.charts("1h", T0 + HOUR)["resolution"] == "ten minutes"
 
 
 def test_no_line_crosses_a_time_without_records():
@@ -89,7 +90,7 @@ def test_a_new_cluster_notices_sudden_changes_within_forty_seconds_and_lists_the
     for second in range(0, 110, STEP):
         blocked = {"blocking:accounts": 3.0} if second >= 60 else {}
         rollup.add_step(T0 + second, {"up:": 3, "cpu:n1": 0.2, "aborts:": 4 if second >= 70 else 2} | blocked)
-    rows = anomalies.listed(T0, T0 + HOUR)["rows"]
+    rows = anomalies.list_context(T0, T0 + HOUR)["rows"]
     assert [(f"{row['since']:%M:%S}", row["title"]) for row in rows] == [
         ("01:00", "Lock waits on accounts"),
         ("01:10", "Aborts"),
@@ -104,25 +105,25 @@ def test_a_value_is_unusual_unless_one_of_the_earlier_days_had_it(last_week, cou
             store.write(MINUTE, T0 - days_ago * DAY + minute * MINUTE, Period({"cpu:n1": value}))
     for minute in range(12):
         rollup.add_minute(T0 // MINUTE + minute, {"cpu:n1": 0.8})
-    assert Anomaly.objects.count() == count
+    assert SeriesAnomaly.objects.count() == count
 
 
 def test_on_synthetic_days_alarms_are_rare_and_a_doubling_is_found():
-    found = sum((days.score_synthetic(kind, 2) for kind in ("rate", "p99")), measure.Score())
+    found = sum((days.score_synthetic(kind, 2) for kind in ("rate", "p99")), backtest.Score())
     assert found.alarms_a_day <= 0.07
     assert len(found.delays) == found.trials == 4
     assert max(found.delays) <= 9
 
 
 def test_the_measurement_counts_alarms_and_missed_doublings():
-    judged = range(2 * baseline.DAY, 3 * baseline.DAY)
-    incident = {at: 5.0 if 3_000 <= at < 3_030 else 1.0 for at in range(judged.stop)}
-    assert measure.score(incident, judged, 0, [3_500]) == measure.Score(baseline.DAY, 1, 1, 0, [7])
-    wild = {at: 10.0 ** (at % 3) for at in range(judged.stop)}
-    assert measure.score(wild, judged, 0, [3_500]) == measure.Score(baseline.DAY, 0, 1, 0, [])
+    window = range(2 * baseline.DAY, 3 * baseline.DAY)
+    incident = {at: 5.0 if 3_000 <= at < 3_030 else 1.0 for at in range(window.stop)}
+    assert backtest.score(incident, window, 0, [3_500]) == backtest.Score(baseline.DAY, 1, 1, 0, [7])
+    wild = {at: 10.0 ** (at % 3) for at in range(window.stop)}
+    assert backtest.score(wild, window, 0, [3_500]) == backtest.Score(baseline.DAY, 0, 1, 0, [])
 
 
-def test_the_command_measures_the_history_of_the_home():
+def test_the_command_measures_the_history_of_the_data_dir():
     with pytest.raises(CommandError, match="three days"):
         call_command("baselines")
     now, out = int(time.time()) // MINUTE, io.StringIO()

@@ -17,34 +17,34 @@ HELD, NOW = 1_000, 10**9
 
 @dataclass
 class History:
-    """The invariant holds at first, and each of `turns` breaks or heals it. `others` change nothing."""
+    """The invariant holds at first, and each of `toggles` breaks or heals it. `others` change nothing."""
 
-    turns: list[int]
+    toggles: list[int]
     others: range = range(0)
     horizon: int = 1
 
     def holds(self, ts):
-        return sum(turn <= ts for turn in self.turns) % 2 == 0 if ts >= self.horizon else None
+        return sum(toggle <= ts for toggle in self.toggles) % 2 == 0 if ts >= self.horizon else None
 
-    def commits(self, first_ts, last_ts, most):
-        found = [ts for ts in (*self.turns, *self.others) if first_ts <= ts <= last_ts]
-        return found if len(found) <= most else None
+    def commits(self, first_ts, last_ts, limit):
+        found = [ts for ts in (*self.toggles, *self.others) if first_ts <= ts <= last_ts]
+        return found if len(found) <= limit else None
 
 
-TURNS = st.sets(st.integers(HELD + 1, NOW), min_size=1, max_size=9).map(lambda s: sorted(s)[1 - len(s) % 2 :])
+TOGGLES = st.sets(st.integers(HELD + 1, NOW), min_size=1, max_size=9).map(lambda s: sorted(s)[1 - len(s) % 2 :])
 LOAD = range(HELD, NOW, 10**6)
 
 
-@given(TURNS)
-def test_with_few_commits_the_first_and_the_last_break_are_proven(turns):
-    found = search(History(turns), HELD, NOW, 200)
-    assert (found.breaks, found.is_exhaustive) == (sorted({turns[0], turns[-1]}), True)
+@given(TOGGLES)
+def test_with_few_commits_the_first_and_the_last_break_are_proven(toggles):
+    found = search(History(toggles), HELD, NOW, 200)
+    assert (found.breaks, found.is_exhaustive) == (sorted({toggles[0], toggles[-1]}), True)
 
 
-@given(TURNS, st.integers(1, NOW + 5))
-def test_under_load_and_with_any_horizon_only_real_breaks_are_named_and_no_proof_is_claimed(turns, horizon):
-    found = search(History(turns, LOAD, horizon), HELD, NOW, 200)
-    assert set(found.breaks) <= set(turns[::2])
+@given(TOGGLES, st.integers(1, NOW + 5))
+def test_under_load_and_with_any_horizon_only_real_breaks_are_named_and_no_proof_is_claimed(toggles, horizon):
+    found = search(History(toggles, LOAD, horizon), HELD, NOW, 200)
+    assert set(found.breaks) <= set(toggles[::2])
     assert found.breaks or horizon > HELD
     assert not found.is_exhaustive
 
@@ -55,11 +55,11 @@ def test_under_load_a_break_that_lasted_a_hundredth_of_the_interval_is_found():
     assert "healed and broke again" in conclusion(found, HELD)
 
 
-@pytest.mark.parametrize(("horizon", "words"), [(6_000, "reached back only to"), (NOW + 1, "no longer had")])
-def test_a_break_before_the_horizon_is_blamed_on_nobody(horizon, words):
+@pytest.mark.parametrize(("horizon", "message"), [(6_000, "reached back only to"), (NOW + 1, "no longer had")])
+def test_a_break_before_the_horizon_is_blamed_on_nobody(horizon, message):
     found = search(History([5_000], horizon=horizon), HELD, NOW, 200)
     assert found.breaks == []
-    assert words in conclusion(found, HELD)
+    assert message in conclusion(found, HELD)
 
 
 @pytest.mark.parametrize(

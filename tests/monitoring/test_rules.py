@@ -7,84 +7,90 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks.collect import SOURCES
-from monitoring.checks.rules import CHECKS, MIB, Check, Sight, Trial, check_named
-from monitoring.checks.verdicts import FAIL, OK, UNKNOWN, WARN, Sample, Standing
+from monitoring.checks.rules import CHECKS, MIB, CanaryResult, Check, StatusPoll, build_check
+from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample, SubjectState
+from monitoring.health.runs import SOURCES
 from tests.support.statuses import group, node, status
 
-BLIND = Sight(None, "no node answers")
+NO_STATUS = StatusPoll(None, "no node answers")
 
 
-def judged(name: str, facts: Any, known: dict[str, Standing] | None = None, **thresholds: Any) -> dict[str, Sample]:
-    return {sample.subject: sample for sample in check_named(name, thresholds).judge(facts, known or {})}
+def evaluate(
+    name: str, facts: Any, known: dict[str, SubjectState] | None = None, **thresholds: Any
+) -> dict[str, CheckSample]:
+    return {sample.subject: sample for sample in build_check(name, thresholds).evaluate(facts, known or {})}
 
 
-def states(name: str, seen: dict[str, Any], **thresholds: Any) -> dict[str, str]:
-    return {subject: sample.state for subject, sample in judged(name, Sight(seen), **thresholds).items()}
+def states(name: str, cluster_status: dict[str, Any], **thresholds: Any) -> dict[str, str]:
+    return {
+        subject: sample.state for subject, sample in evaluate(name, StatusPoll(cluster_status), **thresholds).items()
+    }
 
 
-def standing(state: str, value: float | None = None) -> Standing:
-    return Standing(state, datetime(2026, 1, 1, tzinfo=UTC), "", value, (state,))
+def subject_state(state: str, value: float | None = None) -> SubjectState:
+    return SubjectState(state, datetime(2026, 1, 1, tzinfo=UTC), "", value, (state,))
 
 
 @pytest.mark.parametrize("name", [name for name, check in CHECKS.items() if check.source == "status"])
 def test_a_healthy_cluster_is_ok_and_no_subject_is_ok_without_a_status(name):
     assert set(states(name, status()).values()) == {OK}
-    blind = judged(name, BLIND, {"n1": standing(OK, 5.0), "n2": standing(OK)})
+    samples = evaluate(name, NO_STATUS, {"n1": subject_state(OK, 5.0), "n2": subject_state(OK)})
     expected = FAIL if name == "node_answers" else UNKNOWN
-    assert [(s.subject, s.state, s.words, s.value) for s in blind.values()] == [
+    assert [(s.subject, s.state, s.message, s.value) for s in samples.values()] == [
         ("n1", expected, "no node answers", 5.0),
         ("n2", expected, "no node answers", None),
     ]
-    assert list(judged(name, BLIND)) == ["cluster"]
+    assert list(evaluate(name, NO_STATUS)) == ["cluster"]
 
 
 def test_a_silent_node_fails_alone_and_keeps_its_boot_number():
-    seen = status(nodes=[node(1), node(2, up=False), node(3)])
-    found = judged("node_answers", Sight(seen), {"n2": standing(OK, 3.0)})
+    cluster_status = status(nodes=[node(1), node(2, up=False), node(3)])
+    found = evaluate("node_answers", StatusPoll(cluster_status), {"n2": subject_state(OK, 3.0)})
     assert [found[name].state for name in ("n1", "n2", "n3")] == [OK, FAIL, OK]
-    assert found["n2"].words == "n2 (127.0.0.1:7102) did not answer"
+    assert found["n2"].message == "n2 (127.0.0.1:7102) did not answer"
     assert found["n2"].value == 3.0
 
 
 def test_a_quick_restart_is_detected_by_the_boot_number():
-    seen = status(nodes=[node(1, boot=4)])
-    found = judged("node_answers", Sight(seen), {"n1": standing(OK, 3.0)})["n1"]
-    assert found == Sample("n1", WARN, "n1 restarted (boot 4)", 4, certain=True)
-    assert judged("node_answers", Sight(seen), {"n1": standing(FAIL, 3.0)})["n1"].state == OK
-    assert judged("node_answers", Sight(seen), {"n1": standing(OK, 4.0)})["n1"].state == OK
-    assert judged("node_answers", Sight(seen), {"n1": standing(OK, None)})["n1"].state == OK
+    cluster_status = status(nodes=[node(1, boot=4)])
+    found = evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, 3.0)})["n1"]
+    assert found == CheckSample("n1", WARN, "n1 restarted (boot 4)", 4, certain=True)
+    assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(FAIL, 3.0)})["n1"].state == OK
+    assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, 4.0)})["n1"].state == OK
+    assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, None)})["n1"].state == OK
 
 
 def test_a_group_without_a_leader_fails():
-    seen = status(groups=[group("c1"), group("s0", leader=None)])
-    assert states("group_leader", seen) == {"c1": OK, "s0": FAIL}
+    cluster_status = status(groups=[group("c1"), group("s0", leader=None)])
+    assert states("group_leader", cluster_status) == {"c1": OK, "s0": FAIL}
 
 
 @pytest.mark.parametrize(("lag", "state"), [(0, OK), (999, OK), (1_000, WARN), (9_999, WARN), (10_000, FAIL)])
 def test_the_lag_of_a_node_is_that_of_its_worst_replica(lag, state):
-    seen = status(groups=[group("s0"), group("s1", lags={2: lag})])
-    assert states("replica_lag", seen) == {"n1": OK, "n2": state, "n3": OK}
+    cluster_status = status(groups=[group("s0"), group("s1", lags={2: lag})])
+    assert states("replica_lag", cluster_status) == {"n1": OK, "n2": state, "n3": OK}
 
 
 def test_a_stopped_replica_fails_whatever_its_lag():
-    seen = status(groups=[group("s1", stopped={3: "slot 7 names a version that is not there"})])
-    found = judged("replica_lag", Sight(seen))["n3"]
+    cluster_status = status(groups=[group("s1", stopped={3: "slot 7 names a version that is not there"})])
+    found = evaluate("replica_lag", StatusPoll(cluster_status))["n3"]
     assert (found.state, found.value) == (FAIL, 0)
-    assert found.words == "a replica on n3 has stopped: s1: slot 7 names a version that is not there"
+    assert found.message == "a replica on n3 has stopped: s1: slot 7 names a version that is not there"
 
 
 @pytest.mark.parametrize(("ago_ms", "state"), [(9_000, OK), (299_999, OK), (300_000, WARN)])
 def test_it_says_when_the_replicas_compared_their_rows_and_warns_if_that_is_long_ago(ago_ms, state):
-    seen = status(groups=[group("c1"), group("s0") | {"compared_ago_ms": 0}, group("s1") | {"compared_ago_ms": ago_ms}])
-    found = judged("replica_lag", Sight(seen))["n2"]
-    assert (found.state, found.words) == (state, f"n2 has all entries; replicas compared {ago_ms // 1_000} s ago")
+    cluster_status = status(
+        groups=[group("c1"), group("s0") | {"compared_ago_ms": 0}, group("s1") | {"compared_ago_ms": ago_ms}]
+    )
+    found = evaluate("replica_lag", StatusPoll(cluster_status))["n2"]
+    assert (found.state, found.message) == (state, f"n2 has all entries; replicas compared {ago_ms // 1_000} s ago")
 
 
 @pytest.mark.parametrize("name", ["replica_lag", "disk_space", "clock_difference"])
 def test_the_facts_of_a_silent_node_are_unknown(name):
-    seen = status(nodes=[node(1), node(2, up=False), node(3)], groups=[group("s0", nodes=(1, 3))])
-    assert states(name, seen) == {"n1": OK, "n2": UNKNOWN, "n3": OK}
+    cluster_status = status(nodes=[node(1), node(2, up=False), node(3)], groups=[group("s0", nodes=(1, 3))])
+    assert states(name, cluster_status) == {"n1": OK, "n2": UNKNOWN, "n3": OK}
 
 
 def test_the_lag_of_a_learner_is_ignored():
@@ -94,64 +100,67 @@ def test_the_lag_of_a_learner_is_ignored():
 
 
 def test_a_removed_node_becomes_ok_and_is_then_dropped():
-    seen = Sight(status(nodes=[node(1), node(3)], gone=[2]))
+    cluster_status = StatusPoll(status(nodes=[node(1), node(3)], gone=[2]))
     for name in ("node_answers", "replica_lag", "disk_space", "clock_difference"):
         for state in (FAIL, UNKNOWN, WARN):
-            found = judged(name, seen, {"n1": standing(OK), "n2": standing(state, 3.0)})
-            assert (found["n2"].state, found["n2"].words) == (OK, "n2 was removed from the cluster")
-        assert set(judged(name, seen, {"n1": standing(OK), "n2": standing(OK, 3.0)})) == {"n1", "n3"}
-        assert set(judged(name, seen)) == {"n1", "n3"}
+            found = evaluate(name, cluster_status, {"n1": subject_state(OK), "n2": subject_state(state, 3.0)})
+            assert (found["n2"].state, found["n2"].message) == (OK, "n2 was removed from the cluster")
+        assert set(evaluate(name, cluster_status, {"n1": subject_state(OK), "n2": subject_state(OK, 3.0)})) == {
+            "n1",
+            "n3",
+        }
+        assert set(evaluate(name, cluster_status)) == {"n1", "n3"}
 
 
 @pytest.mark.parametrize(("oldest_ms", "state"), [(0, OK), (9_999, OK), (10_000, WARN), (60_000, FAIL)])
-def test_the_oldest_in_doubt_is_judged_by_its_age(oldest_ms, state):
-    found = judged("in_doubt_age", Sight(status(in_doubt={"count": 3, "oldest_ms": oldest_ms})))["cluster"]
+def test_the_oldest_in_doubt_is_evaluated_by_its_age(oldest_ms, state):
+    found = evaluate("in_doubt_age", StatusPoll(status(in_doubt={"count": 3, "oldest_ms": oldest_ms})))["cluster"]
     assert (found.state, found.value) == (state, oldest_ms)
-    assert found.words.startswith("3 in doubt")
+    assert found.message.startswith("3 in doubt")
 
 
 @pytest.mark.parametrize(("free_mib", "state"), [(2_048, OK), (2_047, WARN), (512, WARN), (511, FAIL)])
-def test_disk_space_is_judged_per_node(free_mib, state):
-    seen = status(nodes=[node(1), node(2, free_bytes=free_mib * MIB)])
-    assert states("disk_space", seen) == {"n1": OK, "n2": state}
+def test_disk_space_is_evaluated_per_node(free_mib, state):
+    cluster_status = status(nodes=[node(1), node(2, free_bytes=free_mib * MIB)])
+    assert states("disk_space", cluster_status) == {"n1": OK, "n2": state}
 
 
 def test_a_node_that_refuses_writes_fails_however_much_is_free():
-    found = judged("disk_space", Sight(status(nodes=[node(1), node(2, refusal="its disk is read-only")])))
+    found = evaluate("disk_space", StatusPoll(status(nodes=[node(1), node(2, refusal="its disk is read-only")])))
     assert (found["n1"].state, found["n2"].state) == (OK, FAIL)
-    assert "its disk is read-only" in found["n2"].words
+    assert "its disk is read-only" in found["n2"].message
 
 
 @pytest.mark.parametrize(("ahead_ms", "state"), [(499, OK), (500, WARN), (-500, WARN), (10_000, FAIL), (-10_000, FAIL)])
 def test_clocks_are_compared_with_the_median_whichever_node_answers(ahead_ms, state):
-    wrong_one_tells = status(nodes=[node(1), node(2, clock_ahead_ms=-ahead_ms), node(3, clock_ahead_ms=-ahead_ms)])
-    other_tells = status(nodes=[node(1, clock_ahead_ms=ahead_ms), node(2), node(3)])
-    for seen in (wrong_one_tells, other_tells):
-        assert states("clock_difference", seen) == {"n1": state, "n2": OK, "n3": OK}
+    from_skewed_node = status(nodes=[node(1), node(2, clock_ahead_ms=-ahead_ms), node(3, clock_ahead_ms=-ahead_ms)])
+    from_other_node = status(nodes=[node(1, clock_ahead_ms=ahead_ms), node(2), node(3)])
+    for cluster_status in (from_skewed_node, from_other_node):
+        assert states("clock_difference", cluster_status) == {"n1": state, "n2": OK, "n3": OK}
 
 
 def test_a_clock_jump_is_reported_for_a_minute_even_if_all_clocks_agree():
-    def told(minutes: float) -> dict[str, str]:
+    def warnings_after(minutes: float) -> dict[str, str]:
         change = {"at_ms": 60_000, "kind": "clock set", "node": 2, "group": "", "words": "by +7,200.0 s"}
-        seen = status() | {"clock_ms": 60_000 + int(minutes * 60_000), "changes": [change]}
+        cluster_status = status() | {"clock_ms": 60_000 + int(minutes * 60_000), "changes": [change]}
         return {
-            name: sample.words
-            for name, sample in judged("clock_difference", Sight(seen)).items()
+            name: sample.message
+            for name, sample in evaluate("clock_difference", StatusPoll(cluster_status)).items()
             if sample.state == WARN
         }
 
-    assert told(0.9) == {"n2": "n2 is 0 ms behind the median clock; it was set by +7,200.0 s"}
-    assert told(1.1) == {}
+    assert warnings_after(0.9) == {"n2": "n2 is 0 ms behind the median clock; it was set by +7,200.0 s"}
+    assert warnings_after(1.1) == {}
 
 
 def test_the_canary_warns_when_it_is_slow_and_fails_when_it_fails():
-    def canary(trial: Trial) -> str:
-        return judged("canary", trial)["cluster"].state
+    def canary(result: CanaryResult) -> str:
+        return evaluate("canary", result)["cluster"].state
 
-    assert canary(Trial(OK, "", 999.0)) == OK
-    assert canary(Trial(OK, "", 1_000.0)) == WARN
-    assert canary(Trial(FAIL, "no quorum", 5_000.0)) == FAIL
-    assert canary(Trial(FAIL, "no quorum")) == FAIL
+    assert canary(CanaryResult(OK, "", 999.0)) == OK
+    assert canary(CanaryResult(OK, "", 1_000.0)) == WARN
+    assert canary(CanaryResult(FAIL, "no quorum", 5_000.0)) == FAIL
+    assert canary(CanaryResult(FAIL, "no quorum")) == FAIL
 
 
 def test_thresholds_are_taken_as_given():
@@ -159,7 +168,7 @@ def test_thresholds_are_taken_as_given():
 
 
 @pytest.mark.parametrize(
-    ("name", "thresholds", "words"),
+    ("name", "thresholds", "message"),
     [
         ("nodes", {}, "there is no check 'nodes'"),
         ("canary", {"fail_ms": 3}, "canary has no threshold 'fail_ms'; it has patience, warn_ms"),
@@ -174,9 +183,9 @@ def test_thresholds_are_taken_as_given():
         ("canary", {"patience": True}, "patience must be a whole number"),
     ],
 )
-def test_an_invalid_threshold_is_refused_with_an_explanation(name, thresholds, words):
-    with pytest.raises(ValueError, match=words.replace("?", r"\?")):
-        check_named(name, thresholds)
+def test_an_invalid_threshold_is_refused_with_an_explanation(name, thresholds, message):
+    with pytest.raises(ValueError, match=message.replace("?", r"\?")):
+        build_check(name, thresholds)
 
 
 def test_every_check_has_a_name_a_title_and_one_source():

@@ -1,4 +1,4 @@
-"""Tests the schedule of a new home, and changes to it in the admin."""
+"""Tests the schedule of a new cluster, and changes to it in the admin."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from django.urls import reverse
 from django_celery_beat.models import IntervalSchedule, PeriodicTask, PeriodicTasks
 
 from monitoring.admin import PeriodicTaskForm
-from monitoring.checks.health import RUN_CHECK
 from monitoring.checks.rules import CHECKS
-from monitoring.models import CheckResult, Flip, Standing
+from monitoring.checks.schedule import CHECK_TASK
+from monitoring.models import CheckResult, CheckState, HealthEvent
 
 pytestmark = pytest.mark.django_db
 
 
 def test_every_check_is_scheduled_with_its_own_defaults():
-    rows = {json.loads(row.args)[0]: row for row in PeriodicTask.objects.filter(task=RUN_CHECK)}
+    rows = {json.loads(row.args)[0]: row for row in PeriodicTask.objects.filter(task=CHECK_TASK)}
     assert rows.keys() == CHECKS.keys()
     for name, row in rows.items():
         check = CHECKS[name]()
@@ -52,7 +52,7 @@ def test_beat_learns_of_a_threshold_that_is_changed_in_the_admin():
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [
         ({"kwargs": '{"warn": 50}'}, "canary has no threshold"),
         ({"kwargs": '{"warn_ms": "fast"}'}, "warn_ms must be a number"),
@@ -64,10 +64,10 @@ def test_beat_learns_of_a_threshold_that_is_changed_in_the_admin():
         ({"args": '"canary"'}, "A check has arguments like"),
     ],
 )
-def test_a_check_that_could_not_run_is_refused_by_the_form(changes, words):
+def test_a_check_that_could_not_run_is_refused_by_the_form(changes, message):
     refused = form(**changes)
     assert not refused.is_valid()
-    assert words in str(refused.errors)
+    assert message in str(refused.errors)
 
 
 def test_other_tasks_take_any_arguments():
@@ -76,15 +76,23 @@ def test_other_tasks_take_any_arguments():
 
 @pytest.fixture
 def rows() -> None:
-    result = {"check_name": "canary", "at": "2026-01-01T00:00:00Z", "took_ms": 1, "state": "fail", "words": "no quorum"}
+    result = {
+        "check_name": "canary",
+        "at": "2026-01-01T00:00:00Z",
+        "took_ms": 1,
+        "state": "fail",
+        "message": "no quorum",
+    }
     CheckResult.objects.create(run="1", **result)
-    Standing.objects.create(check_name="canary", subject="cluster", state="fail", since=result["at"], words="no quorum")
-    Flip.objects.create(
+    CheckState.objects.create(
+        check_name="canary", subject="cluster", state="fail", since=result["at"], message="no quorum"
+    )
+    HealthEvent.objects.create(
         check_name="canary", subject="cluster", at=result["at"], before="ok", after="fail", cause="no quorum"
     )
 
 
-PAGES = ["monitoring_checkresult", "monitoring_standing", "monitoring_flip"]
+PAGES = ["monitoring_checkresult", "monitoring_checkstate", "monitoring_healthevent"]
 BEAT = ["periodictask", "intervalschedule", "crontabschedule"]
 
 
@@ -93,7 +101,9 @@ BEAT = ["periodictask", "intervalschedule", "crontabschedule"]
 def test_results_can_be_read_but_not_changed(admin_client, page):
     seen = admin_client.get(reverse(f"admin:{page}_changelist"), {"check_name": "canary"}).content.decode()
     assert "no quorum" in seen
-    row = {"checkresult": CheckResult, "standing": Standing, "flip": Flip}[page.partition("_")[2]].objects.get()
+    row = {"checkresult": CheckResult, "checkstate": CheckState, "healthevent": HealthEvent}[
+        page.partition("_")[2]
+    ].objects.get()
     change = reverse(f"admin:{page}_change", args=[row.pk])
     assert "no quorum" in admin_client.get(change).content.decode()
     assert admin_client.post(change, {"state": "ok"}).status_code == 403

@@ -7,11 +7,10 @@ from datetime import timedelta
 import pytest
 from django.utils import timezone
 
-from monitoring.metrics import recent
-from monitoring.metrics.window import Window
-from monitoring.models import Scrape
-from monitoring.workload import metrics
-from monitoring.workload.models import ShardUsage, StatementUsage
+from monitoring import scrapes
+from monitoring.export import collectors
+from monitoring.models import Scrape, ShardUsage, StatementUsage
+from monitoring.promql import Window
 from txstore.protocol.samples import Histogram, Sample, sample
 
 
@@ -36,10 +35,10 @@ def test_a_quantile_covers_only_the_window():
 @pytest.mark.parametrize("hours", [-5, 5])
 def test_setting_the_clock_changes_no_rate_and_old_scrapes_go(db, hours):
     for seconds in range(0, 1_200, 20):
-        recent.keep(of_node("n1", 3 * seconds, uptime_s=seconds))
+        scrapes.save(of_node("n1", 3 * seconds, uptime_s=seconds))
         Scrape.objects.update(at=timezone.now() + timedelta(hours=hours))
-    assert (recent.window(60).seconds, recent.window(60).rates("count")) == (60, {(): 3})
-    assert recent.window(9_999).seconds == recent.KEPT_S
+    assert (scrapes.window(60).seconds, scrapes.window(60).rates("count")) == (60, {(): 3})
+    assert scrapes.window(9_999).seconds == scrapes.RETENTION_S
 
 
 def test_only_the_busiest_statements_and_tables_become_series(db):
@@ -49,7 +48,7 @@ def test_only_the_busiest_statements_and_tables_become_series(db):
             span_s=60, at=at, text=f"SELECT secret{number}", calls=60 * number, total_s=number
         )
         ShardUsage.objects.create(span_s=60, at=at, table=f"t{number}", shard="s1", reads=60 * number)
-    found = list(metrics.samples(at + timedelta(seconds=90)))
+    found = list(collectors.workload_samples(at + timedelta(seconds=90)))
     for name in ("txstore_statement_calls_per_second", "txstore_table_accesses_per_second"):
         assert sorted(each.value for each in found if each.name == name and each.value) == list(range(10, 30))
     assert "secret" not in str(found)

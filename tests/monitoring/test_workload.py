@@ -11,28 +11,37 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client
 from django.utils import timezone
 
-from monitoring.workload import ranking, record, running, views
-from monitoring.workload.models import KeyUsage, StatementUsage
+from monitoring.models import KeyUsage, StatementUsage
+from monitoring.pages import workload
+from monitoring.workload import running, usage
 from txstore.protocol import ids
-from txstore.protocol.workload import KeyCounts, Locks, Period, Running, ShardCounts, StatementCounts, Workload
+from txstore.protocol.workload import (
+    ActiveRequest,
+    KeyCounts,
+    ShardCounts,
+    StatementCounts,
+    StatisticsPeriod,
+    TxnLocks,
+    Workload,
+)
 
 pytestmark = pytest.mark.django_db
-A, B, C, D = (ids.to_text(ids.mint(1 << 20, 1, 1, number, "c1", b"abc")) for number in range(4))
+A, B, C, D = (ids.to_text(ids.new_txn_id(1 << 20, 1, 1, number, "c1", b"abc")) for number in range(4))
 DAY = timedelta(days=1)
 
 
 def waits(*pairs: tuple[str, str]) -> Workload:
-    listed = [Running(id, 1, 0, "executing", 100, ["secret"]) for id in (D, C, B)]
-    return Workload(listed, [Locks(id, "s1", 1, ["secret"], blocker, "secret") for id, blocker in pairs])
+    listed = [ActiveRequest(id, 1, 0, "executing", 100, ["secret"]) for id in (D, C, B)]
+    return Workload(listed, [TxnLocks(id, "s1", 1, ["secret"], blocker, "secret") for id, blocker in pairs])
 
 
 def answering(*statements: StatementCounts, keys: tuple[KeyCounts, ...] = ()) -> Any:
-    period = Period(1, 1, list(statements), [ShardCounts("accounts", "s1", 1, 2)], list(keys))
+    period = StatisticsPeriod(1, 1, list(statements), [ShardCounts("accounts", "s1", 1, 2)], list(keys))
     return SimpleNamespace(statistics=lambda after: Workload(periods=[period]))
 
 
 def ranked(length: timedelta, order: str = "total_s") -> list[dict[str, Any]]:
-    return ranking.statements(ranking.Interval.around(timezone.now() - length, timezone.now()), order)
+    return usage.statements(usage.Interval.covering(timezone.now() - length, timezone.now()), order)
 
 
 def test_the_root_cause_comes_first_even_if_its_gateway_is_gone() -> None:
@@ -41,45 +50,45 @@ def test_the_root_cause_comes_first_even_if_its_gateway_is_gone() -> None:
     assert shapes == [[(A, 0, 2), (B, 1, 1), (C, 2, 0)], [(D, 0, 0)]]
 
 
-def test_a_circle_of_waits_lists_each_member_once() -> None:
+def test_a_cycle_of_waits_lists_each_member_once() -> None:
     (tree,) = running.trees(waits((B, C), (C, D), (D, B)))
     assert sorted(work.id for work in tree) == sorted([B, C, D])
 
 
 def test_statements_add_up_over_the_period_and_expire() -> None:
     now = timezone.now()
-    record.copy(answering(StatementCounts("often", calls=9, total_s=3, longest_s=1)), now - 3 * DAY)
+    usage.copy(answering(StatementCounts("often", calls=9, total_s=3, longest_s=1)), now - 3 * DAY)
     for longest_s in (2, 1):
-        record.copy(answering(StatementCounts("slow", calls=1, total_s=longest_s, longest_s=longest_s)), now)
+        usage.copy(answering(StatementCounts("slow", calls=1, total_s=longest_s, longest_s=longest_s)), now)
     assert [(row["calls"], row["mean_s"], row["longest_s"]) for row in ranked(DAY / 24)] == [(2, 1.5, 2)]
-    record.thin(now)
+    usage.prune(now)
     assert [row["text"] for row in ranked(7 * DAY, "calls")] == ["often", "slow"]
     assert [row["text"] for row in ranked(7 * DAY, "mean_s")] == ["slow", "often"]
-    record.thin(now + 15 * DAY)
+    usage.prune(now + 15 * DAY)
     assert not StatementUsage.objects.exists()
 
 
 def test_a_period_that_two_workers_fetch_counts_once() -> None:
     cluster = answering(StatementCounts("text", calls=1))
 
-    def overtaken(after: dict[int, int]) -> Workload:
-        record.copy(cluster, timezone.now())
+    def racing(after: dict[int, int]) -> Workload:
+        usage.copy(cluster, timezone.now())
         return cluster.statistics(after)
 
-    record.copy(SimpleNamespace(statistics=overtaken), timezone.now())
+    usage.copy(SimpleNamespace(statistics=racing), timezone.now())
     assert [row["calls"] for row in ranked(DAY)] == [1]
 
 
 def test_a_full_bucket_keeps_its_heaviest_rows() -> None:
-    record.copy(answering(keys=tuple(KeyCounts("accounts", str(n), n) for n in range(600))), timezone.now())
-    assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - record.MAX_ROWS, 600))
+    usage.copy(answering(keys=tuple(KeyCounts("accounts", str(n), n) for n in range(600))), timezone.now())
+    assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - usage.MAX_ROWS, 600))
 
 
 @pytest.mark.parametrize("path", ["running/", "running/live/", "statements/", "tables/", "tables/live/"])
 def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
-    monkeypatch.setattr(running._asked, "get", lambda fresh_s: waits((B, A), (A, "")))
-    monkeypatch.setattr(views._sizes, "get", lambda fresh_s: Workload())
-    record.copy(answering(StatementCounts("secret"), keys=(KeyCounts("accounts", "secret", 2),)), timezone.now())
+    monkeypatch.setattr(running._running, "get", lambda fresh_s: waits((B, A), (A, "")))
+    monkeypatch.setattr(workload._sizes, "get", lambda fresh_s: Workload())
+    usage.copy(answering(StatementCounts("secret"), keys=(KeyCounts("accounts", "secret", 2),)), timezone.now())
     user = User.objects.create(username="staff", is_staff=True)
     client.force_login(user)
     hidden = client.get(f"/admin/{path}")

@@ -23,7 +23,7 @@ from psycopg.conninfo import make_conninfo
 
 from nodes.postgres.server import installation
 from tests.support.reference import reference
-from tests.support.sql_server import SqlServer, site
+from tests.support.sql_server import SqlServer, serve_sql
 
 TABLES = 20
 TABLE = """CREATE TABLE t{n} (
@@ -79,12 +79,12 @@ def total(database: str) -> object:
 
 @contextmanager
 def transfers(server: SqlServer, rows: int) -> Iterator[None]:
-    is_over = threading.Event()
+    is_done = threading.Event()
 
     def work() -> int:
         count, change = 0, "UPDATE t{} SET balance = balance + {} WHERE id = {}"
         with server.connect() as connection:
-            while not is_over.wait(0.05):
+            while not is_done.wait(0.05):
                 steps = [
                     change.format(random.randrange(TABLES), by, random.randint(1, rows // TABLES)) for by in (1, -1)
                 ]
@@ -97,7 +97,7 @@ def transfers(server: SqlServer, rows: int) -> Iterator[None]:
         try:
             yield
         finally:
-            is_over.set()
+            is_done.set()
         print(f"{working.result()} transfers ran meanwhile")
 
 
@@ -105,7 +105,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.pgwire.large_dump", description=__doc__)
     parser.add_argument("--rows", type=int, default=1_000_000)
     rows = parser.parse_args().rows
-    with tempfile.TemporaryDirectory() as folder, reference() as postgres, site(Path(folder, "cluster")) as server:
+    with tempfile.TemporaryDirectory() as folder, reference() as postgres, serve_sql(Path(folder, "cluster")) as server:
         first, second, third = (create(postgres, name) for name in ("first", "second", "third"))
         store, archive = make_conninfo(**server.options()), Path(folder, "archive")
         fill(first, rows)

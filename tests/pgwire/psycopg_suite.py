@@ -19,23 +19,23 @@ from xml.etree import ElementTree
 from psycopg.conninfo import make_conninfo
 
 from tests.support.cluster import ROOT
-from tests.support.sql_server import site
+from tests.support.sql_server import serve_sql
 
 EXCEPTIONS = Path(__file__).with_name("psycopg_exceptions.toml")
 LOG = ROOT / "build" / "psycopg-suite.log"
-LEAST_SHARE = 0.9
+MIN_PASS_RATE = 0.9
 # These tests assert durations, test only the client, or need another program.
-LEFT_OUT = ("timing", "mypy", "dns", "proxy", "postgis")
+EXCLUDED = ("timing", "mypy", "dns", "proxy", "postgis")
 OPTIONS = (
     "-p", "anyio.pytest_plugin", "-p", "pytest_timeout", "--timeout=60", "--tb=short", "--ignore=tests/crdb",
-    "-m", " and ".join(f"not {marker}" for marker in LEFT_OUT),
+    "-m", " and ".join(f"not {marker}" for marker in EXCLUDED),
 )  # fmt: skip
 
 
 def run(source: Path, directory: Path) -> list[ElementTree.Element]:
     """Returns the test cases of pytest's report."""
     report = directory / "report.xml"
-    with site(directory / "cluster", nodes=1, replicas=1, shards=2) as server, LOG.open("w") as log:
+    with serve_sql(directory / "cluster", nodes=1, replicas=1, shards=2) as server, LOG.open("w") as log:
         # Its fixtures drop tables within transactions.
         address = make_conninfo(**server.options(), options="-c txstore.commit_before_ddl=on")
         variables = {"PSYCOPG_TEST_DSN": address, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -72,7 +72,7 @@ def main() -> int:
     passed = len(ran) - len(failed)
     share = passed / max(1, len(ran))
     print(f"{passed} of {len(ran)} tests passed ({share:.1%}), and {len(unlisted)} failures are not listed.")
-    return int(bool(unlisted) or share < LEAST_SHARE)
+    return int(bool(unlisted) or share < MIN_PASS_RATE)
 
 
 if __name__ == "__main__":

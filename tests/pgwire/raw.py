@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from tests.support.waiting import TIMEOUT_S
-from txstore.server.pgwire.wire.messages import Fields, cells, framed, strings
+from txstore.server.pgwire.wire.messages import MessageReader, cells, framed, strings
 
 SYNC, FLUSH = framed(b"S"), framed(b"H")
 
@@ -32,8 +32,8 @@ def describe(kind: str, name: str = "") -> bytes:
     return framed(b"D", kind.encode() + strings(name))
 
 
-def execute(portal: str = "", most: int = 0) -> bytes:
-    return framed(b"E", strings(portal) + struct.pack(">I", most))
+def execute(portal: str = "", max_rows: int = 0) -> bytes:
+    return framed(b"E", strings(portal) + struct.pack(">I", max_rows))
 
 
 def startup(**parameters: str) -> bytes:
@@ -42,11 +42,11 @@ def startup(**parameters: str) -> bytes:
 
 def _columns(body: bytes) -> list[tuple[Any, ...]]:
     """Returns each column's name, type, size, modifier and format. The store does not tell the tables."""
-    fields = Fields(body)
+    fields = MessageReader(body)
     return [(fields.string(), *struct.unpack(">6xIhiH", fields.take(18))) for _ in range(fields.count())]
 
 
-class Raw:
+class RawConnection:
     """Takes over the socket of a connection that libpq has opened."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:

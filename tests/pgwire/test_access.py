@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from psycopg import errors
 
-from tests.pgwire.raw import SYNC, Raw, bind, describe, execute, parse, query, startup
+from tests.pgwire.raw import SYNC, RawConnection, bind, describe, execute, parse, query, startup
 from tests.support.cluster import HOST, free_ports
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.pgwire.server import MAX_STRANGERS
+from txstore.server.pgwire.server import MAX_UNAUTHENTICATED
 from txstore.server.pgwire.wire import startup as limits
 from txstore.server.pgwire.wire.messages import framed, strings
 
@@ -44,26 +44,26 @@ def users(server: SqlServer) -> None:
         admin.execute("INSERT INTO t DEFAULT VALUES")
 
 
-def refusal(server: SqlServer, user: str, **options: Any) -> str:
+def login_error(server: SqlServer, user: str, **options: Any) -> str:
     with pytest.raises(psycopg.OperationalError) as caught:
         server.connect(user, **options)
     return str(caught.value)
 
 
 def test_a_wrong_password_and_an_unknown_user_look_alike(server: SqlServer) -> None:
-    wrong, unknown = refusal(server, "reader", password="x"), refusal(server, "unknown")
+    wrong, unknown = login_error(server, "reader", password="x"), login_error(server, "unknown")
     assert "password authentication failed" in wrong
     assert wrong.replace("reader", "unknown") == unknown
 
 
 def test_a_user_needs_a_group_and_the_right_database(server: SqlServer) -> None:
-    assert "may not read the store" in refusal(server, "nobody")
-    assert 'database "postgres" does not exist' in refusal(server, "reader", dbname="postgres")
+    assert "may not read the store" in login_error(server, "nobody")
+    assert 'database "postgres" does not exist' in login_error(server, "reader", dbname="postgres")
 
 
 def test_guessing_is_limited_and_others_still_get_in(server: SqlServer) -> None:
-    told = [refusal(server, "guessed", password="x") for _ in range(limits.USER_AT_ADDRESS.most + 1)]
-    assert ["too many wrong passwords" in each for each in told[-2:]] == [False, True]
+    reported = [login_error(server, "guessed", password="x") for _ in range(limits.USER_AT_ADDRESS.max_failures + 1)]
+    assert ["too many wrong passwords" in each for each in reported[-2:]] == [False, True]
     server.connect("reader").close()
 
 
@@ -93,7 +93,7 @@ def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
 
     writer = "from django.contrib.auth.models import *; user = User.objects.get(username='writer');"
     with server.connect("writer") as early, server.connect("writer") as probe, ExitStack() as stack:
-        bound = stack.enter_context(closing(Raw(stack.enter_context(closing(server.connect("writer"))))))
+        bound = stack.enter_context(closing(RawConnection(stack.enter_context(closing(server.connect("writer"))))))
         bound.socket.sendall(parse("DELETE FROM t") + bind())
         early.execute("BEGIN")
         server.shell(f"{writer} user.groups.set(Group.objects.filter(name='readers'))")
@@ -103,8 +103,8 @@ def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
         early.execute("ROLLBACK")
         server.shell(f"{writer} user.groups.clear(); user.set_password('new'); user.save()")
         eventually(lambda: is_refused(probe, "SELECT 1") and probe.closed)
-    assert "password authentication failed" in refusal(server, "writer", password=PASSWORD)
-    assert "may not read" in refusal(server, "writer", password="new")
+    assert "password authentication failed" in login_error(server, "writer", password=PASSWORD)
+    assert "may not read" in login_error(server, "writer", password="new")
 
 
 def test_tls_binds_the_password_to_the_certificate(server: SqlServer, tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_tls_binds_the_password_to_the_certificate(server: SqlServer, tmp_path: 
     pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
     file = tmp_path / "both.pem"
     file.write_bytes(certificate.public_bytes(pem) + key.private_bytes(pem, form, serialization.NoEncryption()))
-    assert "server does not support SSL" in refusal(server, "reader", sslmode="require")
+    assert "server does not support SSL" in login_error(server, "reader", sslmode="require")
     with SqlServer(server.cluster, TXSTORE_SQL_CERTIFICATE=str(file), TXSTORE_SQL_KEY=str(file)) as secure:
         strict = {"sslmode": "verify-ca", "sslrootcert": str(file), "channel_binding": "require"}
         with secure.connect("reader", **strict) as reader:
@@ -133,14 +133,14 @@ def test_libpq_goes_on_to_the_next_host(server: SqlServer) -> None:
 
 
 @pytest.mark.long
-def test_silent_strangers_cannot_keep_others_out(server: SqlServer) -> None:
+def test_unauthenticated_clients_cannot_keep_others_out(server: SqlServer) -> None:
     with ExitStack() as stack:
-        strangers = [
+        unauthenticated = [
             stack.enter_context(socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.9", 0)))
-            for _ in range(MAX_STRANGERS + 10)
+            for _ in range(MAX_UNAUTHENTICATED + 10)
         ]
         server.connect("reader").close()
-        for each in strangers:
+        for each in unauthenticated:
             with suppress(ConnectionResetError):
                 assert each.recv(1) == b""
 
@@ -172,12 +172,12 @@ def test_malformed_messages_do_not_log_in(server: SqlServer, seed: int) -> None:
         answer = framed(b"p", strings("SCRAM-SHA-256") + struct.pack(">I", len(first)) + first)
         rest = [answer, framed(b"p", b"c=biws,r=abc,p=" + b"A" * 43 + b"="), query("SELECT 1")]
         with (
-            socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.8", 0)) as stranger,
+            socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.8", 0)) as outsider,
             suppress(ConnectionError),
         ):
-            stranger.sendall(start + b"".join(mutated(random, each) for each in rest))
-            heard = stranger.makefile("rb").read()
-            assert framed(b"R", bytes(4)) not in heard
+            outsider.sendall(start + b"".join(mutated(random, each) for each in rest))
+            received = outsider.makefile("rb").read()
+            assert framed(b"R", bytes(4)) not in received
     assert server.log.read_text() == ""
 
 
@@ -186,7 +186,7 @@ def test_malformed_messages_do_not_log_in(server: SqlServer, seed: int) -> None:
 def test_malformed_messages_of_a_user_get_errors(server: SqlServer, seed: int) -> None:
     random = Random(seed)
     binary = struct.pack(">HHHI", 1, 1, 1, 12)
-    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+    with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
         for _ in range(ROUNDS):
             sql, oid = random.choice(SAMPLES), random.choice([1700, 1231, 1266, 3904, 869, 1184, 1186, 3802, 0])
             value = bytes(random.choice([0, 0, 0, 1, 255]) for _ in range(12))
@@ -222,7 +222,7 @@ def test_malformed_messages_of_a_user_get_errors(server: SqlServer, seed: int) -
     ids=["casts", "repeats", "null", "fetch", "tokens", "recursion", "portals"],
 )
 def test_small_messages_cannot_take_much_memory(server: SqlServer, sent: list[bytes]) -> None:
-    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+    with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
         assert any(each.startswith("E") for each in raw.ask(*sent))
-    with server.connect("reader") as reader, closing(Raw(reader)) as raw:
+    with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
         assert raw.ask(query("SELECT 1"))[-2:] == ["C b'SELECT 1\\x00'", "Z b'I'"]

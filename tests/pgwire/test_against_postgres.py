@@ -11,11 +11,11 @@ import psycopg
 import pytest
 from psycopg import pq
 
-from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
+from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
 from txstore.server.pgwire.wire.messages import framed, strings
 
-Both = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
+ConnectionPair = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
 
 TABLES = """CREATE DOMAIN code AS varchar(3); CREATE TABLE t (id int PRIMARY KEY, v text);
     CREATE TABLE kids (id int PRIMARY KEY, t int REFERENCES t DEFERRABLE INITIALLY DEFERRED, c code, n varchar(2))"""
@@ -197,7 +197,7 @@ def tables(server: SqlServer, database: str) -> None:
 
 
 @pytest.fixture
-def both(connection: psycopg.Connection[Any], database: str, tables: None) -> Iterator[Both]:
+def both(connection: psycopg.Connection[Any], database: str, tables: None) -> Iterator[ConnectionPair]:
     with psycopg.connect(database, autocommit=True) as reference:
         for each in (connection, reference):
             each.execute(ROWS)
@@ -214,30 +214,32 @@ def _column(type: str) -> str:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_the_answers_and_the_rows_are_those_of_postgresql(both: Both, name: str) -> None:
-    with closing(Raw(both[0])) as ours, closing(Raw(both[1])) as theirs:
+def test_the_answers_and_the_rows_are_those_of_postgresql(both: ConnectionPair, name: str) -> None:
+    with closing(RawConnection(both[0])) as ours, closing(RawConnection(both[1])) as theirs:
         for step in [*SCRIPTS[name], ALL]:
             messages = [query(step)] if isinstance(step, str) else step
             assert _without_binding(ours.ask(*messages)) == _without_binding(theirs.ask(*messages)), step
 
 
 @pytest.mark.parametrize(("target", "options", "data"), COPIES)
-def test_copy_reads_or_refuses_what_postgresql_does(both: Both, target: str, options: str, data: bytes) -> None:
+def test_copy_reads_or_refuses_what_postgresql_does(
+    both: ConnectionPair, target: str, options: str, data: bytes
+) -> None:
     def outcome(connection: psycopg.Connection[Any]) -> tuple[Any, ...]:
         try:
             with connection.cursor() as cursor:
                 with cursor.copy(f"COPY {target} FROM STDIN {options}") as copy:
                     copy.write(data)
-                told = cursor.rowcount
+                reported = cursor.rowcount
         except psycopg.Error as error:
-            told = error.sqlstate
-        return told, connection.execute(ALL).fetchall(), connection.execute("TABLE kids").fetchall()
+            reported = error.sqlstate
+        return reported, connection.execute(ALL).fetchall(), connection.execute("TABLE kids").fetchall()
 
     assert outcome(both[0]) == outcome(both[1])
 
 
 @pytest.mark.parametrize("type", VALUES)
-def test_values_have_postgresqls_text_and_binary_form(both: Both, type: str) -> None:
+def test_values_have_postgresqls_text_and_binary_form(both: ConnectionPair, type: str) -> None:
     def value(connection: psycopg.Connection[Any], sql: str, param: bytes | None, given: int, wanted: int) -> Any:
         params, formats = ([param], [given]) if param is not None else ([], [])
         result = connection.pgconn.exec_params(sql.encode(), params, param_formats=formats, result_format=wanted)
@@ -256,7 +258,7 @@ def test_values_have_postgresqls_text_and_binary_form(both: Both, type: str) -> 
                 assert value(ours, f"SELECT $1::{type} FROM generate_series(1, 1)", param, given, wanted) == form
 
 
-def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: Both) -> None:
+def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: ConnectionPair) -> None:
     for connection in both:
         connection.execute("SET client_encoding = latin1")
         for params in (None, [0x20AC]):
@@ -265,7 +267,7 @@ def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: Both) ->
         assert connection.execute(ALL).fetchall() == [(1, "a"), (2, "b"), (3, None)]
 
 
-def test_computed_times_beyond_the_stored_years_have_a_binary_form(both: Both) -> None:
+def test_computed_times_beyond_the_stored_years_have_a_binary_form(both: ConnectionPair) -> None:
     sql = b"SELECT make_date(-44, 3, 15), make_date(20000, 2, 29)::timestamp, make_date(-1, 1, 1)::timestamptz"
     ours, theirs = (each.pgconn.exec_params(sql, [], result_format=1) for each in both)
     assert [ours.get_value(0, at) for at in range(3)] == [theirs.get_value(0, at) for at in range(3)]
@@ -276,7 +278,7 @@ def test_an_unlogged_table_is_an_ordinary_one(connection: psycopg.Connection[Any
     assert connection.execute("SELECT relpersistence FROM pg_class WHERE relname = 'scratch'").fetchall() == [("p",)]
 
 
-def test_an_error_has_postgresqls_fields(both: Both) -> None:
+def test_an_error_has_postgresqls_fields(both: ConnectionPair) -> None:
     def fields(connection: psycopg.Connection[Any], sql: str, params: list[int] | None) -> tuple[Any, ...]:
         with pytest.raises(psycopg.Error) as caught:
             connection.execute(sql, params)

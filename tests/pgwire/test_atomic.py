@@ -28,16 +28,16 @@ def billing(server: SqlServer) -> Iterator[str]:
         yield address
 
 
-def run(server: SqlServer, billing: str, mishap: str) -> str:
+def run(server: SqlServer, billing: str, fault: str) -> str:
     cluster = {"nodes": server.cluster.endpoints(), "secret": server.cluster.secret.decode()}
-    given = {"port": server.port, "password": server.web.password, "billing": billing, "mishap": mishap, **cluster}
-    command = [sys.executable, "-m", "tests.pgwire.mover", json.dumps(given)]
+    given = {"port": server.port, "password": server.web.password, "billing": billing, "fault": fault, **cluster}
+    command = [sys.executable, "-m", "tests.pgwire.atomic_writer", json.dumps(given)]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
     return ended.stdout.strip() if ended.returncode == 0 else "died" if ended.returncode < 0 else ended.stderr
 
 
 @pytest.mark.parametrize(
-    ("mishap", "said", "counts"),
+    ("fault", "output", "counts"),
     [
         ("nothing", "hook", [1, 1]),
         long("default is unused", "hook", [0, 1]),
@@ -52,8 +52,8 @@ def run(server: SqlServer, billing: str, mishap: str) -> str:
         ("death after the decision", "died", [1, 1]),
     ],
 )
-def test_both_databases_commit_or_neither(server, connection, billing: str, mishap: str, said: str, counts) -> None:
-    assert run(server, billing, mishap) == said
+def test_both_databases_commit_or_neither(server, connection, billing: str, fault: str, output: str, counts) -> None:
+    assert run(server, billing, fault) == output
     with psycopg.connect(billing, autocommit=True) as other:
 
         def is_settled() -> bool:
@@ -63,7 +63,7 @@ def test_both_databases_commit_or_neither(server, connection, billing: str, mish
             run(server, billing, "recovery")
             return is_settled()
 
-        assert is_settled() == (said != "died")
+        assert is_settled() == (output != "died")
         eventually(lambda: is_settled() or settle())
         count = "SELECT count(*) FROM moves WHERE id = %s"
-        assert [each.execute(count, [mishap]).fetchone()[0] for each in (connection, other)] == counts
+        assert [each.execute(count, [fault]).fetchone()[0] for each in (connection, other)] == counts

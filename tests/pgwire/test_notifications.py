@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from tests.pgwire.raw import FLUSH
-from tests.support.sql_server import SqlServer, site
+from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import TIMEOUT_S, eventually
 
 Connection = psycopg.Connection[Any]
@@ -54,7 +54,7 @@ SCRIPTS = {
 }
 
 
-def heard(connection: Connection, sender: Connection) -> list[tuple[str, str]]:
+def received(connection: Connection, sender: Connection) -> list[tuple[str, str]]:
     """Returns what the connection gets before a last notification."""
     connection.execute("LISTEN done")
     sender.execute("NOTIFY done")
@@ -69,7 +69,7 @@ def heard(connection: Connection, sender: Connection) -> list[tuple[str, str]]:
     return found
 
 
-def played(script: list[str], sessions: dict[str, Connection]) -> list[Any]:
+def run_script(script: list[str], sessions: dict[str, Connection]) -> list[Any]:
     found: list[Any] = []
     for each in sessions.values():
         each.execute("LISTEN a")
@@ -79,15 +79,15 @@ def played(script: list[str], sessions: dict[str, Connection]) -> list[Any]:
             found.append((cursor.statusmessage, cursor.description and (cursor.description[0].name, cursor.fetchall())))
         except psycopg.Error as error:
             found.append(error.sqlstate)
-    return [*found, heard(sessions["A"], sessions["B"])]
+    return [*found, received(sessions["A"], sessions["B"])]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_sessions_hear_what_they_hear_in_postgresql(server: SqlServer, postgres: str, name: str) -> None:
+def test_sessions_get_the_same_notifications_as_in_postgresql(server: SqlServer, postgres: str, name: str) -> None:
     with psycopg.connect(postgres, autocommit=True) as a, psycopg.connect(postgres, autocommit=True) as b:
-        expected = played(SCRIPTS[name], {"A": a, "B": b})
+        expected = run_script(SCRIPTS[name], {"A": a, "B": b})
     with server.connect() as a, server.connect() as b:
-        assert played(SCRIPTS[name], {"A": a, "B": b}) == expected
+        assert run_script(SCRIPTS[name], {"A": a, "B": b}) == expected
 
 
 def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transaction(
@@ -110,7 +110,7 @@ def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transactio
 @pytest.mark.long
 def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(tmp_path: Path) -> None:
     with (
-        site(tmp_path, shards=3) as server,
+        serve_sql(tmp_path, shards=3) as server,
         SqlServer(server.cluster) as other,
         other.connect() as listener,
         server.connect() as sender,
@@ -166,9 +166,9 @@ def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection
         slow.execute("BEGIN")
         for _ in range(36):
             writer.execute("".join(f"NOTIFY flood, '{n}{'x' * 7_900}';" for n in range(60)))
-        assert heard(connection, writer) == []
-        said = list[str]()
-        slow.add_notice_handler(lambda notice: said.append(notice.message_primary))
+        assert received(connection, writer) == []
+        output = list[str]()
+        slow.add_notice_handler(lambda notice: output.append(notice.message_primary))
         with pytest.raises(psycopg.OperationalError):
             list(slow.notifies(timeout=TIMEOUT_S))
-        assert "too many notifications are unread" in said[0]
+        assert "too many notifications are unread" in output[0]

@@ -19,7 +19,7 @@ TIMES = [
 ]  # fmt: skip
 CREATE = """CREATE TABLE zoned (id int PRIMARY KEY, at timestamptz, local timestamp, day date, ats timestamptz[],
     since timestamptz DEFAULT '2020-02-02 02:02')"""
-FAST = """at, at::text, at::date, at::timestamp, local::timestamptz, day::timestamptz, date_trunc('day', at), since,
+PUSHED_DOWN = """at, at::text, at::date, at::timestamp, local::timestamptz, day::timestamptz, date_trunc('day', at), since,
     at + interval '1 day', at - interval '1 day -3 hours', at + interval '24 hours'"""
 GATHERED = "ats, date_trunc('hour', at), to_char(at, 'HH24 OF'), at > local, at > day, to_json(at)::text"
 CHANGES = [
@@ -68,7 +68,7 @@ def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, data
             connection.execute("INSERT INTO zoned VALUES (%s, %s, %s, %s)", [id, time, time, time])
             connection.execute("UPDATE zoned SET ats = %s WHERE id = %s", [f'{{"{time}"}}', id])
         found = [connection.info.parameter_status("TimeZone")]
-        found += [rows(connection, f"SELECT {each} FROM zoned ORDER BY id") for each in (FAST, GATHERED)]
+        found += [rows(connection, f"SELECT {each} FROM zoned ORDER BY id") for each in (PUSHED_DOWN, GATHERED)]
         for change in CHANGES:
             connection.execute(change)
             found.append(rows(connection, "SELECT * FROM zoned ORDER BY id"))
@@ -114,8 +114,10 @@ def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[An
 def test_the_shards_compute_with_the_zone_themselves(server: SqlServer) -> None:
     with server.connect(options="-c timezone=Asia/Tokyo") as connection:
         connection.execute(CREATE.replace("zoned", "pushed"))
-        fast, gathered = (connection.execute(f"EXPLAIN SELECT {each} FROM pushed").fetchall() for each in (FAST, "ats"))
-        assert ("PostgreSQL" in str(fast), "PostgreSQL" in str(gathered)) == (False, True)
+        pushed_down, gathered = (
+            connection.execute(f"EXPLAIN SELECT {each} FROM pushed").fetchall() for each in (PUSHED_DOWN, "ats")
+        )
+        assert ("PostgreSQL" in str(pushed_down), "PostgreSQL" in str(gathered)) == (False, True)
         sources = ("", "FROM generate_series(1, 1)")
         first, second = (connection.execute(f"SELECT now() {source}").fetchone()[0] for source in sources)
         assert timedelta() <= second - first < timedelta(minutes=30)

@@ -68,7 +68,7 @@ def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServe
 
 
 def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
-    script = "".join(code for code, _ in examples(ROOT / "docs" / "connecting.md", "sql"))
+    script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/connecting.md", "sql"))
     shown = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=f"{script}TABLE wallets")
     assert {"committed", "1|89", "2|111"} <= set(shown.splitlines())
 

@@ -17,12 +17,12 @@ import psycopg
 import pytest
 from psycopg import errors
 
-from tests.pgwire.raw import FLUSH, SYNC, Raw, bind, describe, execute, parse, query
-from tests.support.sql_server import PASSWORD, SqlServer, site
+from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
+from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.errors import OutcomeUnknown
-from txstore.server.pgwire.errors import fields_of
+from txstore.server.pgwire.errors import error_fields
 
 Connection = psycopg.Connection[Any]
 
@@ -41,10 +41,10 @@ def one(connection: Connection, sql: str, *params: Any) -> Any:
     return connection.execute(sql, params or None).fetchone()[0]
 
 
-def is_running(server: SqlServer, words: str) -> Callable[[], bool]:
+def is_running(server: SqlServer, fragment: str) -> Callable[[], bool]:
     def look() -> bool:
         with server.cluster.client() as client:
-            return words in str(client.running().running)
+            return fragment in str(client.running().running)
 
     return look
 
@@ -80,12 +80,12 @@ def test_the_loser_of_a_conflict_gets_40001(server: SqlServer, connection: Conne
 def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Connection, table: str) -> None:
     """Each answer must be true: a transfer is in the ledger exactly if its client learns that it committed."""
     connection.execute(f"CREATE TABLE {table}_ledger (id uuid PRIMARY KEY)")
-    committed, is_over = set[uuid.UUID](), []
+    committed, is_done = set[uuid.UUID](), []
 
     def transfer(seed: int) -> None:
         with server.connect() as own:
             random = Random(seed)
-            while not is_over:
+            while not is_done:
                 id, (source, target) = uuid.uuid4(), random.sample(range(1, 11), 2)
                 try:
                     with own.transaction():
@@ -106,7 +106,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
                     server.cluster.kill(node)
                     server.cluster.wait_ready(caught_up=True)
         finally:
-            is_over.append(True)
+            is_done.append(True)
         for each in workers:
             each.result()
     assert {id for (id,) in connection.execute(f"TABLE {table}_ledger")} == committed
@@ -114,11 +114,11 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
 
 
 def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:
-    fields = fields_of(OutcomeUnknown("the answer was lost", transaction="t1", retryable=True), False)
+    fields = error_fields(OutcomeUnknown("the answer was lost", transaction="t1", retryable=True), False)
     assert (fields["C"], "txstore.fate('t1')" in fields["H"]) == ("08007", True)
 
 
-def test_the_last_transaction_has_a_fate_and_its_past_can_be_read(connection: Connection, table: str) -> None:
+def test_the_last_transaction_has_a_status_and_its_past_can_be_read(connection: Connection, table: str) -> None:
     before = one(connection, "SELECT clock_timestamp()")
     first = one(connection, "SHOW txstore.last_transaction")
     assert connection.execute("SELECT txstore.fate(%s)", [first], prepare=True).fetchall() == [("committed",)]
@@ -172,7 +172,7 @@ def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connectio
 
 def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, connection, table: str) -> None:
     """Drivers run the statement again after this error."""
-    with server.connect() as other, closing(Raw(other)) as raw:
+    with server.connect() as other, closing(RawConnection(other)) as raw:
         raw.ask(parse(f"INSERT INTO {table} VALUES (11, 0) RETURNING *", "s"), describe("S", "s"), SYNC)
         connection.execute(f"ALTER TABLE {table} ADD a int")
         assert "E 0A000" in raw.ask(bind(statement="s"), execute(), SYNC)
@@ -180,7 +180,7 @@ def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, c
 
 
 def test_copy_out_belongs_to_the_transaction_of_its_query(server: SqlServer, connection, table: str) -> None:
-    with server.connect() as other, closing(Raw(other)) as raw:
+    with server.connect() as other, closing(RawConnection(other)) as raw:
         raw.ask(query(f"COPY {table} TO STDOUT; BEGIN"))
         with pytest.raises(errors.LockNotAvailable):
             connection.execute(f"SELECT * FROM {table} FOR UPDATE NOWAIT")
@@ -229,7 +229,7 @@ def test_a_copy_that_waits_for_its_data_is_cancelled(connection: Connection, tab
 def test_a_result_that_waits_for_its_reader_is_cancelled(server, connection, table: str) -> None:
     """The result is much larger than the buffers of the sockets, so the server cannot have sent its last row."""
     connection.execute(f"INSERT INTO {table} SELECT n, 0 FROM generate_series(11, 12000) AS n")
-    with closing(server.connect()) as victim, closing(Raw(victim)) as raw:
+    with closing(server.connect()) as victim, closing(RawConnection(victim)) as raw:
         raw.socket.sendall(query(f"COPY (SELECT repeat('x', 2000) || id FROM {table}) TO STDOUT"))
         assert raw.socket.recv(1, socket.MSG_PEEK)
         victim.cancel_safe()
@@ -267,12 +267,12 @@ def test_a_session_can_name_itself_by_a_call(server: SqlServer, verb: str, error
 def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, verb: str, error: type) -> None:
     server.shell(f"User.objects.create_superuser('{verb}', password={PASSWORD!a})")
     stop = f"SELECT pg_{verb}_backend(%s)"
-    with closing(server.connect()) as victim, server.connect(verb) as stranger, ThreadPoolExecutor(1) as pool:
+    with closing(server.connect()) as victim, server.connect(verb) as outsider, ThreadPoolExecutor(1) as pool:
         number = victim.info.backend_pid
         victim.execute(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}")
         running = pool.submit(victim.execute, f"SELECT pg_sleep(600) FROM (VALUES (1)) AS v LEFT JOIN {table} ON true")
         eventually(is_running(server, "pg_sleep"))
-        assert [one(stranger, stop, number), one(connection, stop, 0), running.done()] == [False, False, False]
+        assert [one(outsider, stop, number), one(connection, stop, 0), running.done()] == [False, False, False]
         assert one(connection, stop, number)
         assert isinstance(running.exception(TIMEOUT_S), error)
         assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
@@ -317,7 +317,7 @@ def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server,
 
 def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connection, table: str) -> None:
     for id in range(100, 110):
-        with closing(server.connect()) as victim, closing(Raw(victim)) as raw:
+        with closing(server.connect()) as victim, closing(RawConnection(victim)) as raw:
             raw.ask(query(f"BEGIN; INSERT INTO {table} VALUES ({id}, 0)"))
             raw.socket.sendall(parse("COMMIT") + bind() + execute() + FLUSH + SYNC)
             connection.execute("SELECT pg_terminate_backend(%s)", [victim.info.backend_pid])
@@ -327,7 +327,7 @@ def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connec
 @pytest.mark.long
 def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_path: Path) -> None:
     locks = [f"SELECT pg_advisory_xact_lock({n})" for n in range(30)]
-    with site(tmp_path, nodes=1, shards=1, replicas=1) as server, ThreadPoolExecutor(1) as pool:
+    with serve_sql(tmp_path, nodes=1, shards=1, replicas=1) as server, ThreadPoolExecutor(1) as pool:
         with closing(server.connect()) as holder:
             holder.execute("; ".join(["BEGIN", *locks]))
             server.cluster.pause(1)
@@ -353,7 +353,7 @@ def test_a_failed_transaction_gives_up_its_locks_before_its_rollback(server, con
 
 
 def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: Connection, table: str) -> None:
-    with closing(server.connect()) as other, closing(Raw(other)) as raw:
+    with closing(server.connect()) as other, closing(RawConnection(other)) as raw:
         raw.ask(query(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}"))
         raw.socket.sendall(query(f"SELECT pg_sleep(600) FROM generate_series(1, 2) LEFT JOIN {table} ON true"))
         eventually(is_running(server, "pg_sleep"))

@@ -11,14 +11,14 @@ import psycopg
 import pytest
 from psycopg.errors import ProgramLimitExceeded
 
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.protocol.limits import MAX_ROW_BYTES
-from txstore.server.backups.jobs import Jobs
-from txstore.server.backups.restoring import restore
-from txstore.server.backups.saving import back_up
+from txstore.server.backups.dump import back_up
+from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.restore import restore
 
 Connection = psycopg.Connection[Any]
 
@@ -29,7 +29,7 @@ PATTERNS = {"bytes": b"\0\xff\\'", "escapes": "\\\"'\n" + '"' * 12, "unicode": "
 @pytest.fixture(scope="module")
 def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Has one node, because three would write each row three times."""
-    with served(tmp_path_factory.mktemp("cluster"), nodes=1, shards=2, replicas=1) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, shards=2, replicas=1) as cluster:
         yield cluster
 
 
@@ -66,9 +66,9 @@ def create(db: Connection, kind: str, size: int = ROOM) -> Any:
 
 
 def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
-    backup, _ = back_up(client, folder, Jobs())
+    backup, _ = back_up(client, folder, ParallelJobs())
     db.execute("DROP TABLE IF EXISTS children, wide")
-    restore(client, backup, Jobs())
+    restore(client, backup, ParallelJobs())
 
 
 @pytest.mark.parametrize(

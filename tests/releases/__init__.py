@@ -1,15 +1,10 @@
-"""The code of the previous release, as an archive, because a checkout may have no history (docs/development.md)."""
+"""Holds what version 0.3.0 has written, which later code must still read (docs/how-to/upgrading.md).
 
-from __future__ import annotations
+`formats.json` describes its messages and stored types. `data.tar.xz` is the data of a single node with two shards,
+which was killed right after the statements in `data.sql`.
+"""
 
-import tarfile
 from pathlib import Path
 
-(ARCHIVE,) = Path(__file__).parent.glob("*.tar.xz")
-PREVIOUS = ARCHIVE.name.removesuffix(".tar.xz")
-
-
-def unpack_previous(folder: Path) -> Path:
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder)
-    return folder
+RECORDED_FORMATS = Path(__file__).with_name("formats.json")
+RECORDED_DATA = Path(__file__).with_name("data.tar.xz")

@@ -1,6 +1,6 @@
 """Describes the formats of the wire, the journal and the stores, and compares two such descriptions.
 
-Run as a script, it prints the description of the code on PYTHONPATH, which may be the previous release.
+`python -m tests.releases.formats` prints the description of this code.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any
 import apsw
 from msgspec import inspect
 
+from nodes import messages
 from nodes.core.membership import Members
 from nodes.core.txn import entries
 from nodes.core.txn.messages import KeyRecord
-from nodes.runtime import messages
 from nodes.runtime.node import open_store
 from nodes.sql.keys import shard_slot
 from nodes.sql.schema import TableDef
@@ -44,7 +44,7 @@ def shape(kind: Any) -> dict[str, Any]:
     return {f"{type(info).__name__}{getattr(info, 'values', '')}": [type(info).__name__, parts]}
 
 
-def breaks(old: dict[str, Any], new: dict[str, Any], *, is_stored: bool, at: str = "") -> Iterator[str]:
+def incompatibilities(old: dict[str, Any], new: dict[str, Any], *, is_stored: bool, at: str = "") -> Iterator[str]:
     """Yields each change that one of the two versions would misread. The wire may gain messages, and optional fields at
     the end. Stored data may gain nothing, because an older replica would apply it differently."""
     if is_stored or at:
@@ -59,12 +59,18 @@ def breaks(old: dict[str, Any], new: dict[str, Any], *, is_stored: bool, at: str
         for (field, _, was), (other, _, now) in zip(before, after, strict=False):
             if field != other and field in [part[0] for part in after]:
                 yield f"{at}{name}.{field} has moved"
-            yield from breaks(was, now, is_stored=is_stored, at=f"{at}{name}.{field}: ")
+            yield from incompatibilities(was, now, is_stored=is_stored, at=f"{at}{name}.{field}: ")
 
 
 def describe() -> dict[str, Any]:
-    opening = handshake.Greeting | handshake.Proof | handshake.Refused | handshake.Introduction | handshake.Removed
-    wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake._About]
+    opening = (
+        handshake.Greeting
+        | handshake.Proof
+        | handshake.HandshakeRefused
+        | handshake.Introduction
+        | handshake.MemberRemoved
+    )
+    wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake._Identity]
     journal = [messages.Record, entries.ShardEntry, entries.CoordinatorEntry, Members]
     return {
         "wire": [shape(kind) for kind in wire],
@@ -73,7 +79,7 @@ def describe() -> dict[str, Any]:
             "format numbers": [frames.FORMAT, segments.FORMAT, store.FORMAT],
             "frame": frames.encode_frame(b"body").hex(),
             "segment header": segments.encode_header(3, 2, 1).hex(),
-            "transaction id": ids.to_text(ids.mint(1, 2, 3, 4, "c1", b"abc", 5)),
+            "transaction id": ids.to_text(ids.new_txn_id(1, 2, 3, 4, "c1", b"abc", 5)),
             "placement of keys": [shard_slot((kind,), (key,)) for kind, key in KEYS.items()],
             "tables of a shard": _tables("s1"),
             "tables of a coordinator": _tables("c1"),

@@ -1,9 +1,8 @@
-"""This version and the previous release read each other's messages and data. docs/upgrading.md has the rules."""
+"""This version and the previous release read each other's messages and data. docs/how-to/upgrading.md has the rules."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 import sys
@@ -15,55 +14,15 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 
-from nodes.runtime.messages import VOCABULARY
-from tests.releases import PREVIOUS, formats, unpack_previous
+from nodes.messages import CAPABILITIES
+from tests.releases import RECORDED_FORMATS, formats
 from tests.support.tidy import ROOT
-from txstore.protocol.capabilities import can_answer, fields_of
+from txstore.protocol.capabilities import fields_of, is_supported
 from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
-from txstore.server.config.home import Home, HomeError
+from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
-# The upgrade writes its record once all nodes run this version. Everything else needs `is_upgraded`. Only a Change sets
-# the new fields of a table, and tests/sim/test_upgrading.py shows that none is sent before.
-OF_A_TABLE = [
-    *(
-        f"TableDef.{name}"
-        for name in [
-            "kind",
-            "word",
-            "sql_name",
-            "script",
-            "needs",
-            "detail",
-            "key_name",
-            "complete_at",
-            "builder",
-            "origin",
-            "first_id",
-        ]
-    ),
-    *(
-        f"TableDef.columns: VarTupleType.0: ColumnDef.{name}"
-        for name in ("before", "stored_as", "is_hidden", "is_generated", "default_sql")
-    ),
-]
-WITH_A_TABLE = ("", "PrepareTxn.ddl: CreateTable.table: ", "PrepareTxn.ddl: AddColumns.table: ")
-PLANNED = {
-    "wire": [f"{name}.fragments: ListType.0: Fragment.ddl: Change is new" for name in ("Execute", "SnapshotRead")],
-    "stored": [
-        "Upgrading is new",
-        "Spill is new",
-        "Unspill is new",
-        "Result.next is new",  # a key keeps results as opaque bytes, and older gateways ignore the field
-        "Result.description is new",  # the same
-        "Result.columns: ListType.0: Column.type_id is new",  # the same
-        "Result.columns: ListType.0: Column.modifier is new",
-        "PrepareTxn.ddl: Change is new",
-        # Only the leader that made an image reads this field, and older replicas ignore it.
-        *(f"{entry}.images: ListType.0: Image.old_bytes is new" for entry in ("CommitTxn", "PrepareTxn")),
-        *(f"{place}{field} is new" for place in WITH_A_TABLE for field in OF_A_TABLE),
-    ],
-}
+PLANNED: dict[str, list[str]] = {"wire": [], "stored": []}  # deliberate changes since the recording
 A, B = ("a", int), ("b", int, 0)
 
 
@@ -72,15 +31,16 @@ def message(*fields: Any, tag: int = 1) -> Any:
 
 
 @pytest.fixture(scope="module")
-def previous(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    environment = {**os.environ, "PYTHONPATH": str(unpack_previous(tmp_path_factory.mktemp("previous")))}
-    return json.loads(subprocess.check_output([sys.executable, formats.__file__], env=environment))
+def previous() -> dict[str, Any]:
+    return json.loads(RECORDED_FORMATS.read_text())
 
 
 @pytest.mark.parametrize("where", ["wire", "stored"])
 def test_no_type_has_changed_in_a_way_that_breaks_a_mixed_cluster(previous: dict[str, Any], where: str) -> None:
     pairs = zip(previous[where], formats.describe()[where], strict=True)
-    found = [words for old, new in pairs for words in formats.breaks(old, new, is_stored=where == "stored")]
+    found = [
+        change for old, new in pairs for change in formats.incompatibilities(old, new, is_stored=where == "stored")
+    ]
     assert sorted(found) == sorted(PLANNED[where])
 
 
@@ -88,8 +48,8 @@ def test_files_frames_and_the_placement_of_keys_are_unchanged(previous: dict[str
     assert formats.describe()["fixed"] == previous["fixed"]
 
 
-def test_the_vocabulary_fits_into_a_handshake() -> None:
-    assert len(msgspec.msgpack.encode(VOCABULARY)) < MAX_HANDSHAKE_BYTES - 128
+def test_the_capabilities_fit_into_a_handshake() -> None:
+    assert len(msgspec.msgpack.encode(CAPABILITIES)) < MAX_HANDSHAKE_BYTES - 128
 
 
 CHANGES = {  # the new type, and whether it breaks the wire and stored data
@@ -108,28 +68,28 @@ CHANGES = {  # the new type, and whether it breaks the wire and stored data
 @pytest.mark.parametrize(("changed", "wire", "stored"), CHANGES.values(), ids=CHANGES)
 def test_the_comparison_finds_incompatible_changes(changed: Any, wire: bool, stored: bool) -> None:
     old, new = formats.shape(message(A, B)), formats.shape(changed)
-    assert [any(formats.breaks(old, new, is_stored=each)) for each in (False, True)] == [wire, stored]
+    assert [any(formats.incompatibilities(old, new, is_stored=each)) for each in (False, True)] == [wire, stored]
 
 
-def test_an_older_node_is_asked_only_if_it_knows_the_question_and_each_field_that_is_set() -> None:
+def test_an_older_node_is_asked_only_if_it_knows_the_request_and_each_field_that_is_set() -> None:
     older, newer = fields_of(message(A) | message(tag=2)), message(A, B)
-    assert [can_answer(older, each) for each in (newer(1), newer(1, 2), message(tag=3)())] == [True, False, False]
+    assert [is_supported(older, each) for each in (newer(1), newer(1, 2), message(tag=3)())] == [True, False, False]
 
 
-def test_a_home_of_a_newer_format_is_refused(tmp_path: Any) -> None:
+def test_a_data_dir_of_a_newer_format_is_refused(tmp_path: Any) -> None:
     (tmp_path / "home.toml").write_text("format = 99\nregions = 2\n")
-    with pytest.raises(HomeError, match=r"has format 99.*start the version of txstore that wrote it"):
-        Home(tmp_path).shape()
+    with pytest.raises(DataDirError, match=r"has format 99.*start the version of txstore that wrote it"):
+        DataDir(tmp_path).topology()
 
 
 def test_a_database_with_a_newer_migration_is_refused(db: None) -> None:
     MigrationRecorder(connection).record_applied("monitoring", "9999_future")
-    with pytest.raises(HomeError, match=r"monitoring\.9999_future.*start the version of txstore that wrote it"):
+    with pytest.raises(DataDirError, match=r"monitoring\.9999_future.*start the version of txstore that wrote it"):
         call_command("prepare")
 
 
-def test_the_changelog_begins_with_this_version_and_the_archived_one() -> None:
-    assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[:2] == [VERSION, PREVIOUS]
+def test_the_changelog_begins_with_this_version() -> None:
+    assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == VERSION
 
 
 @pytest.mark.parametrize("program", ["txstore", "nodes"])

@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.runtime.scene import Scene
+from tests.runtime.harness import RunAsync
 from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def play(request: pytest.FixtureRequest) -> Scene:
-    """Runs a scene on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
+def run_async(request: pytest.FixtureRequest) -> RunAsync:
+    """Runs a scenario on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
 
-    def run(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
         unseen: list[dict[str, Any]] = []
         with asyncio.Runner(loop_factory=request.param) as runner:
             runner.get_loop().set_exception_handler(lambda _, context: unseen.append(context))
-            runner.run(asyncio.wait_for(scene(), 2 * TIMEOUT_S))
+            runner.run(asyncio.wait_for(scenario(), 2 * TIMEOUT_S))
         assert unseen == []
 
     return run

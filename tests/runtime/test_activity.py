@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from nodes.reports.activity import (
+from nodes.recorders.activity import (
     ABORTED,
-    CHANGES_KEPT,
+    BECAME_LEADER,
     COMMITTED,
-    LEADS,
-    LOST,
+    EVENTS_KEPT,
+    PEER_LOST,
     READ,
     SECONDS_KEPT,
     STARTED,
-    Changes,
-    Counts,
-    merged_changes,
+    EventLog,
+    RequestCounters,
+    merged_events,
     merged_series,
 )
 
 
 def test_a_second_is_reported_once_it_is_complete() -> None:
-    counts = Counts()
+    counts = RequestCounters()
     counts.roll(10_000)
     for kind in (COMMITTED, COMMITTED, READ, ABORTED):
         counts.add(kind)
@@ -33,7 +33,7 @@ def test_a_second_is_reported_once_it_is_complete() -> None:
 
 
 def test_an_abort_is_counted_by_its_cause_too() -> None:
-    counts = Counts()
+    counts = RequestCounters()
     counts.roll(10_000)
     for cause in ("wounded", "constraint", "wounded"):
         counts.abort(cause)
@@ -42,7 +42,7 @@ def test_an_abort_is_counted_by_its_cause_too() -> None:
 
 
 def test_the_seconds_are_bounded() -> None:
-    counts = Counts()
+    counts = RequestCounters()
     for second in range(1, 3 * SECONDS_KEPT):
         counts.roll(second * 1_000)
     assert len(counts.series(0)) == SECONDS_KEPT
@@ -61,19 +61,19 @@ def test_a_node_without_counts_does_not_delay_the_merged_series() -> None:
 
 def test_changes_are_kept_with_their_time_and_bounded() -> None:
     clock = iter(range(1_000_000))
-    changes = Changes(2, 7, lambda: next(clock))
+    changes = EventLog(2, 7, lambda: next(clock))
     assert changes.listed(0) == [{"at_ms": 0, "kind": STARTED, "node": 2, "group": "", "words": "boot 7"}]
-    for number in range(1, CHANGES_KEPT + 5):
-        changes.note(LEADS, 1, f"s{number}")
+    for number in range(1, EVENTS_KEPT + 5):
+        changes.record(BECAME_LEADER, 1, f"s{number}")
     listed = changes.listed(0)
-    assert len(listed) == CHANGES_KEPT
-    assert listed[0] == {"at_ms": 5, "kind": LEADS, "node": 1, "group": "s5", "words": ""}
+    assert len(listed) == EVENTS_KEPT
+    assert listed[0] == {"at_ms": 5, "kind": BECAME_LEADER, "node": 1, "group": "s5", "words": ""}
 
 
 def test_times_are_converted_with_the_current_wall_clock() -> None:
-    counts, changes = Counts(), Changes(2, 7, lambda: 9_500)
-    for steady_ms in (10_000, 11_000, 12_000):
-        counts.roll(steady_ms)
+    counts, changes = RequestCounters(), EventLog(2, 7, lambda: 9_500)
+    for monotonic_ms in (10_000, 11_000, 12_000):
+        counts.roll(monotonic_ms)
     assert counts.series(3_600_200) == [[3_610, 0, 0, 0], [3_611, 0, 0, 0]]
     assert [change["at_ms"] for change in changes.listed(-3_600_000)] == [-3_590_500]
 
@@ -83,12 +83,15 @@ def change(at_ms: int, kind: str, node: int, group: str = "") -> dict[str, objec
 
 
 def test_a_change_that_several_nodes_saw_together_is_reported_once() -> None:
-    seen = {1: [change(100, LOST, 2)], 3: [change(90, LOST, 2), change(300, LEADS, 3, "s1")]}
-    told = merged_changes(seen)  # type: ignore[arg-type]
-    assert [(one["at_ms"], one["kind"], one["seen_by"]) for one in told] == [(300, LEADS, [3]), (90, LOST, [3, 1])]
+    seen = {1: [change(100, PEER_LOST, 2)], 3: [change(90, PEER_LOST, 2), change(300, BECAME_LEADER, 3, "s1")]}
+    responses = merged_events(seen)  # type: ignore[arg-type]
+    assert [(one["at_ms"], one["kind"], one["seen_by"]) for one in responses] == [
+        (300, BECAME_LEADER, [3]),
+        (90, PEER_LOST, [3, 1]),
+    ]
 
 
 def test_a_change_seen_later_or_twice_by_one_node_is_reported_again() -> None:
-    twice = {1: [change(100, LOST, 2), change(200, LOST, 2)], 3: [change(60_000, LOST, 2)]}
-    told = merged_changes(twice)  # type: ignore[arg-type]
-    assert [one["at_ms"] for one in told] == [60_000, 200, 100]
+    twice = {1: [change(100, PEER_LOST, 2), change(200, PEER_LOST, 2)], 3: [change(60_000, PEER_LOST, 2)]}
+    responses = merged_events(twice)  # type: ignore[arg-type]
+    assert [one["at_ms"] for one in responses] == [60_000, 200, 100]

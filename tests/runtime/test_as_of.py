@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from nodes.core.oracle import at_ms
-from nodes.gateway.as_of import AsOf, parse
+from nodes.gateway.dispatch.as_of import AsOf, parse
 from txstore.errors import BadRequest
 
 NOON_MS = 1_795_780_800_000  # 2026-11-27T12:00:00Z
@@ -54,10 +54,10 @@ def test_a_relative_time_counts_from_the_newest_timestamp() -> None:
 
 def test_a_timestamp_up_to_a_second_ahead_is_worth_waiting_for() -> None:
     newest = at_ms(NOON_MS)
-    assert [AsOf(ts=newest + at_ms(ms)).comes_soon(newest) for ms in (-1, 0, 1, 1_000, 1_001)] == [
+    assert [AsOf(ts=newest + at_ms(ms)).is_near_future(newest) for ms in (-1, 0, 1, 1_000, 1_001)] == [
         False, False, True, True, False
     ]  # fmt: skip
-    assert not AsOf(ago_ms=5).comes_soon(newest)
+    assert not AsOf(ago_ms=5).is_near_future(newest)
 
 
 def test_a_future_timestamp_is_refused() -> None:

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from tests.runtime.scene import SECRET, Node, Scene, free_ports, requests, running
+from tests.runtime.harness import SECRET, Node, RunAsync, free_ports, requests, running
 from tests.support.waiting import TIMEOUT_S
-from txstore.client.aio.streams import Loop
-from txstore.client.connection import Connection, Ended, Unreachable
-from txstore.client.threads import Threads, run
+from txstore.client.aio import AsyncioEnvironment
+from txstore.client.connection import Connection, EndOfStream, Unreachable
+from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
 
 
@@ -22,14 +22,14 @@ class Form:
     """Makes either form of the client awaitable. The blocking form runs in a thread."""
 
     def __init__(self, name: str) -> None:
-        self.surroundings = Threads() if name == "blocking" else Loop()
+        self.env = BlockingEnvironment() if name == "blocking" else AsyncioEnvironment()
         self.does_block = name == "blocking"
 
     async def do(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return await asyncio.to_thread(run, coroutine) if self.does_block else await coroutine
 
     async def open(self, port: int, secret: bytes = SECRET, seconds: float = TIMEOUT_S) -> Connection:
-        opened: Connection = await self.do(Connection.open(self.surroundings, ("127.0.0.1", port), secret, seconds))
+        opened: Connection = await self.do(Connection.open(self.env, ("127.0.0.1", port), secret, seconds))
         return opened
 
     async def echo(self, client: Connection, words: str) -> None:
@@ -53,8 +53,8 @@ def transport_of(node: Node) -> Any:
     return node.asked[0][0]._transport
 
 
-def test_connection_errors_say_what_went_wrong(play: Scene, form: Callable[[], Form]) -> None:
-    async def scene() -> None:
+def test_connection_errors_say_what_went_wrong(run_async: RunAsync, form: Callable[[], Form]) -> None:
+    async def scenario() -> None:
         by = form()
         async with running(1) as (n1,):
             port = n1.transport.port
@@ -65,19 +65,21 @@ def test_connection_errors_say_what_went_wrong(play: Scene, form: Callable[[], F
                 await by.do(client.receive(0.01))
             await by.echo(client, "echo later")
             n1.asked[0][0].close()
-            with pytest.raises(Ended, match="closed by the other end"):
+            with pytest.raises(EndOfStream, match="closed by the other end"):
                 await by.do(client.receive(TIMEOUT_S))
             with pytest.raises(ConnectionError):
                 await by.do(client.send(b"more", TIMEOUT_S))
         with pytest.raises(Unreachable, match="cannot be reached"):
             await by.open(port)
 
-    play(scene)
+    run_async(scenario)
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_a_reset_or_a_partial_message_is_not_a_clean_end(play: Scene, form: Callable[[], Form], is_reset: bool) -> None:
-    async def scene() -> None:
+def test_a_reset_or_a_partial_message_is_not_a_clean_end(
+    run_async: RunAsync, form: Callable[[], Form], is_reset: bool
+) -> None:
+    async def scenario() -> None:
         by = form()
         async with running(1) as (n1,):
             client = await by.open(n1.transport.port)
@@ -93,14 +95,14 @@ def test_a_reset_or_a_partial_message_is_not_a_clean_end(play: Scene, form: Call
                 transport_of(n1).close()
             with pytest.raises(ConnectionError) as caught:
                 await by.do(client.receive(TIMEOUT_S))
-            assert not isinstance(caught.value, Ended)
+            assert not isinstance(caught.value, EndOfStream)
             assert not client.is_idle()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_a_connection_that_the_node_closed_is_not_idle(play: Scene, form: Callable[[], Form]) -> None:
-    async def scene() -> None:
+def test_a_connection_that_the_node_closed_is_not_idle(run_async: RunAsync, form: Callable[[], Form]) -> None:
+    async def scenario() -> None:
         by = form()
         async with running(1) as (n1,):
             client = await by.open(n1.transport.port)
@@ -110,11 +112,11 @@ def test_a_connection_that_the_node_closed_is_not_idle(play: Scene, form: Callab
             await n1.asked[0][0].ended
             await until_not_idle(client)
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_a_client_gives_up_on_a_server_that_is_not_a_node(play: Scene, form: Callable[[], Form]) -> None:
-    async def scene() -> None:
+def test_a_client_gives_up_on_a_server_that_is_not_a_node(run_async: RunAsync, form: Callable[[], Form]) -> None:
+    async def scenario() -> None:
         by = form()
 
         async def chatter(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -128,4 +130,4 @@ def test_a_client_gives_up_on_a_server_that_is_not_a_node(play: Scene, form: Cal
             server.close()
             await server.wait_closed()
 
-    play(scene)
+    run_async(scenario)

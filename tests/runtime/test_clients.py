@@ -1,6 +1,6 @@
 """Tests how a node serves clients: which gateway it advises and what it refuses.
 
-A named attempt never begins if its client is no longer there to receive the id.
+A single attempt never begins if its client is no longer there to receive the id.
 """
 
 from __future__ import annotations
@@ -12,22 +12,29 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes.gateway.attempts import HOME
-from nodes.runtime.clients import Clients
-from nodes.runtime.load import Load
-from nodes.runtime.messages import answers
+from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
+from nodes.messages import response_codec
+from nodes.runtime.clients import ClientHandler
+from nodes.runtime.resources import LoopLoad
 from tests.support.samples import nested
 from txstore.errors import ErrorInfo, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.credentials import CLIENT, OPERATOR
-from txstore.protocol.messages import AskStatus, Call, Done, Failed, Named, Within
+from txstore.protocol.messages import (
+    AttemptStarted,
+    ErrorResponse,
+    ExecuteRequest,
+    ExecuteResponse,
+    StatusRequest,
+    TxnRequest,
+)
 from txstore.protocol.requests import MAX_DEPTH, Reply, Request, Statement
 
 SECRETS = {CLIENT: b"the secret of clients", OPERATOR: b"the secret of operators"}
 REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])
 
 
-class Line:
+class FakeConnection:
     """A client's connection."""
 
     def __init__(self, is_open: bool, role: str = CLIENT) -> None:
@@ -38,7 +45,7 @@ class Line:
         self.sent.append(payload)
 
 
-class NamingGateway:
+class StartingGateway:
     """Names an attempt at once, and records whether it then began."""
 
     def __init__(self) -> None:
@@ -48,42 +55,42 @@ class NamingGateway:
         self,
         request: Request,
         user: int,
-        named: bool,
-        age: bytes,
-        on_named: Callable[[str], None],
+        single_attempt: bool,
+        priority: bytes,
+        on_started: Callable[[str], None],
         on_end: Callable[[Reply | StoreError], None],
     ) -> None:
-        on_named("t1")
+        on_started("t1")
         self.begun.append("t1")
 
 
-def call_over(line: Line) -> NamingGateway:
-    gateway: Any = NamingGateway()
-    survey: Any = None
-    clients = Clients(lambda: SECRETS, lambda: gateway, survey, Load())
-    clients.receive(line, Call(7, Request([Statement("UPDATE")], 1_000), True, ""))  # type: ignore[arg-type]
-    found: NamingGateway = gateway
+def call_over(line: FakeConnection) -> StartingGateway:
+    gateway: Any = StartingGateway()
+    fan_out: Any = None
+    clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, LoopLoad())
+    clients.receive(line, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000), True, ""))  # type: ignore[arg-type]
+    found: StartingGateway = gateway
     return found
 
 
 def test_an_attempt_is_named_before_it_begins() -> None:
-    line = Line(is_open=True)
+    line = FakeConnection(is_open=True)
     assert call_over(line).begun == ["t1"]
-    assert line.sent == [answers.encode(Named(7, "t1"))]
+    assert line.sent == [response_codec.encode(AttemptStarted(7, "t1"))]
 
 
 def test_no_attempt_begins_after_its_client_has_disconnected() -> None:
-    line = Line(is_open=False)
+    line = FakeConnection(is_open=False)
     with pytest.raises(Unavailable, match="nothing was begun"):
         call_over(line)
     assert line.sent == []
 
 
 class AnsweringGateway:
-    """A gateway on n1 that commits at once. It believes that `leader` leads the home group."""
+    """A gateway on n1 that commits at once. It believes that `leader` leads the commit group group."""
 
     def __init__(self, leader: int) -> None:
-        self.surroundings = SimpleNamespace(node=1, leader_of={HOME: leader}.get)
+        self.host = SimpleNamespace(node=1, leader_of={DEFAULT_COMMIT_GROUP: leader}.get)
 
     def submit(self, *args: Any) -> None:
         args[-1](REPLY)
@@ -93,42 +100,42 @@ class AnsweringGateway:
     ("leader", "is_busy", "advised"),
     [(1, False, 1), (1, True, 0), (2, False, 2), (2, True, 2), (0, False, 0)],
 )
-def test_a_node_advises_the_leader_of_the_home_unless_it_is_that_leader_and_busy(
+def test_a_node_advises_the_leader_of_the_commit_group_unless_it_is_that_leader_and_busy(
     leader: int, is_busy: bool, advised: int
 ) -> None:
-    line, gateway, survey, load = Line(is_open=True), AnsweringGateway(leader), None, Load()
+    line, gateway, fan_out, load = FakeConnection(is_open=True), AnsweringGateway(leader), None, LoopLoad()
     load.is_high = lambda: is_busy  # type: ignore[method-assign]
-    clients = Clients(lambda: SECRETS, lambda: gateway, survey, load)  # type: ignore[arg-type, return-value]
-    clients.receive(line, Call(7, Request([Statement("UPDATE")], 1_000)))  # type: ignore[arg-type]
-    assert line.sent == [answers.encode(Done(7, REPLY, advised))]
+    clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, load)  # type: ignore[arg-type, return-value]
+    clients.receive(line, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000)))  # type: ignore[arg-type]
+    assert line.sent == [response_codec.encode(ExecuteResponse(7, REPLY, advised))]
 
 
-def failure(line: Line) -> ErrorInfo:
+def failure(line: FakeConnection) -> ErrorInfo:
     """Returns the error, which must be the only message that the client got."""
-    (told,) = map(answers.decode, line.sent)
-    assert isinstance(told, Failed)
-    assert told.number == 7
-    return told.error
+    (responses,) = map(response_codec.decode, line.sent)
+    assert isinstance(responses, ErrorResponse)
+    assert responses.number == 7
+    return responses.error
 
 
 @pytest.mark.parametrize("params", [[1, nested(MAX_DEPTH)], [{1: 1}], {"a": [{"b": msgspec.msgpack.Ext(1, b"")}]}])
 def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
-    for message in (Call(7, Request(statements, key="a key")), Within(7, "t1", 0, statements=statements)):
-        line, gateway, survey = Line(is_open=True), SimpleNamespace(), None
-        clients = Clients(lambda: SECRETS, lambda: gateway, survey, Load())  # type: ignore[arg-type, return-value]  # noqa: B023
+    for message in (ExecuteRequest(7, Request(statements, key="a key")), TxnRequest(7, "t1", 0, statements=statements)):
+        line, gateway, fan_out = FakeConnection(is_open=True), SimpleNamespace(), None
+        clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, LoopLoad())  # noqa: B023
         clients.receive(line, message)  # type: ignore[arg-type]
         error = failure(line)
         assert (error.code, error.sqlstate, error.statement) == ("bad_request", "22P02", 1)
 
 
 def test_an_exception_in_a_status_request_is_reported_to_the_client() -> None:
-    def status(wide: bool, then: Any) -> None:
+    def status(wide: bool, callback: Any) -> None:
         raise KeyError("n4")
 
-    line, survey = Line(is_open=True), SimpleNamespace(status=status)
-    clients = Clients(lambda: SECRETS, lambda: None, survey, Load())  # type: ignore[arg-type]
-    clients.receive(line, AskStatus(7))  # type: ignore[arg-type]
+    line, fan_out = FakeConnection(is_open=True), SimpleNamespace(status=status)
+    clients = ClientHandler(lambda: SECRETS, lambda: None, fan_out, LoopLoad())  # type: ignore[arg-type]
+    clients.receive(line, StatusRequest(7))  # type: ignore[arg-type]
     assert failure(line).code == "internal"
 
 
@@ -139,13 +146,13 @@ def test_an_exception_in_an_attempt_is_not_swallowed() -> None:
         raise AssertionError("an attempt begins once")
 
     gateway = SimpleNamespace(submit=submit)
-    clients = Clients(lambda: SECRETS, lambda: gateway, None, Load())  # type: ignore[arg-type, return-value]
+    clients = ClientHandler(lambda: SECRETS, lambda: gateway, None, LoopLoad())  # type: ignore[arg-type, return-value]
     with pytest.raises(AssertionError):
-        clients.receive(Line(is_open=True), Call(7, Request([])))  # type: ignore[arg-type]
+        clients.receive(FakeConnection(is_open=True), ExecuteRequest(7, Request([])))  # type: ignore[arg-type]
 
 
 def test_a_user_number_that_does_not_fit_into_an_id_is_refused() -> None:
-    line = Line(is_open=True)
-    clients = Clients(lambda: SECRETS, lambda: None, None, Load())  # type: ignore[arg-type]
-    clients.receive(line, Call(7, Request([]), user=ids.MAX_USER + 1))  # type: ignore[arg-type]
+    line = FakeConnection(is_open=True)
+    clients = ClientHandler(lambda: SECRETS, lambda: None, None, LoopLoad())  # type: ignore[arg-type]
+    clients.receive(line, ExecuteRequest(7, Request([]), user=ids.MAX_USER + 1))  # type: ignore[arg-type]
     assert failure(line).message == "a user is a number from 0 to 16777215, not 16777216; nothing happened"

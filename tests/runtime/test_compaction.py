@@ -9,8 +9,8 @@ from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.paxos.messages import AcceptRecord, ChosenRecord, LearntRecord, PromiseRecord, Trimmed
 from nodes.core.raft.messages import Compacted, HardState, LogSuffix
-from nodes.replicas.compaction import LIGHT_ENTRIES, LOOK_TICKS, URGED_LOOKS, Compaction, read_records
-from nodes.runtime.messages import Anew, Boundaries, Boundary, decode_record, encode_record
+from nodes.messages import LogReset, SegmentBoundaries, SegmentBoundary, decode_record, encode_record
+from nodes.replicas.compaction import CHECK_TICKS, GRACE_CHECKS, SMALL_LOG_ENTRIES, Compaction, read_records
 
 BUSY, IDLE = 1, 2
 
@@ -30,14 +30,14 @@ class Driver:
     def _release(self, first: int) -> None:
         self.released.append(first)
 
-    def keep(self, record: bytes) -> None:
+    def persist(self, record: bytes) -> None:
         self.kept.append(record)
 
     def wake(self) -> None:
         pass
 
-    def read(self, job: Any, then: Any) -> None:
-        then(job(), None)
+    def read(self, job: Any, callback: Any) -> None:
+        callback(job(), None)
 
 
 def _group(code: int, first: int, last: int, bytes_each: int) -> Any:
@@ -56,9 +56,9 @@ def _group(code: int, first: int, last: int, bytes_each: int) -> Any:
     )  # fmt: skip
 
 
-def look(driver: Driver, boundaries: list[Boundary]) -> Compaction:
+def run_check(driver: Driver, boundaries: list[SegmentBoundary]) -> Compaction:
     compaction = Compaction(driver, list, boundaries)  # type: ignore[arg-type]
-    driver.now += LOOK_TICKS
+    driver.now += CHECK_TICKS
     compaction.tick()
     if compaction.records():
         compaction.on_durable()
@@ -68,25 +68,25 @@ def look(driver: Driver, boundaries: list[Boundary]) -> Compaction:
 def test_boundaries_from_before_the_restart_are_used() -> None:
     """The busy log has compacted its entries in the oldest segments, but not all that it had at the restart."""
     driver = Driver({BUSY: 4_000, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
-    known = [Boundary(segment, {BUSY: 1_000 * (segment - 1), IDLE: 9}) for segment in (2, 3, 4, 5)]
-    look(driver, known)
+    known = [SegmentBoundary(segment, {BUSY: 1_000 * (segment - 1), IDLE: 9}) for segment in (2, 3, 4, 5)]
+    run_check(driver, known)
     assert driver.released == [4]
     noted = decode_record(driver.kept[0])[1]
-    assert isinstance(noted, Boundaries)
+    assert isinstance(noted, SegmentBoundaries)
     assert [boundary.segment for boundary in noted.known] == [2, 3, 4, 5, 6]
     assert noted.known[-1].slots == {BUSY: 5_000, IDLE: 9}
 
 
 def test_nothing_is_released_without_known_boundaries() -> None:
     driver = Driver({BUSY: 4_000, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
-    look(driver, [])
+    run_check(driver, [])
     assert driver.released == []
 
 
 def test_a_few_small_entries_are_rewritten_to_free_a_segment() -> None:
     driver = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: 40})
-    compaction = Compaction(driver, list, [Boundary(2, {BUSY: 1_000, IDLE: 40})])  # type: ignore[arg-type]
-    driver.now += LOOK_TICKS
+    compaction = Compaction(driver, list, [SegmentBoundary(2, {BUSY: 1_000, IDLE: 40})])  # type: ignore[arg-type]
+    driver.now += CHECK_TICKS
     compaction.tick()
     written = [decode for decode in compaction.records() if len(decode) > 100]
     assert len(written) == 40
@@ -95,10 +95,10 @@ def test_a_few_small_entries_are_rewritten_to_free_a_segment() -> None:
 
 
 def test_many_or_large_entries_keep_their_segment() -> None:
-    many = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: LIGHT_ENTRIES + 1})
+    many = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: SMALL_LOG_ENTRIES + 1})
     large = Driver({BUSY: 4_000, IDLE: 1}, {BUSY: 5_000, IDLE: 40}, bytes_each=100_000)
     for driver in (many, large):
-        look(driver, [Boundary(2, {BUSY: 1_000, IDLE: 40})])
+        run_check(driver, [SegmentBoundary(2, {BUSY: 1_000, IDLE: 40})])
         assert driver.released == []
 
 
@@ -106,12 +106,12 @@ def test_a_boundary_covers_entries_that_were_truncated_before_it_was_recorded() 
     """A suffix reached into the sixth segment and was truncated to 5,000 before the check. The log then grew again."""
     driver = Driver({BUSY: 5_001, IDLE: 10}, {BUSY: 5_200, IDLE: 9})
     driver.groups[BUSY].log.highest_slot = 5_400
-    compaction = look(driver, [])
+    compaction = run_check(driver, [])
     assert driver.released == []
     noted = decode_record(driver.kept[0])[1]
-    assert noted.known == [Boundary(6, {BUSY: 5_400, IDLE: 9})]
+    assert noted.known == [SegmentBoundary(6, {BUSY: 5_400, IDLE: 9})]
     driver.groups[BUSY].log.first_slot = 5_401
-    driver.now += LOOK_TICKS
+    driver.now += CHECK_TICKS
     compaction.tick()
     assert compaction.records()
 
@@ -120,15 +120,15 @@ def test_a_log_is_not_rewritten_during_a_store_transfer() -> None:
     driver = Driver({BUSY: 1, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
     driver.groups[BUSY].stopped = "it cannot apply, so it cannot compact"
     driver.groups[BUSY].transfer.oldest_slot = lambda: 1
-    known = [Boundary(segment, {BUSY: segment, IDLE: 9}) for segment in range(2, 20)]
+    known = [SegmentBoundary(segment, {BUSY: segment, IDLE: 9}) for segment in range(2, 20)]
     compaction = Compaction(driver, list, known)  # type: ignore[arg-type]
-    for _ in range(3 * URGED_LOOKS):
-        driver.now += LOOK_TICKS
+    for _ in range(3 * GRACE_CHECKS):
+        driver.now += CHECK_TICKS
         compaction.tick()
         assert not compaction.records()
     driver.groups[BUSY].transfer.oldest_slot = lambda: None
-    for _ in range(2 * URGED_LOOKS):
-        driver.now += LOOK_TICKS
+    for _ in range(2 * GRACE_CHECKS):
+        driver.now += CHECK_TICKS
         compaction.tick()
         if compaction.records():
             compaction.on_durable()
@@ -141,8 +141,8 @@ def test_under_load_a_log_compacts_to_free_the_oldest_segment() -> None:
     cut: list[int] = []
     driver.groups[BUSY].compact = cut.append
     driver.groups[BUSY].synced_slot = 4_990
-    driver.read = lambda job, then: None  # type: ignore[method-assign]  # a sync is under way
-    look(driver, [Boundary(segment, {BUSY: 1_000 + 100 * segment, IDLE: 9}) for segment in range(2, 12)])
+    driver.read = lambda job, callback: None  # type: ignore[method-assign]  # a sync is under way
+    run_check(driver, [SegmentBoundary(segment, {BUSY: 1_000 + 100 * segment, IDLE: 9}) for segment in range(2, 12)])
     assert cut == [4_990]
 
 
@@ -155,6 +155,6 @@ def test_records_from_before_a_rewrite_are_ignored() -> None:
     raft = [HardState(1, 1), Compacted(5, 1), LogSuffix(entries(6, 12))]
     paxos = [PromiseRecord(1), Trimmed(5, 1), LearntRecord(entries(6, 12)), ChosenRecord(12)]
     journal = [(BUSY, LogSuffix(entries(11, 12))), (IDLE, AcceptRecord(1, entries(11, 12))), (IDLE, ChosenRecord(11))]
-    journal += [(BUSY, Anew()), *((BUSY, record) for record in raft)]
-    journal += [(IDLE, Anew()), *((IDLE, record) for record in paxos), (BUSY, HardState(2, 3))]
+    journal += [(BUSY, LogReset()), *((BUSY, record) for record in raft)]
+    journal += [(IDLE, LogReset()), *((IDLE, record) for record in paxos), (BUSY, HardState(2, 3))]
     assert read_records(map(encode_record, journal)) == {BUSY: [*raft, HardState(2, 3)], IDLE: paxos}

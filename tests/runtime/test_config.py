@@ -79,7 +79,7 @@ def test_a_variable_that_is_missing_is_named(environment: dict[str, str], variab
 
 
 @pytest.mark.parametrize(
-    ("variable", "value", "words"),
+    ("variable", "value", "message"),
     [
         ("TXSTORE_NODE", "256", "node must be a number from 1 to 255, not 256"),
         ("TXSTORE_NODE", "two", "node must be a number from 1 to 255, not 'two'"),
@@ -96,13 +96,13 @@ def test_a_variable_that_is_missing_is_named(environment: dict[str, str], variab
         ("TXSTORE_SECRETS", "nowhere", "the credentials cannot be used: .*nowhere/node-secret"),
     ],
 )
-def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: str, value: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
+def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: str, value: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         from_environment({**environment, variable: value})
 
 
 @pytest.mark.parametrize(
-    ("line", "instead", "words"),
+    ("line", "instead", "message"),
     [
         ("shards = 6", "", "missing or unknown: \\['shards'\\]"),
         ("shards = 6", "shards = 6\ncolour = 1", "missing or unknown: \\['colour'\\]"),
@@ -113,9 +113,9 @@ def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: s
         ("[nodes]", "[nodes", "config.toml"),
     ],
 )
-def test_an_invalid_file_is_refused(file: Path, line: str, instead: str, words: str) -> None:
+def test_an_invalid_file_is_refused(file: Path, line: str, instead: str, message: str) -> None:
     file.write_text(file.read_text().replace(line, instead))
-    with pytest.raises(ConfigError, match=words):
+    with pytest.raises(ConfigError, match=message):
         load(file)
 
 

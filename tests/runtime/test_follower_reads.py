@@ -9,46 +9,54 @@ import pytest
 from msgspec import Raw, msgpack
 
 from nodes.core.oracle import at_ms
-from nodes.core.txn.messages import BEHIND, STALE, AskClosed, ClosedIs, SnapshotRead, SnapshotRefused, SnapshotRows
-from nodes.gateway.as_of import AsOf
-from nodes.gateway.follower_reads import (
-    GIVEN_UP_TICKS,
-    LEAST_TICKS,
-    MAX_TICKS,
-    WANTED_TICKS,
-    Closed,
+from nodes.core.txn.messages import (
+    BEHIND,
+    STALE,
+    ClosedTimestampRequest,
+    ClosedTimestampResponse,
+    SnapshotRead,
+    SnapshotRefused,
+    SnapshotRows,
+)
+from nodes.gateway.dispatch.as_of import AsOf
+from nodes.gateway.dispatch.follower_reads import (
+    KEEP_POLLING_TICKS,
+    MAX_POLL_TICKS,
+    MIN_POLL_TICKS,
+    REMOTE_TIMEOUT_TICKS,
+    ClosedTimestamp,
     ClosedTimestamps,
     FollowerRead,
-    Wanted,
+    StalenessBound,
 )
-from nodes.gateway.reads import Reads
+from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import BadRequest
 
 TICK_MS = 50
-SECOND = Wanted(1_000, 0)
+SECOND = StalenessBound(1_000, 0)
 BOTH = ("s1", "s2")
 
 
-class Around:
+class FakeHost:
     """A fake node for a gateway."""
 
     node, now = 1, 0
 
     def __init__(self) -> None:
-        self.world = self
+        self.env = self
         self.askers: list[Callable[[int], None]] = []
         self.sent: list[tuple[int, str, Any]] = []
         self.to_leaders: list[tuple[str, Any]] = []
         self.applied = {"s1": 10, "s2": 10}
         self.connected = {1, 2, 3}
-        self.stood_still_ms = 0
+        self.paused_ms = 0
 
-    def steady_ms(self) -> int:
-        return self.now * TICK_MS + self.stood_still_ms
+    def monotonic_ms(self) -> int:
+        return self.now * TICK_MS + self.paused_ms
 
-    def timestamp(self, then: Callable[[int], None]) -> None:
-        self.askers.append(then)
+    def timestamp(self, callback: Callable[[int], None]) -> None:
+        self.askers.append(callback)
 
     def applied_slot(self, group: str) -> int:
         return self.applied.get(group, -1)
@@ -71,164 +79,164 @@ class Around:
 
 
 @pytest.fixture
-def around() -> Around:
-    return Around()
+def host() -> FakeHost:
+    return FakeHost()
 
 
 @pytest.fixture
-def known(around: Around) -> ClosedTimestamps:
-    return ClosedTimestamps(around, lambda ts: None)  # type: ignore[arg-type]
+def known(host: FakeHost) -> ClosedTimestamps:
+    return ClosedTimestamps(host, lambda ts: None)  # type: ignore[arg-type]
 
 
-def pass_ticks(around: Around, known: ClosedTimestamps, count: int) -> None:
+def pass_ticks(host: FakeHost, known: ClosedTimestamps, count: int) -> None:
     for _ in range(count):
-        around.now += 1
+        host.now += 1
         known.tick()
 
 
-def close(around: Around, known: ClosedTimestamps, ts: int, slot: int, shards: tuple[str, ...] = BOTH) -> None:
-    """Draws the timestamp `ts`, and lets `shards` close it at `slot`."""
-    while not around.askers:
-        pass_ticks(around, known, 1)
-    around.askers.pop()(ts)
+def close(host: FakeHost, known: ClosedTimestamps, ts: int, slot: int, shards: tuple[str, ...] = BOTH) -> None:
+    """Fetches the timestamp `ts`, and lets `shards` close it at `slot`."""
+    while not host.askers:
+        pass_ticks(host, known, 1)
+    host.askers.pop()(ts)
     for shard in shards:
-        known.on_closed(ClosedIs(shard, ts, slot))
+        known.on_closed(ClosedTimestampResponse(shard, ts, slot))
 
 
-def ts_of(found: dict[str, Closed] | None) -> int:
+def ts_of(found: dict[str, ClosedTimestamp] | None) -> int:
     if found is None:
         return 0
     assert len({closed.ts for closed in found.values()}) == 1
     return next(iter(found.values())).ts
 
 
-def test_closed_timestamps_are_requested_only_while_reads_need_them(around: Around, known: ClosedTimestamps) -> None:
-    pass_ticks(around, known, 100)
-    assert around.askers == []
+def test_closed_timestamps_are_requested_only_while_reads_need_them(host: FakeHost, known: ClosedTimestamps) -> None:
+    pass_ticks(host, known, 100)
+    assert host.askers == []
     assert known.find(BOTH, SECOND) is None
-    pass_ticks(around, known, 1)
-    around.askers.pop()(100)
-    assert around.to_leaders == [(shard, AskClosed(1, 100)) for shard in BOTH]
-    pass_ticks(around, known, WANTED_TICKS)
-    around.askers.clear()
-    known._is_drawing = False
-    pass_ticks(around, known, 100)
-    assert around.askers == []
+    pass_ticks(host, known, 1)
+    host.askers.pop()(100)
+    assert host.to_leaders == [(shard, ClosedTimestampRequest(1, 100)) for shard in BOTH]
+    pass_ticks(host, known, KEEP_POLLING_TICKS)
+    host.askers.clear()
+    known._is_fetching = False
+    pass_ticks(host, known, 100)
+    assert host.askers == []
 
 
 def test_all_shards_are_read_at_the_largest_timestamp_that_all_have_closed(
-    around: Around, known: ClosedTimestamps
+    host: FakeHost, known: ClosedTimestamps
 ) -> None:
     known.find(BOTH, SECOND)
-    close(around, known, 100, slot=5)
-    assert known.find(BOTH, SECOND) == {"s1": Closed(100, 5, 50), "s2": Closed(100, 5, 50)}
-    close(around, known, 200, slot=6, shards=("s1",))
+    close(host, known, 100, slot=5)
+    assert known.find(BOTH, SECOND) == {"s1": ClosedTimestamp(100, 5, 50), "s2": ClosedTimestamp(100, 5, 50)}
+    close(host, known, 200, slot=6, shards=("s1",))
     assert ts_of(known.find(BOTH, SECOND)) == 100
     assert ts_of(known.find(("s1",), SECOND)) == 200
-    known.on_closed(ClosedIs("s2", 150, 7))
+    known.on_closed(ClosedTimestampResponse("s2", 150, 7))
     assert ts_of(known.find(BOTH, SECOND)) == 150
 
 
 def test_a_timestamp_is_used_only_after_the_local_replicas_applied_its_slot(
-    around: Around, known: ClosedTimestamps
+    host: FakeHost, known: ClosedTimestamps
 ) -> None:
     known.find(BOTH, SECOND)
-    close(around, known, 100, slot=5)
-    close(around, known, 200, slot=11)
+    close(host, known, 100, slot=5)
+    close(host, known, 200, slot=11)
     assert ts_of(known.find(BOTH, SECOND)) == 100
-    around.applied["s1"] = 11
+    host.applied["s1"] = 11
     assert ts_of(known.find(BOTH, SECOND)) == 100
-    around.applied["s2"] = 11
+    host.applied["s2"] = 11
     assert ts_of(known.find(BOTH, SECOND)) == 200
 
 
-def test_staleness_counts_from_before_the_timestamp_was_requested(around: Around, known: ClosedTimestamps) -> None:
+def test_staleness_counts_from_before_the_timestamp_was_requested(host: FakeHost, known: ClosedTimestamps) -> None:
     known.find(BOTH, SECOND)
-    pass_ticks(around, known, 1)
-    pass_ticks(around, known, 10)  # the oracle is slow
-    close(around, known, 100, slot=5)
-    pass_ticks(around, known, 10)
+    pass_ticks(host, known, 1)
+    pass_ticks(host, known, 10)  # the oracle is slow
+    close(host, known, 100, slot=5)
+    pass_ticks(host, known, 10)
     assert ts_of(known.find(BOTH, SECOND)) == 100
-    around.stood_still_ms = 1
+    host.paused_ms = 1
     assert known.find(BOTH, SECOND) is None
-    assert ts_of(known.find(BOTH, Wanted(1_001, 0))) == 100
+    assert ts_of(known.find(BOTH, StalenessBound(1_001, 0))) == 100
 
 
-def test_a_pause_of_the_process_counts_as_staleness(around: Around, known: ClosedTimestamps) -> None:
+def test_a_pause_of_the_process_counts_as_staleness(host: FakeHost, known: ClosedTimestamps) -> None:
     known.find(BOTH, SECOND)
-    close(around, known, 100, slot=5)
-    around.stood_still_ms = 60_000
+    close(host, known, 100, slot=5)
+    host.paused_ms = 60_000
     assert known.find(BOTH, SECOND) is None
 
 
-def test_a_timestamp_below_the_last_draw_is_as_stale_as_the_previous_draw(
-    around: Around, known: ClosedTimestamps
+def test_a_timestamp_below_the_last_fetch_is_as_stale_as_the_previous_fetch(
+    host: FakeHost, known: ClosedTimestamps
 ) -> None:
     """The shard closes a lower timestamp because a transaction is in flight there."""
     known.find(("s1",), SECOND)
-    close(around, known, 100, slot=5, shards=("s1",))
-    around.askers.clear()
-    pass_ticks(around, known, LEAST_TICKS)
-    close(around, known, 200, slot=5, shards=())
-    known.on_closed(ClosedIs("s1", 150, 6))
+    close(host, known, 100, slot=5, shards=("s1",))
+    host.askers.clear()
+    pass_ticks(host, known, MIN_POLL_TICKS)
+    close(host, known, 200, slot=5, shards=())
+    known.on_closed(ClosedTimestampResponse("s1", 150, 6))
     (found,) = (known.find(("s1",), SECOND) or {}).values()
-    assert (found.ts, found.slot, found.drawn_ms) == (150, 6, 50)
-    known.on_closed(ClosedIs("s1", 90, 7))
+    assert (found.ts, found.slot, found.fetched_ms) == (150, 6, 50)
+    known.on_closed(ClosedTimestampResponse("s1", 90, 7))
     assert ts_of(known.find(("s1",), SECOND)) == 150
 
 
-def test_nothing_below_the_token_is_read(around: Around, known: ClosedTimestamps) -> None:
+def test_nothing_below_the_token_is_read(host: FakeHost, known: ClosedTimestamps) -> None:
     known.find(BOTH, SECOND)
-    close(around, known, 100, slot=5)
-    assert ts_of(known.find(BOTH, Wanted(1_000, 100))) == 100
-    assert known.find(BOTH, Wanted(1_000, 101)) is None
+    close(host, known, 100, slot=5)
+    assert ts_of(known.find(BOTH, StalenessBound(1_000, 100))) == 100
+    assert known.find(BOTH, StalenessBound(1_000, 101)) is None
 
 
 # -- reads of the past
 
 
-def test_a_past_timestamp_is_readable_once_all_shards_have_closed_it(around: Around, known: ClosedTimestamps) -> None:
+def test_a_past_timestamp_is_readable_once_all_shards_have_closed_it(host: FakeHost, known: ClosedTimestamps) -> None:
     assert known.find_past(BOTH, 100) is None
-    close(around, known, 100, slot=5)
-    close(around, known, 200, slot=6, shards=("s1",))
-    assert known.find_past(BOTH, 100) == {"s1": Closed(100, 5, 50), "s2": Closed(100, 5, 50)}
-    assert known.find_past(BOTH, 70) == {"s1": Closed(70, 5, 50), "s2": Closed(70, 5, 50)}
+    close(host, known, 100, slot=5)
+    close(host, known, 200, slot=6, shards=("s1",))
+    assert known.find_past(BOTH, 100) == {"s1": ClosedTimestamp(100, 5, 50), "s2": ClosedTimestamp(100, 5, 50)}
+    assert known.find_past(BOTH, 70) == {"s1": ClosedTimestamp(70, 5, 50), "s2": ClosedTimestamp(70, 5, 50)}
     assert known.find_past(BOTH, 101) is None
     found = known.find_past(("s1",), 101)
     assert found is not None
     assert found["s1"][:2] == (101, 6)
-    around.applied["s1"] = 5
+    host.applied["s1"] = 5
     assert known.find_past(("s1",), 101) is None
 
 
-def test_past_reads_accept_any_staleness_and_keep_the_updates_running(around: Around, known: ClosedTimestamps) -> None:
+def test_past_reads_accept_any_staleness_and_keep_the_updates_running(host: FakeHost, known: ClosedTimestamps) -> None:
     known.find_past(BOTH, 1)
-    close(around, known, 100, slot=5)
-    around.stood_still_ms = 3_600_000
+    close(host, known, 100, slot=5)
+    host.paused_ms = 3_600_000
     assert known.find_past(BOTH, 1) is not None
-    asked = len(around.to_leaders)
-    pass_ticks(around, known, MAX_TICKS)
-    around.askers.pop()(200)
-    assert around.to_leaders[asked:] == [(shard, AskClosed(1, 200)) for shard in BOTH]
+    fixture = len(host.to_leaders)
+    pass_ticks(host, known, MAX_POLL_TICKS)
+    host.askers.pop()(200)
+    assert host.to_leaders[fixture:] == [(shard, ClosedTimestampRequest(1, 200)) for shard in BOTH]
 
 
 NOTHING = Raw(msgpack.encode([]))
 
 
-class Asked:
-    """A gateway's reads. `told` collects their results."""
+class Fixture:
+    """A gateway's reads. `responses` collects their results."""
 
-    def __init__(self, around: Around) -> None:
-        self.told: list[Any] = []
+    def __init__(self, host: FakeHost) -> None:
+        self.responses: list[Any] = []
         numbers = iter(range(1, 100))
-        self.reads = Reads(around, lambda: next(numbers), lambda: 500, lambda ts: None)  # type: ignore[arg-type]
+        self.reads = ReadRouter(host, lambda: next(numbers), lambda: 500, lambda ts: None)  # type: ignore[arg-type]
         self.reads._closed.find_past(BOTH, 1)
-        close(around, self.reads._closed, 100, slot=5)
-        around.to_leaders.clear()
+        close(host, self.reads._closed, 100, slot=5)
+        host.to_leaders.clear()
 
     def ask(self, as_of: AsOf | None) -> None:
         parts: dict[str, list[Fragment]] = {shard: [] for shard in BOTH}
-        self.reads.begin(parts, 1_000, as_of, lambda *answer: self.told.append(answer), lambda stop: None)
+        self.reads.begin(parts, 1_000, as_of, lambda *answer: self.responses.append(answer), lambda stop: None)
 
     def answer(self, number: int) -> None:
         for shard in BOTH:
@@ -239,84 +247,84 @@ def slots(sent: list[Any]) -> list[tuple[int, int]]:
     return [(message.ts, message.slot) for *_, message in sent]
 
 
-def test_a_closed_timestamp_is_read_locally_without_a_leader(around: Around) -> None:
-    asked = Asked(around)
-    asked.ask(AsOf(ts=90))
-    around.now += 1
-    asked.reads.tick()
-    assert (slots(around.sent), around.to_leaders) == ([(90, 5), (90, 5)], [])
-    asked.answer(around.sent[0][2].number)
-    assert asked.told == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
-    assert asked.reads.running == {}
+def test_a_closed_timestamp_is_read_locally_without_a_leader(host: FakeHost) -> None:
+    fixture = Fixture(host)
+    fixture.ask(AsOf(ts=90))
+    host.now += 1
+    fixture.reads.tick()
+    assert (slots(host.sent), host.to_leaders) == ([(90, 5), (90, 5)], [])
+    fixture.answer(host.sent[0][2].number)
+    assert fixture.responses == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
+    assert fixture.reads.running == {}
 
 
-def test_a_relative_time_counts_from_a_fresh_timestamp(around: Around) -> None:
-    asked = Asked(around)
-    asked.ask(AsOf(ago_ms=1))
-    around.askers.pop()(95 + at_ms(1))
-    assert (slots(around.sent), around.to_leaders) == ([(95, 5), (95, 5)], [])
+def test_a_relative_time_counts_from_a_fresh_timestamp(host: FakeHost) -> None:
+    fixture = Fixture(host)
+    fixture.ask(AsOf(ago_ms=1))
+    host.askers.pop()(95 + at_ms(1))
+    assert (slots(host.sent), host.to_leaders) == ([(95, 5), (95, 5)], [])
 
 
 @pytest.mark.parametrize("as_of", [AsOf(ts=101), None])
-def test_unclosed_and_current_timestamps_are_read_at_the_leaders(around: Around, as_of: AsOf | None) -> None:
-    asked = Asked(around)
-    asked.ask(as_of)
+def test_unclosed_and_current_timestamps_are_read_at_the_leaders(host: FakeHost, as_of: AsOf | None) -> None:
+    fixture = Fixture(host)
+    fixture.ask(as_of)
     if as_of is None:
-        around.askers.pop()(101)
-    assert around.sent == []
-    assert [(shard, message.ts, message.slot) for shard, message in around.to_leaders] == [
+        host.askers.pop()(101)
+    assert host.sent == []
+    assert [(shard, message.ts, message.slot) for shard, message in host.to_leaders] == [
         ("s1", 101, 0),
         ("s2", 101, 0),
     ]
 
 
-def test_the_leaders_read_the_same_timestamp_if_a_replica_refuses(around: Around) -> None:
-    asked = Asked(around)
-    asked.ask(AsOf(ts=90))
-    near = around.sent[0][2].number
-    asked.reads.handlers[SnapshotRefused](1, SnapshotRefused(near, "s1", STALE, version=7))
-    assert [(shard, message.ts, message.slot) for shard, message in around.to_leaders] == [
+def test_the_leaders_read_the_same_timestamp_if_a_replica_refuses(host: FakeHost) -> None:
+    fixture = Fixture(host)
+    fixture.ask(AsOf(ts=90))
+    near = host.sent[0][2].number
+    fixture.reads.handlers[SnapshotRefused](1, SnapshotRefused(near, "s1", STALE, version=7))
+    assert [(shard, message.ts, message.slot) for shard, message in host.to_leaders] == [
         ("s1", 90, 0),
         ("s2", 90, 0),
     ]
-    asked.answer(near)  # too late
-    assert asked.told == []
-    asked.answer(around.to_leaders[0][1].number)
-    assert asked.told == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
+    fixture.answer(near)  # too late
+    assert fixture.responses == []
+    fixture.answer(host.to_leaders[0][1].number)
+    assert fixture.responses == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
 
 
-def test_a_timestamp_below_the_token_is_refused_and_leaves_no_state(around: Around) -> None:
-    asked = Asked(around)
-    asked.ask(AsOf(ts=90, session_token=91))
-    ((ts, _, error, _),) = asked.told
+def test_a_timestamp_below_the_token_is_refused_and_leaves_no_state(host: FakeHost) -> None:
+    fixture = Fixture(host)
+    fixture.ask(AsOf(ts=90, session_token=91))
+    ((ts, _, error, _),) = fixture.responses
     assert (ts, type(error)) == (0, BadRequest)
-    assert (around.sent, around.to_leaders, asked.reads.running) == ([], [], {})
+    assert (host.sent, host.to_leaders, fixture.reads.running) == ([], [], {})
 
 
 # -- the read itself
 
 
-def read(around: Around) -> tuple[FollowerRead, list[Any]]:
+def read(host: FakeHost) -> tuple[FollowerRead, list[Any]]:
     ends: list[Any] = []
-    closed = {shard: Closed(100, slot, 50) for slot, shard in enumerate(BOTH, start=5)}
+    closed = {shard: ClosedTimestamp(100, slot, 50) for slot, shard in enumerate(BOTH, start=5)}
     parts: dict[str, list[Fragment]] = {shard: [] for shard in BOTH}
-    return FollowerRead(around, 9, parts, closed, 1_000, ends.append), ends  # type: ignore[arg-type]
+    return FollowerRead(host, 9, parts, closed, 1_000, ends.append), ends  # type: ignore[arg-type]
 
 
-def test_a_shard_without_a_local_replica_is_read_on_another_node(around: Around) -> None:
-    del around.applied["s2"]
-    read(around)
-    (here, one, message), (elsewhere, other, _) = around.sent
+def test_a_shard_without_a_local_replica_is_read_on_another_node(host: FakeHost) -> None:
+    del host.applied["s2"]
+    read(host)
+    (here, one, message), (elsewhere, other, _) = host.sent
     assert (here, one, other) == (1, "s1", "s2")
     assert elsewhere in (2, 3)
     assert message == SnapshotRead(9, 1, 100, [], 1_000 * TICK_MS, 5)
-    around.connected = {1, elsewhere ^ 1}
-    read(around)
-    assert around.sent[-1][0] == elsewhere ^ 1
+    host.connected = {1, elsewhere ^ 1}
+    read(host)
+    assert host.sent[-1][0] == elsewhere ^ 1
 
 
-def test_a_read_ends_with_the_rows_of_all_shards(around: Around) -> None:
-    run, ends = read(around)
+def test_a_read_ends_with_the_rows_of_all_shards(host: FakeHost) -> None:
+    run, ends = read(host)
     rows = Raw(msgpack.encode([ShardRows([[1]], 1)]))
     run.on_rows(SnapshotRows(9, "s1", rows))
     run.on_rows(SnapshotRows(9, "s1", rows))
@@ -326,25 +334,25 @@ def test_a_read_ends_with_the_rows_of_all_shards(around: Around) -> None:
     assert ends == [{"s1": rows, "s2": rows}]
 
 
-def test_a_refused_or_unanswered_read_falls_back_to_the_leaders(around: Around) -> None:
-    run, ends = read(around)
+def test_a_refused_or_unanswered_read_falls_back_to_the_leaders(host: FakeHost) -> None:
+    run, ends = read(host)
     run.on_refused(SnapshotRefused(9, "s1", BEHIND))
     assert ends == [None]
-    del around.applied["s2"]
-    run, ends = read(around)
-    around.now += GIVEN_UP_TICKS - 1
+    del host.applied["s2"]
+    run, ends = read(host)
+    host.now += REMOTE_TIMEOUT_TICKS - 1
     run.tick()
     assert ends == []
-    around.now += 1
+    host.now += 1
     run.tick()
     assert ends == [None]
 
 
-def test_local_replicas_get_half_of_the_timeout(around: Around) -> None:
-    run, ends = read(around)
-    around.now += 499
+def test_local_replicas_get_half_of_the_timeout(host: FakeHost) -> None:
+    run, ends = read(host)
+    host.now += 499
     run.tick()
     assert ends == []
-    around.now += 1
+    host.now += 1
     run.tick()
     assert ends == [None]

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from nodes.network.connection import Limits
-from nodes.network.listener import FOR_FILES, FOR_NODES
-from tests.runtime.scene import Scene, ask, enter, must_be_closed, must_still_serve, running, stranger
+from nodes.network.connection import ConnectionLimits
+from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES
+from tests.runtime.harness import RunAsync, ask, authenticate, must_be_closed, must_still_serve, open_socket, running
 from txstore.client.connection import Unreachable
 
-FEW = Limits(retry_first_s=0.01, retry_most_s=0.1, strangers=3, clients=2)
+FEW = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, unauthenticated=3, clients=2)
 
 
 @contextmanager
@@ -33,10 +33,10 @@ def descriptors(more: int) -> Iterator[None]:
         yield
 
 
-def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(play: Scene) -> None:
-    async def scene() -> None:
+def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(1, limits=FEW) as (n1,):
-            silent = [await stranger(n1) for _ in range(10)]
+            silent = [await open_socket(n1) for _ in range(10)]
             for reader, _ in silent[:7]:
                 await must_be_closed(reader)
             await must_still_serve(n1)
@@ -44,13 +44,13 @@ def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(play:
             for _, writer in silent:
                 writer.close()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_a_client_over_the_limit_is_refused_until_another_disconnects(play: Scene) -> None:
-    async def scene() -> None:
+def test_a_client_over_the_limit_is_refused_until_another_disconnects(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(1, limits=FEW) as (n1,):
-            writers = [await enter(n1) for _ in range(2)]
+            writers = [await authenticate(n1) for _ in range(2)]
             with pytest.raises(Unreachable, match="n1 has 2 connections of clients"):
                 await ask(n1, "echo x")
             writers[0].close()
@@ -58,15 +58,15 @@ def test_a_client_over_the_limit_is_refused_until_another_disconnects(play: Scen
             await must_still_serve(n1)
             writers[1].close()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_silent_connections_never_take_the_descriptors_that_files_need(play: Scene) -> None:
-    async def scene() -> None:
-        async with running(1, limits=Limits(strangers=10_000)) as (n1,):
+def test_silent_connections_never_take_the_descriptors_that_files_need(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(1, limits=ConnectionLimits(unauthenticated=10_000)) as (n1,):
             # Both ends are in this process: each connection takes two descriptors.
-            with descriptors(FOR_FILES + 2 * 20):
-                silent = [await stranger(n1) for _ in range(30)]
+            with descriptors(RESERVED_FOR_FILES + 2 * 20):
+                silent = [await open_socket(n1) for _ in range(30)]
                 await n1.until(lambda: any("turned away" in line for line in n1.lines))
                 with open("/dev/null") as lowest_free:
                     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -75,18 +75,18 @@ def test_silent_connections_never_take_the_descriptors_that_files_need(play: Sce
                 writer.close()
             await must_still_serve(n1)
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_the_last_descriptors_are_for_nodes_and_not_for_clients(play: Scene) -> None:
-    async def scene() -> None:
+def test_the_last_descriptors_are_for_nodes_and_not_for_clients(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(1) as (n1,):
-            with descriptors(FOR_FILES + FOR_NODES - 4):
+            with descriptors(RESERVED_FOR_FILES + RESERVED_FOR_NODES - 4):
                 with pytest.raises(Unreachable, match="keeps its last file descriptors"):
                     await ask(n1, "echo x")
-                peer = await enter(n1, 2)
+                peer = await authenticate(n1, 2)
             await must_still_serve(n1)
             peer.close()
             await asyncio.sleep(0)
 
-    play(scene)
+    run_async(scenario)

@@ -8,15 +8,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes.core.txn.messages import CatalogIs
-from nodes.gateway.catalog import Catalog
-from nodes.gateway.questions import FreshCatalog
+from nodes.core.txn.messages import CatalogVersionResponse
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.dispatch.rpc import CatalogRpc
 from nodes.reports import listing
 from nodes.sql.keys import shard_of_slot, slots_of_shard
 from nodes.sql.schema import SHARD_SLOTS, SYSTEM_TABLE, CheckDef, ColumnDef, TableDef
 from txstore.errors import StoreError, Unavailable
-from txstore.protocol.messages import AskTables
-from txstore.protocol.requests import Table, TableColumn
+from txstore.protocol.messages import TablesRequest
+from txstore.protocol.requests import TableColumn, TableInfo
 
 
 class Tables:
@@ -38,7 +38,7 @@ class Tables:
         return [SYSTEM_TABLE, *made]
 
 
-class Around:
+class FakeHost:
     """A fake node in a cluster of three."""
 
     node, boot, now, shards = 1, 1, 0, 6
@@ -49,7 +49,7 @@ class Around:
     def members_of(self, group: str) -> tuple[int, ...]:
         return (3, 1, 2)
 
-    def silence_of(self, group: str) -> str:
+    def explain_timeout(self, group: str) -> str:
         return f"{group} is silent"
 
     def to_leader(self, group: str, message: Any) -> int:
@@ -57,7 +57,7 @@ class Around:
 
 
 def page(catalog: Catalog, **fields: Any) -> list[str]:
-    return [table.name for table in listing.tables(catalog, AskTables(1, **fields))]
+    return [table.name for table in listing.tables(catalog, TablesRequest(1, **fields))]
 
 
 def catalog_of(*names: str) -> Catalog:
@@ -71,9 +71,9 @@ def reading(engine: Any) -> Catalog:
 
 
 def test_key_columns_are_listed_by_name_in_key_order() -> None:
-    (told,) = listing.tables(catalog_of("a"), AskTables(1, "a"))
+    (responses,) = listing.tables(catalog_of("a"), TablesRequest(1, "a"))
     columns = [TableColumn("id", "BIGINT", False), TableColumn("n", "INT", True, True, 7)]
-    assert told == Table("a", 2, columns, ["n", "id"], ["id"], ["n_check"])
+    assert responses == TableInfo("a", 2, columns, ["n", "id"], ["id"], ["n_check"])
 
 
 def test_a_default_is_converted_to_the_type_of_the_client() -> None:
@@ -86,10 +86,10 @@ def test_a_default_is_converted_to_the_type_of_the_client() -> None:
         ColumnDef("none", "TIMESTAMPTZ", False, True, None),
     )
     engine.tables = lambda: [SYSTEM_TABLE, msgspec.structs.replace(table, columns=columns)]
-    (told,) = listing.tables(reading(engine), AskTables(1, "a"))
+    (responses,) = listing.tables(reading(engine), TablesRequest(1, "a"))
     second = datetime(1970, 1, 1, 0, 0, 1, 1, tzinfo=UTC)
-    assert [column.default for column in told.columns] == [True, second, None, None]
-    assert [column.default_is_now for column in told.columns] == [False, False, True, False]
+    assert [column.default for column in responses.columns] == [True, second, None, None]
+    assert [column.default_is_now for column in responses.columns] == [False, False, True, False]
 
 
 def test_tables_are_in_bytewise_order_and_omit_the_system_table() -> None:
@@ -101,12 +101,12 @@ def test_tables_are_in_bytewise_order_and_omit_the_system_table() -> None:
 @pytest.mark.parametrize(
     ("fields", "found"),
     [
-        ({"after": "a", "most": 2}, ["b", "c"]),
-        ({"after": "bb", "most": 1}, ["c"]),
+        ({"after": "a", "limit": 2}, ["b", "c"]),
+        ({"after": "bb", "limit": 1}, ["c"]),
         ({"after": "d"}, []),
-        ({"most": 0}, []),
-        ({"most": -5}, []),
-        ({"name": "c", "after": "z", "most": 0}, ["c"]),
+        ({"limit": 0}, []),
+        ({"limit": -5}, []),
+        ({"name": "c", "after": "z", "limit": 0}, ["c"]),
         ({"name": "nope"}, []),
     ],
 )
@@ -116,7 +116,7 @@ def test_the_requested_page_is_returned(fields: dict[str, Any], found: list[str]
 
 def test_the_size_of_a_page_is_bounded() -> None:
     catalog = catalog_of(*(f"t{number:04}" for number in range(listing.MAX_TABLES + 5)))
-    assert len(page(catalog, most=10**9)) == listing.MAX_TABLES
+    assert len(page(catalog, limit=10**9)) == listing.MAX_TABLES
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 6, 7, 999])
@@ -128,25 +128,25 @@ def test_shards_own_all_slots_and_no_slot_twice(shards: int) -> None:
 
 
 def test_every_shard_is_listed_and_an_unknown_leader_is_zero() -> None:
-    around: Any = Around()
-    told = listing.shards(around)
-    assert [shard.name for shard in told] == ["s0", "s1", "s2", "s3", "s4", "s5", "s6"]
-    assert (told[0].slots, told[1].slots, told[6].slots) == ([], [(0, 170)], [(854, 1023)])
-    assert [shard.leader for shard in told] == [3, 3, 0, 3, 3, 3, 3]
-    assert told[0].members == [3, 1, 2]
+    host: Any = FakeHost()
+    responses = listing.shards(host)
+    assert [shard.name for shard in responses] == ["s0", "s1", "s2", "s3", "s4", "s5", "s6"]
+    assert (responses[0].slots, responses[1].slots, responses[6].slots) == ([], [(0, 170)], [(854, 1023)])
+    assert [shard.leader for shard in responses] == [3, 3, 0, 3, 3, 3, 3]
+    assert responses[0].members == [3, 1, 2]
 
 
-def ask_fresh(catalog: Catalog, around: Any) -> tuple[FreshCatalog, list[StoreError | None]]:
+def request_catalog(catalog: Catalog, host: Any) -> tuple[CatalogRpc, list[StoreError | None]]:
     ends: list[StoreError | None] = []
-    return FreshCatalog(around, 7, catalog.when, 10, lambda version, error: ends.append(error)), ends
+    return CatalogRpc(host, 7, catalog.when, 10, lambda version, error: ends.append(error)), ends
 
 
 def test_a_list_waits_for_the_catalog_version_that_s0_reported() -> None:
     engine = Tables("a")
     catalog = reading(engine)
-    question, ends = ask_fresh(catalog, Around())
+    request, ends = request_catalog(catalog, FakeHost())
     for _ in range(2):
-        question.on_answer(CatalogIs(7, 3))
+        request.on_response(CatalogVersionResponse(7, 3))
     assert ends == []
     engine.names.append("b")
     catalog.refresh()
@@ -154,9 +154,9 @@ def test_a_list_waits_for_the_catalog_version_that_s0_reported() -> None:
 
 
 def test_a_list_that_does_not_become_fresh_in_time_is_unavailable() -> None:
-    around = Around()
-    question, ends = ask_fresh(catalog_of("a"), around)
-    question.on_answer(CatalogIs(7, 3))
-    around.now = 10
-    question.tick()
+    host = FakeHost()
+    request, ends = request_catalog(catalog_of("a"), host)
+    request.on_response(CatalogVersionResponse(7, 3))
+    host.now = 10
+    request.tick()
     assert [type(end) for end in ends] == [Unavailable]

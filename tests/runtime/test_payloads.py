@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from nodes import messages
 from nodes.core.txn.messages import Outcome
-from nodes.runtime import messages
-from nodes.runtime.messages import payloads, peers
+from nodes.messages import payloads, peer_codec
 
 
 def test_messages_over_the_frame_limit_are_split_into_several_frames(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -15,4 +15,4 @@ def test_messages_over_the_frame_limit_are_split_into_several_frames(monkeypatch
     monkeypatch.setattr(messages, "MAX_NODE_BYTES", 100)
     found = payloads(items)
     assert all(len(payload) <= 100 for payload in found)
-    assert [item for payload in found for item in peers.decode(payload)] == items
+    assert [item for payload in found for item in peer_codec.decode(payload)] == items

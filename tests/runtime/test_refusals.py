@@ -19,14 +19,14 @@ from nodes.core.txn.messages import (
     WOUNDED,
     Refused,
 )
-from nodes.gateway.refusals import CAUSES, MAX_CHARACTERS, cause_of, error_of
+from nodes.gateway.base.errors import CAUSES, MAX_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.gather import indexes
-from nodes.sql.schema import INDEX, ColumnDef, Index, IndexKey, TableDef
+from nodes.sql.schema import INDEX, ColumnDef, IndexDef, IndexKey, TableDef
 from txstore.errors import DID_NOT_HAPPEN, Conflict, ConflictInfo, ErrorInfo
 from txstore.protocol import ids
 
-TXN, OTHER = (ids.mint(5, 7, 1, counter, "s1", b"cluster") for counter in (9, 1))
+TXN, OTHER = (ids.new_txn_id(5, 7, 1, counter, "s1", b"cluster") for counter in (9, 1))
 WINNER = ids.to_text(OTHER)
 TYPES = ("TEXT", "TIMESTAMPTZ", "BYTEA")
 VALUES = ("it", 1_767_312_000_000_000, b"\0a")
@@ -35,7 +35,7 @@ COLUMNS = tuple(ColumnDef(name, type) for name, type in zip(("place", "at", "tag
 VISITS = TableDef(4, "visits", 4, 1, (*COLUMNS, ColumnDef("n", "INT")), (0, 1, 2), (0,))
 
 
-def told(
+def error_for(
     cause: int, width: int = 0, table: int = 4, winner: bytes = OTHER, waited_ms: int = 0
 ) -> tuple[ConflictInfo, str]:
     key = keys.encode(TYPES[:width], VALUES[:width])
@@ -51,20 +51,20 @@ def told(
 
 @pytest.mark.parametrize("width", range(4))
 def test_a_key_is_reported_with_the_same_value_types_as_results(width: int) -> None:
-    conflict, _ = told(WOUNDED, width)
+    conflict, _ = error_for(WOUNDED, width)
     assert (conflict.transaction, conflict.table, conflict.key) == (WINNER, "visits", GIVEN[:width])
     wire = msgspec.msgpack.encode(conflict)
     assert msgspec.msgpack.decode(wire, type=ConflictInfo) == conflict
 
 
 def test_the_message_names_the_row_the_key_prefix_or_the_table() -> None:
-    assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in told(WOUNDED, 3)[1]
-    assert "needs the key prefix (place) = (it) of visits" in told(WOUNDED, 1)[1]
-    assert "needs table visits," in told(WOUNDED)[1]
+    assert "needs the row (place, at, tag) = (it, 2026-01-02 00:00:00+00:00," in error_for(WOUNDED, 3)[1]
+    assert "needs the key prefix (place) = (it) of visits" in error_for(WOUNDED, 1)[1]
+    assert "needs table visits," in error_for(WOUNDED)[1]
 
 
 def test_the_message_shows_the_values_of_an_index_key() -> None:
-    detail = Index((IndexKey("lower(place)", "TEXT"), IndexKey("n", "INT"), IndexKey("n * 0.5", "NUMERIC")))
+    detail = IndexDef((IndexKey("lower(place)", "TEXT"), IndexKey("n", "INT"), IndexKey("n * 0.5", "NUMERIC")))
     columns = indexes.columns_of(detail, VISITS)
     index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=INDEX, detail=detail)
     key = keys.encode(["BYTEA"] * 4, indexes.entry(index, ["it", None, "1.5"], VALUES)[:4])
@@ -73,28 +73,28 @@ def test_the_message_shows_the_values_of_an_index_key() -> None:
 
 
 def test_a_table_that_this_node_does_not_know_has_no_name_and_no_key() -> None:
-    conflict, words = told(WOUNDED, 2, table=9)
+    conflict, message = error_for(WOUNDED, 2, table=9)
     assert (conflict.table, conflict.key) == ("", [])
-    assert "a table" in words
+    assert "a table" in message
 
 
 def test_a_lock_timeout_reports_the_wait_the_blocker_and_a_remedy() -> None:
-    conflict, words = told(TIMED_OUT, 1, waited_ms=250)
+    conflict, message = error_for(TIMED_OUT, 1, waited_ms=250)
     assert (conflict.cause, conflict.waited_ms, conflict.transaction) == ("timed_out", 250, WINNER)
-    assert "waited 250 ms" in words
+    assert "waited 250 ms" in message
     assert "timeout_ms" in conflict.help
 
 
 def test_a_timeout_without_a_blocker_says_so() -> None:
-    conflict, words = told(TIMED_OUT, table=0, winner=b"")
+    conflict, message = error_for(TIMED_OUT, table=0, winner=b"")
     assert (conflict.transaction, conflict.cause) == ("", "timed_out")
-    assert "no other transaction was in its way" in words
+    assert "no other transaction was in its way" in message
 
 
 def test_a_stale_plan_names_the_changed_table() -> None:
-    conflict, words = told(STALE, winner=b"")
+    conflict, message = error_for(STALE, winner=b"")
     assert (conflict.table, conflict.cause) == ("visits", "table_changed")
-    assert "table visits was altered or dropped" in words
+    assert "table visits was altered or dropped" in message
 
 
 def test_long_values_are_truncated_only_in_the_message() -> None:
@@ -116,7 +116,7 @@ def test_every_cause_has_a_name_for_the_counters() -> None:
 
 @pytest.mark.parametrize(("reason", "retryable"), [(FENCED, False), ("in doubt: its gateway did not decide", True)])
 def test_an_abort_says_whether_another_try_can_help(reason: str, retryable: bool) -> None:
-    """A caller who fenced a transaction relies on it never happening. Nobody relies on an abort by its home."""
+    """A caller who fenced a transaction relies on it never happening. Nobody relies on an abort by its commit group."""
     refusal = Refused(b"", "s1", ENDED, error=ErrorInfo("aborted", reason, "40000"))
     info = error_of(refusal, {}.get).info
     assert (info.code, info.outcome, info.retryable) == ("aborted", DID_NOT_HAPPEN, retryable)

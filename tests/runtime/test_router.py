@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from nodes.replicas.router import Router, place
+from nodes.replicas.router import Router, initial_placement
 
 SIZES = [(n, s, r) for n, s, r in product(range(1, 8), (1, 3, 6), (1, 3, 5)) if r <= n]
 
@@ -14,7 +14,7 @@ SIZES = [(n, s, r) for n, s, r in product(range(1, 8), (1, 3, 6), (1, 3, 5)) if 
 
 
 def test_three_nodes_and_three_shards_share_the_preferred_leaders() -> None:
-    assert place(3, 3, 3) == {
+    assert initial_placement(3, 3, 3) == {
         "c1": (1, 2, 3),
         "c2": (2, 3, 1),
         "c3": (3, 1, 2),
@@ -26,12 +26,12 @@ def test_three_nodes_and_three_shards_share_the_preferred_leaders() -> None:
 
 
 def test_one_node_has_one_coordinator_group() -> None:
-    assert place(1, 2, 1) == {"c1": (1,), "s0": (1,), "s1": (1,), "s2": (1,)}
+    assert initial_placement(1, 2, 1) == {"c1": (1,), "s0": (1,), "s1": (1,), "s2": (1,)}
 
 
 @pytest.mark.parametrize(("nodes", "shards", "replicas"), SIZES)
 def test_the_replicas_of_a_group_are_on_distinct_nodes(nodes: int, shards: int, replicas: int) -> None:
-    groups = place(nodes, shards, replicas)
+    groups = initial_placement(nodes, shards, replicas)
     assert set(groups) == {f"s{i}" for i in range(shards + 1)} | {f"c{i + 1}" for i in range(min(3, nodes))}
     for group, members in groups.items():
         assert len(members) == (min(nodes, 5) if group == "s0" else replicas)
@@ -41,14 +41,14 @@ def test_the_replicas_of_a_group_are_on_distinct_nodes(nodes: int, shards: int, 
 
 @pytest.mark.parametrize(("nodes", "shards", "replicas"), SIZES)
 def test_preferred_leaders_are_spread_evenly(nodes: int, shards: int, replicas: int) -> None:
-    groups = place(nodes, shards, replicas)
+    groups = initial_placement(nodes, shards, replicas)
     leaders = [groups[f"s{i}"][0] for i in range(1, shards + 1)]
     counts = [leaders.count(node) for node in range(1, nodes + 1)]
     assert max(counts) - min(counts) <= 1
 
 
 def test_all_nodes_compute_the_same_placement() -> None:
-    assert place(5, 6, 3) == place(5, 6, 3)
+    assert initial_placement(5, 6, 3) == initial_placement(5, 6, 3)
 
 
 # -- guesses
@@ -64,13 +64,13 @@ def test_the_first_guess_is_the_preferred_leader() -> None:
 
 def test_an_unknown_group_has_no_leader() -> None:
     guesses = router()
-    guesses.on_hint("s9", 1, 2)
+    guesses.on_leader_hint("s9", 1, 2)
     assert guesses.leader_of("s9") == 0
 
 
 def test_a_refusal_that_names_the_leader_is_believed() -> None:
     guesses = router()
-    guesses.on_hint("s1", 2, 1)
+    guesses.on_leader_hint("s1", 2, 1)
     assert guesses.leader_of("s1") == 1
 
 
@@ -78,7 +78,7 @@ def test_a_refusal_that_names_the_leader_is_believed() -> None:
 def test_a_refusal_without_a_usable_hint_moves_to_the_next_member(hint: int) -> None:
     """The hints name no leader, the refusing node itself, and a non-member."""
     guesses = router()
-    guesses.on_hint("s1", 2, hint)
+    guesses.on_leader_hint("s1", 2, hint)
     assert guesses.leader_of("s1") == 3
 
 
@@ -86,21 +86,21 @@ def test_refusals_cycle_through_all_members() -> None:
     guesses, asked = router(), []
     for _ in range(4):
         asked.append(guesses.leader_of("s1"))
-        guesses.on_hint("s1", asked[-1], 0)
+        guesses.on_leader_hint("s1", asked[-1], 0)
     assert asked == [2, 3, 1, 2]
 
 
 def test_a_late_refusal_from_an_earlier_guess_is_ignored() -> None:
     guesses = router()
-    guesses.on_hint("s1", 2, 3)
-    guesses.on_hint("s1", 2, 1)
+    guesses.on_leader_hint("s1", 2, 3)
+    guesses.on_leader_hint("s1", 2, 1)
     assert guesses.leader_of("s1") == 3
 
 
 def test_a_local_replica_overrides_hints() -> None:
     guesses, led_by = router(), [3]
     guesses.add_local("s1", lambda: led_by[0])
-    guesses.on_hint("s1", 3, 1)
+    guesses.on_leader_hint("s1", 3, 1)
     assert guesses.leader_of("s1") == 3
     led_by[0] = 0
     assert guesses.leader_of("s1") == 0

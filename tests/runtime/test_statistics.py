@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-from nodes.reports.statistics import PERIOD_TICKS, TEXTS_OF_ONE_USER, Statistics
-from nodes.reports.trace import CHARACTERS_SEARCHED, Record
+from nodes.gateway.base.statistics import MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
+from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
-from nodes.sql.bound import Bound, Merge
+from nodes.sql.plan import BoundStatement, MergePlan
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import OTHER_STATEMENTS
@@ -15,23 +15,29 @@ from txstore.protocol.workload import OTHER_STATEMENTS
 TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 
 
-def update(statistics: Statistics, text: str, key: int = 1, user: int = 1) -> None:
+def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
-    statistics.ran([Bound("update", {2: fragment}, Merge(), (), -1, text=text)], user, 0.5, is_failed=False)
+    statistics.ran(
+        [BoundStatement("update", {2: fragment}, MergePlan(), (), -1, text=text)], user, 0.5, is_failed=False
+    )
 
 
 def test_a_flood_of_texts_leaves_room_for_other_users() -> None:
-    statistics = Statistics(1, 1, {7: TABLE}.get)
+    statistics = StatementStatistics(1, 1, {7: TABLE}.get)
     for number in range(1_000):
         update(statistics, f"text {number}")
     update(statistics, "mine", user=2)
     statistics.tick(PERIOD_TICKS)
     calls = {each.text: each.calls for each in statistics.periods(0, PERIOD_TICKS)[0].statements}
-    assert (len(calls), calls["mine"], calls[OTHER_STATEMENTS]) == (TEXTS_OF_ONE_USER + 2, 1, 1_000 - TEXTS_OF_ONE_USER)
+    assert (len(calls), calls["mine"], calls[OTHER_STATEMENTS]) == (
+        MAX_TEXTS_PER_USER + 2,
+        1,
+        1_000 - MAX_TEXTS_PER_USER,
+    )
 
 
 def test_a_key_with_one_percent_of_the_load_is_found_among_many() -> None:
-    statistics = Statistics(1, 1, {7: TABLE}.get)
+    statistics = StatementStatistics(1, 1, {7: TABLE}.get)
     for number in range(20_000):
         update(statistics, "text", key=number if number % 100 else -5)
     statistics.tick(PERIOD_TICKS)
@@ -41,7 +47,7 @@ def test_a_key_with_one_percent_of_the_load_is_found_among_many() -> None:
 
 
 def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> None:
-    statistics = Statistics(1, 1, {7: TABLE}.get)
+    statistics = StatementStatistics(1, 1, {7: TABLE}.get)
     for number in (1, 2):
         update(statistics, "text")
         statistics.tick(number * PERIOD_TICKS)
@@ -52,12 +58,12 @@ def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> Non
 
 
 def test_a_record_prepares_its_text_once_for_all_searches_until_it_changes() -> None:
-    record, words = Record(b"", 1, [], 0), re.compile("delete")
+    record, message = AttemptRecord(b"", 1, [], 0), re.compile("delete")
     record.add_statements([Statement("SELECT 1")])
-    assert not record.mentions(words)
+    assert not record.mentions(message)
     record.add_statements([Statement("DELETE " + "İ" * 2_000)] * 3)
-    assert record.mentions(words)
+    assert record.mentions(message)
     prepared = record.searched
-    assert record.mentions(words)
+    assert record.mentions(message)
     assert record.searched is prepared
     assert len(prepared) == CHARACTERS_SEARCHED

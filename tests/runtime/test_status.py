@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.core.membership import NodeFacts
+from nodes.core.membership import NodeDescriptor
 from nodes.reports import status
 
-NEWCOMER = NodeFacts(4, b"\x05" * 16, "::1", 7104)
+NEWCOMER = NodeDescriptor(4, b"\x05" * 16, "::1", 7104)
 ADDRESSES = {1: ("127.0.0.1", 7101), 2: ("127.0.0.1", 7102)}
 
 
-def answer(**facts: object) -> status.Status:
-    told = {"boot": 3, "ready": True, "journal": {"free_bytes": 7}, "waiting": [], "leaving": [], "gone": []}
-    return status.of_nothing() | told | {"version": "0.3.0"} | facts
+def answer(**descriptor: object) -> status.Status:
+    responses = {"boot": 3, "ready": True, "journal": {"free_bytes": 7}, "waiting": [], "leaving": [], "gone": []}
+    return status.before_bootstrap() | responses | {"version": "0.3.0"} | descriptor
 
 
 @pytest.mark.parametrize(
@@ -71,6 +71,6 @@ def test_waiting_leaving_and_removed_nodes_are_merged_from_all_answers():
 
 
 def test_a_joining_node_is_found_whichever_node_it_contacted():
-    facts = status.newcomer([answer(), answer(waiting=[list(status.waiting_entry(NEWCOMER))])], 4)
-    assert facts == NEWCOMER
-    assert status.newcomer([answer()], 4) is None
+    descriptor = status.joining_node([answer(), answer(waiting=[list(status.waiting_entry(NEWCOMER))])], 4)
+    assert descriptor == NEWCOMER
+    assert status.joining_node([answer()], 4) is None

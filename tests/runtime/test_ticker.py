@@ -23,16 +23,16 @@ class FakeLoop:
     def time(self) -> float:
         return self.now
 
-    def call_at(self, when: float, then: Callable[[], None]) -> None:
+    def call_at(self, when: float, callback: Callable[[], None]) -> None:
         assert self.timer is None, "a timer is already set"
-        self.timer = when, then
+        self.timer = when, callback
 
     def fire(self, late: float = 0.0) -> float:
         """Fires the timer, `late` seconds late, and returns the time."""
         assert self.timer is not None, "the node stopped ticking"
-        (when, then), self.timer = self.timer, None
+        (when, callback), self.timer = self.timer, None
         self.now = max(self.now, when + late)
-        then()
+        callback()
         return self.now
 
 
@@ -46,8 +46,8 @@ class Node:
         self.ticks: list[tuple[float, int]] = []
         Ticker(self.loop, self._tick, lambda: self.ticket, Histogram()).start()
 
-    def _tick(self, place: int) -> None:
-        self.ticks.append((round(self.loop.now / TICK_S, 3), place))
+    def _tick(self, phase: int) -> None:
+        self.ticks.append((round(self.loop.now / TICK_S, 3), phase))
         self.ticket += self.is_busy
 
     def wakes(self, count: int, late: float = 0.0) -> list[int]:
@@ -65,7 +65,7 @@ def test_nodes_on_one_machine_tick_and_beat_in_step(start: float) -> None:
     node, other = Node(start), Node(2000.0)
     for each in (node, other):
         each.wakes(6)
-        assert all(at == round(at) and place == at % 2 for at, place in each.ticks), each.ticks
+        assert all(at == round(at) and phase == at % 2 for at, phase in each.ticks), each.ticks
 
 
 def test_a_busy_node_wakes_for_every_tick() -> None:
@@ -77,7 +77,7 @@ def test_an_idle_node_wakes_only_for_heartbeats_and_misses_no_tick() -> None:
     node.is_busy = False
     node.wakes(2)
     assert node.wakes(10) == [2] * 10
-    assert [place for _, place in node.ticks[-6:]] == [1, 0] * 3
+    assert [phase for _, phase in node.ticks[-6:]] == [1, 0] * 3
     assert node.ticks[-1][0] % 2 == 0
 
 
@@ -98,19 +98,19 @@ def test_ticks_missed_in_a_pause_are_dropped_and_heartbeats_stay_aligned(missed:
     (ticks,) = node.wakes(1, late=missed * TICK_S)
     assert ticks <= 2
     node.wakes(4)
-    places = [place for _, place in node.ticks]
-    assert all(one != other for one, other in pairwise(places)), places
-    assert all(at % 2 == 0 for at, place in node.ticks[-2:] if place == 0), node.ticks
+    phases = [phase for _, phase in node.ticks]
+    assert all(one != other for one, other in pairwise(phases)), phases
+    assert all(at % 2 == 0 for at, phase in node.ticks[-2:] if phase == 0), node.ticks
 
 
 def test_an_early_timer_counts_only_if_it_is_nearly_due() -> None:
     node = Node()
     for early in (0.002, 0.02):
         before = len(node.ticks)
-        when, then = node.loop.timer
+        when, callback = node.loop.timer
         node.loop.timer = None
         node.loop.now = when - early
-        then()
+        callback()
         assert len(node.ticks) - before == (early < 0.005)
         node.wakes(1)
         assert node.ticks[-1][0] == round(node.ticks[-1][0])

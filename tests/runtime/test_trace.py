@@ -7,13 +7,23 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes.core.txn import steps
+from nodes.core.txn import trace_events
 from nodes.core.txn.messages import WOUNDED
-from nodes.reports import trace as traces
-from nodes.reports.trace import Record, Trace
+from nodes.recorders import trace as traces
+from nodes.recorders.trace import AttemptRecord, TraceRecorder
 from nodes.reports.transactions import FIRST_PAGE, rank
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, NEWEST, SLOW, UNDECIDED, Statement, Step, Transaction
+from txstore.protocol.requests import (
+    ABORTED,
+    ACTIVE,
+    COMMITTED,
+    NEWEST,
+    SLOW,
+    UNDECIDED,
+    Statement,
+    TraceStep,
+    TxnSummary,
+)
 
 NODE = 2
 SECRET = "Grace Hopper"
@@ -31,19 +41,21 @@ class Clock:
         return self.now
 
 
-def txn_of(counter: int, home: str = "c1") -> bytes:
-    return ids.mint(5 << 16, NODE, 1, counter, home, b"abc")
+def txn_of(counter: int, commit_group: str = "c1") -> bytes:
+    return ids.new_txn_id(5 << 16, NODE, 1, counter, commit_group, b"abc")
 
 
 class Node:
     def __init__(self) -> None:
         self.clock = Clock()
-        self.trace = Trace(NODE, self.clock)
+        self.trace = TraceRecorder(NODE, self.clock)
 
-    def listed(self, which: str, most: int = 10_000) -> list[Transaction]:
+    def listed(self, which: str, most: int = 10_000) -> list[TxnSummary]:
         return self.trace.transactions(which, most, FIRST_PAGE)
 
-    def attempt(self, counter: int, took_us: int = 0, state: str = COMMITTED, statements: Any = STATEMENTS) -> Record:
+    def attempt(
+        self, counter: int, took_us: int = 0, state: str = COMMITTED, statements: Any = STATEMENTS
+    ) -> AttemptRecord:
         record = self.trace.begin(txn_of(counter), 1, ["s1", "s2"], statements, None)
         self.clock.now += took_us
         if state != ACTIVE:
@@ -62,33 +74,38 @@ def counters(found: list[Any]) -> list[int]:
 
 def test_an_attempt_is_reported_with_its_statements_but_not_their_values(node: Node) -> None:
     node.attempt(1)
-    (told,) = node.listed(NEWEST)
-    assert (told.id, told.gateway, told.state, told.shards) == (ids.to_text(txn_of(1)), NODE, COMMITTED, ["s1", "s2"])
-    assert [(one.sql, one.params) for one in told.statements] == [(STATEMENTS[0].sql, ["text", "integer"])]
-    assert SECRET.encode() not in msgspec.msgpack.encode(told)
+    (responses,) = node.listed(NEWEST)
+    assert (responses.id, responses.gateway, responses.state, responses.shards) == (
+        ids.to_text(txn_of(1)),
+        NODE,
+        COMMITTED,
+        ["s1", "s2"],
+    )
+    assert [(one.sql, one.params) for one in responses.statements] == [(STATEMENTS[0].sql, ["text", "integer"])]
+    assert SECRET.encode() not in msgspec.msgpack.encode(responses)
 
 
 def test_named_parameters_and_every_type_of_value_have_a_type(node: Node) -> None:
     values = {"a": 1, "b": "x", "c": True, "d": None, "e": 1.5, "f": b"x", "g": [1], "h": {}}
     node.attempt(1, statements=[Statement("SELECT :a", values)])
-    (told,) = node.listed(NEWEST)
-    assert told.statements[0].params == ["integer", "text", "boolean", "null", "number", "bytes", "list", "object"]
+    (responses,) = node.listed(NEWEST)
+    assert responses.statements[0].params == ["integer", "text", "boolean", "null", "number", "bytes", "list", "object"]
 
 
 def test_a_large_request_keeps_its_first_statements_and_counts_the_rest(node: Node) -> None:
     node.attempt(1, statements=[Statement("x" * 100_000, list(range(500)))] * 1_000)
-    (told,) = node.listed(NEWEST)
-    assert (len(told.statements), told.left_out) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
-    assert len(told.statements[0].sql) == traces.STATEMENT_CHARACTERS
-    assert len(told.statements[0].params) == traces.PARAMS_KEPT
+    (responses,) = node.listed(NEWEST)
+    assert (len(responses.statements), responses.left_out) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
+    assert len(responses.statements[0].sql) == traces.STATEMENT_CHARACTERS
+    assert len(responses.statements[0].params) == traces.PARAMS_KEPT
 
 
 def test_statements_that_come_one_by_one_are_added(node: Node) -> None:
     record = node.attempt(1, state=ACTIVE)
     record.add_statements([Statement("COMMIT AND CHAIN")])
-    (told,) = node.listed(NEWEST)
-    assert [one.sql for one in told.statements] == [STATEMENTS[0].sql, "COMMIT AND CHAIN"]
-    assert (told.state, told.ended_us, told.duration_us) == (ACTIVE, 0, 0)
+    (responses,) = node.listed(NEWEST)
+    assert [one.sql for one in responses.statements] == [STATEMENTS[0].sql, "COMMIT AND CHAIN"]
+    assert (responses.state, responses.ended_us, responses.duration_us) == (ACTIVE, 0, 0)
 
 
 def test_the_newest_are_bounded_and_an_evicted_attempt_can_still_end(node: Node) -> None:
@@ -96,7 +113,7 @@ def test_the_newest_are_bounded_and_an_evicted_attempt_can_still_end(node: Node)
     for counter in range(2, traces.NEWEST_KEPT + 2):
         node.attempt(counter)
     assert counters(node.listed(NEWEST)) == list(range(2, traces.NEWEST_KEPT + 2))
-    node.trace.note_at_gateway(steps.VOTED, lasting.txn, "s1")
+    node.trace.record_gateway_event(trace_events.VOTED, lasting.txn, "s1")
     node.clock.now += 10**6
     node.trace.end(lasting, COMMITTED)
     assert 1 in counters(node.listed(SLOW))
@@ -111,7 +128,7 @@ def test_the_slowest_are_kept_when_many_fast_ones_follow(node: Node) -> None:
     slow, found = node.trace.find(txn_of(7))
     assert slow is not None
     assert slow.duration_us > 50_000
-    assert [step.step for step in found] == [steps.BEGUN, steps.ANSWERED]
+    assert [step.step for step in found] == [trace_events.BEGUN, trace_events.ANSWERED]
 
 
 def test_old_slow_attempts_make_room_for_recent_ones(node: Node) -> None:
@@ -144,14 +161,14 @@ def test_a_page_starts_after_the_cursor(node: Node, which: str) -> None:
 def test_an_attempt_links_to_its_retry(node: Node) -> None:
     first = node.attempt(1, state=ABORTED)
     node.trace.begin(txn_of(2), 2, ["s1"], STATEMENTS, first)
-    told = {one.id: one.retried_as for one in node.listed(NEWEST)}
-    assert told == {ids.to_text(txn_of(1)): ids.to_text(txn_of(2)), ids.to_text(txn_of(2)): ""}
+    responses = {one.id: one.retried_as for one in node.listed(NEWEST)}
+    assert responses == {ids.to_text(txn_of(1)): ids.to_text(txn_of(2)), ids.to_text(txn_of(2)): ""}
 
 
 def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
     node.trace.end(node.attempt(1, state=ACTIVE), UNDECIDED, code="outcome_unknown")
-    (told,) = node.listed(NEWEST)
-    assert (told.state, told.code) == (UNDECIDED, "outcome_unknown")
+    (responses,) = node.listed(NEWEST)
+    assert (responses.state, responses.code) == (UNDECIDED, "outcome_unknown")
 
 
 # -- steps
@@ -160,35 +177,35 @@ def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
 def test_steps_of_the_gateway_and_of_this_nodes_groups_are_found_by_id(node: Node) -> None:
     txn, other = txn_of(1), txn_of(2)
     node.attempt(1, state=ACTIVE)
-    node.trace.note_at_gateway(steps.SENT, txn, "s1", 3)
-    node.trace.note(steps.ARRIVED, other, "s1", 1)
-    node.trace.note(steps.WAITS, txn, "s1", other)
-    node.trace.note(steps.PREPARED, txn, "s1", (4, 99))
-    node.trace.note(steps.DECISION, txn, "c1", (3 << 8 | 2, 12, True, 77, ""))
+    node.trace.record_gateway_event(trace_events.SENT, txn, "s1", 3)
+    node.trace.add_event(trace_events.ARRIVED, other, "s1", 1)
+    node.trace.add_event(trace_events.LOCK_WAIT, txn, "s1", other)
+    node.trace.add_event(trace_events.PREPARED, txn, "s1", (4, 99))
+    node.trace.add_event(trace_events.DECISION, txn, "c1", (3 << 8 | 2, 12, True, 77, ""))
     _, found = node.trace.find(txn)
     assert [(step.group, step.step, step.detail) for step in found] == [
-        ("", steps.BEGUN, {"attempt": 1, "home": "c1"}),
-        ("", steps.SENT, {"to_node": 3, "group": "s1"}),
-        ("s1", steps.WAITS, {"behind": ids.to_text(other)}),
-        ("s1", steps.PREPARED, {"term": 4, "slot": 99}),
-        ("c1", steps.DECISION, {"ballot": "3.n2", "slot": 12, "commit": True, "commit_ts": 77, "reason": ""}),
+        ("", trace_events.BEGUN, {"attempt": 1, "home": "c1"}),
+        ("", trace_events.SENT, {"to_node": 3, "group": "s1"}),
+        ("s1", trace_events.LOCK_WAIT, {"behind": ids.to_text(other)}),
+        ("s1", trace_events.PREPARED, {"term": 4, "slot": 99}),
+        ("c1", trace_events.DECISION, {"ballot": "3.n2", "slot": 12, "commit": True, "commit_ts": 77, "reason": ""}),
     ]
     assert {step.node for step in found} == {NODE}
 
 
 def test_a_cause_is_reported_as_text_and_its_winner_as_an_id(node: Node) -> None:
-    node.trace.note(steps.TURNED_DOWN, txn_of(1), "s1", (WOUNDED, txn_of(2)))
+    node.trace.add_event(trace_events.REJECTED, txn_of(1), "s1", (WOUNDED, txn_of(2)))
     _, (step,) = node.trace.find(txn_of(1))
     assert step.detail == {"cause": traces.CAUSES[WOUNDED], "winner": ids.to_text(txn_of(2))}
 
 
-@pytest.mark.parametrize("step", steps.DETAILS)
+@pytest.mark.parametrize("step", trace_events.DETAILS)
 def test_every_step_can_be_reported(node: Node, step: str) -> None:
-    values = tuple(7 if name != "winner" else b"" for name in steps.DETAILS[step])
-    node.trace.note(step, txn_of(1), "c1", values)
-    _, (told,) = node.trace.find(txn_of(1))
-    assert told.step == step
-    assert len(told.detail) == len(values)
+    values = tuple(7 if name != "winner" else b"" for name in trace_events.DETAILS[step])
+    node.trace.add_event(step, txn_of(1), "c1", values)
+    _, (responses,) = node.trace.find(txn_of(1))
+    assert responses.step == step
+    assert len(responses.detail) == len(values)
 
 
 def test_an_unknown_id_has_no_steps(node: Node) -> None:
@@ -199,53 +216,53 @@ def test_the_ring_is_bounded_and_says_how_far_back_it_reaches(node: Node) -> Non
     started = node.trace.since_us
     assert started <= node.clock.now
     for number in range(traces.RING_EVENTS + 10):
-        node.trace.note(steps.ARRIVED, txn_of(number), "s1", 1)
+        node.trace.add_event(trace_events.ARRIVED, txn_of(number), "s1", 1)
     assert node.trace.find(txn_of(9)) == (None, [])
     _, (oldest,) = node.trace.find(txn_of(10))
     assert node.trace.since_us == oldest.at_us > started
 
 
-def test_notes_of_programs_are_bounded_and_evict_no_events_of_the_node(node: Node) -> None:
-    node.trace.note(steps.ARRIVED, txn_of(1), "s1", 1)
+def test_annotations_of_programs_are_bounded_and_evict_no_events_of_the_node(node: Node) -> None:
+    node.trace.add_event(trace_events.ARRIVED, txn_of(1), "s1", 1)
     since_us = node.trace.since_us
-    for number in range(traces.RING_NOTES + 1):
-        node.trace.keep([(txn_of(number), Step(5, 0, "billing", "prepared"))])
+    for number in range(traces.RING_ANNOTATIONS + 1):
+        node.trace.annotate([(txn_of(number), TraceStep(5, 0, "billing", "prepared"))])
     assert node.trace.find(txn_of(0)) == (None, [])
     assert [step.group for step in node.trace.find(txn_of(1))[1]] == ["s1", "billing"]
     assert node.trace.since_us == since_us
 
 
-def test_aborted_and_slow_attempts_become_remarkable_a_second_after_their_end(node: Node) -> None:
+def test_aborted_and_slow_attempts_become_notable_a_second_after_their_end(node: Node) -> None:
     aborted = node.attempt(1, state=ABORTED)
-    assert node.trace.take_remarkable() is None
-    node.clock.now += traces.REMARKABLE_AFTER_US
-    assert node.trace.take_remarkable() is aborted
-    assert node.trace.take_remarkable() is None
+    assert node.trace.take_notable() is None
+    node.clock.now += traces.NOTABLE_AFTER_US
+    assert node.trace.take_notable() is aborted
+    assert node.trace.take_notable() is None
     for counter in range(2, 2 + traces.SLOW_KEPT):
         node.attempt(counter, took_us=500)
-    node.clock.now += traces.REMARKABLE_AFTER_US
-    while node.trace.take_remarkable() is not None:
+    node.clock.now += traces.NOTABLE_AFTER_US
+    while node.trace.take_notable() is not None:
         pass
     node.attempt(5_000, took_us=10)
     slow = node.attempt(5_001, took_us=900)
-    node.clock.now += traces.REMARKABLE_AFTER_US
-    assert node.trace.take_remarkable() is slow
-    assert node.trace.take_remarkable() is None
+    node.clock.now += traces.NOTABLE_AFTER_US
+    assert node.trace.take_notable() is slow
+    assert node.trace.take_notable() is None
 
 
 def test_fetched_steps_outlast_the_ring_buffers(node: Node) -> None:
     record = node.attempt(1, state=ABORTED)
-    record.elsewhere = [Step(1_000_005, 3, "s1", steps.PREPARED, {"term": 1, "slot": 9})]
+    record.remote_steps = [TraceStep(1_000_005, 3, "s1", trace_events.PREPARED, {"term": 1, "slot": 9})]
     for number in range(traces.RING_EVENTS):
-        node.trace.note(steps.ARRIVED, txn_of(number + 100), "s1", 1)
+        node.trace.add_event(trace_events.ARRIVED, txn_of(number + 100), "s1", 1)
     _, found = node.trace.find(txn_of(1))
-    assert [step.step for step in found] == [steps.BEGUN, steps.ANSWERED, steps.PREPARED]
+    assert [step.step for step in found] == [trace_events.BEGUN, trace_events.ANSWERED, trace_events.PREPARED]
 
 
 def test_the_steps_of_one_attempt_are_bounded(node: Node) -> None:
     node.attempt(1, state=ACTIVE)
     for _ in range(3 * traces.STEPS_KEPT):
-        node.trace.note_at_gateway(steps.SENT, txn_of(1), "s1", 3)
+        node.trace.record_gateway_event(trace_events.SENT, txn_of(1), "s1", 3)
     assert len(node.trace.find(txn_of(1))[1]) == traces.STEPS_KEPT
 
 

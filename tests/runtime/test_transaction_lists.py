@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from nodes.messages import NodeTraceResponse, NodeTransactionsResponse
 from nodes.reports import transactions
-from nodes.runtime.messages import NodeTraceIs, NodeTransactionsAre
 from tests.support.samples import transaction
 from txstore.errors import BadRequest
 from txstore.protocol.requests import (
@@ -17,25 +17,25 @@ from txstore.protocol.requests import (
     NEWEST,
     SLOW,
     UNDECIDED,
-    Fate,
-    Step,
-    Transaction,
+    TraceStep,
+    TxnStatus,
+    TxnSummary,
 )
 
 
-def answer(*found: Transaction, since_us: int = 1) -> NodeTransactionsAre:
-    return NodeTransactionsAre(0, list(found), since_us)
+def answer(*found: TxnSummary, since_us: int = 1) -> NodeTransactionsResponse:
+    return NodeTransactionsResponse(0, list(found), since_us)
 
 
-def walked(answers: dict[int, list[Transaction]], which: str, limit: int) -> list[list[str]]:
+def walked(answers: dict[int, list[TxnSummary]], which: str, limit: int) -> list[list[str]]:
     """Returns the ids on all pages. Like a real node, each node answers with `limit` + 1 rows after the cursor."""
     found, after = [], ""
     while True:
-        told = {
+        responses = {
             node: answer(*transactions._page(one, which, limit + 1, transactions.rank_of_cursor(after)))
             for node, one in answers.items()
         }
-        page = transactions.merged(told, sorted(answers), which, limit, after)
+        page = transactions.merged(responses, sorted(answers), which, limit, after)
         found.append([one.id for one in page.transactions])
         after = page.next
         if not after:
@@ -64,7 +64,7 @@ def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> No
 
 
 def test_a_transaction_in_doubt_on_several_shards_is_one_row() -> None:
-    def waiting(shard: str, age_ms: int) -> Transaction:
+    def waiting(shard: str, age_ms: int) -> TxnSummary:
         one = transaction(1, begun_us=1_000_000 - age_ms)
         one.state, one.in_doubt = UNDECIDED, {shard: age_ms}
         return one
@@ -95,31 +95,34 @@ def test_a_valid_cursor_is_accepted() -> None:
 
 def test_steps_of_all_nodes_are_sorted_by_time() -> None:
     one = transaction(1)
-    told: dict[int, Any] = {
-        2: NodeTraceIs(0, None, [Step(30, 2, "s1", "prepared"), Step(10, 2, "s1", "arrived")], 5),
-        1: NodeTraceIs(0, one, [Step(9, 1, "", "begun"), Step(40, 1, "", "answered")], 7),
+    responses: dict[int, Any] = {
+        2: NodeTraceResponse(0, None, [TraceStep(30, 2, "s1", "prepared"), TraceStep(10, 2, "s1", "arrived")], 5),
+        1: NodeTraceResponse(0, one, [TraceStep(9, 1, "", "begun"), TraceStep(40, 1, "", "answered")], 7),
     }
-    fate = Fate(one.id, COMMITTED, "happened", 99)
-    trace = transactions.merged_trace(one.id, fate, told, [1, 2, 3])
+    status = TxnStatus(one.id, COMMITTED, "happened", 99)
+    trace = transactions.merged_trace(one.id, status, responses, [1, 2, 3])
     assert [step.at_us for step in trace.steps] == [9, 10, 30, 40]
-    assert (trace.transaction, trace.fate, trace.silent, trace.since_us) == (one, fate, [3], {1: 7, 2: 5})
+    assert (trace.transaction, trace.status, trace.silent, trace.since_us) == (one, status, [3], {1: 7, 2: 5})
 
 
 def test_a_step_that_two_nodes_report_appears_once() -> None:
-    step = Step(10, 2, "s1", "arrived", {"gateway": 1})
-    again = Step(10, 2, "s1", "arrived", {"gateway": 1})
-    sent = [Step(8, 1, "", "sent", {"to_node": 2, "group": group}) for group in ("s1", "s2")]
-    told: dict[int, Any] = {1: NodeTraceIs(0, None, [*sent, again], 5), 2: NodeTraceIs(0, None, [step], 5)}
-    assert transactions.merged_steps(told) == [*sent, step]
+    step = TraceStep(10, 2, "s1", "arrived", {"gateway": 1})
+    again = TraceStep(10, 2, "s1", "arrived", {"gateway": 1})
+    sent = [TraceStep(8, 1, "", "sent", {"to_node": 2, "group": group}) for group in ("s1", "s2")]
+    responses: dict[int, Any] = {
+        1: NodeTraceResponse(0, None, [*sent, again], 5),
+        2: NodeTraceResponse(0, None, [step], 5),
+    }
+    assert transactions.merged_steps(responses) == [*sent, step]
 
 
-def test_a_note_that_was_sent_to_two_nodes_appears_once() -> None:
-    noted = Step(10, 0, "billing", "prepared")
-    told: dict[int, Any] = {node: NodeTraceIs(0, None, [noted], 5) for node in (1, 2)}
-    assert transactions.merged_steps(told) == [noted]
+def test_an_annotation_that_was_sent_to_two_nodes_appears_once() -> None:
+    noted = TraceStep(10, 0, "billing", "prepared")
+    responses: dict[int, Any] = {node: NodeTraceResponse(0, None, [noted], 5) for node in (1, 2)}
+    assert transactions.merged_steps(responses) == [noted]
 
 
 def test_an_id_that_no_node_knows_has_an_empty_trace() -> None:
     one = transaction(1)
-    trace = transactions.merged_trace(one.id, None, {1: NodeTraceIs(0, None, [], 7)}, [1])
+    trace = transactions.merged_trace(one.id, None, {1: NodeTraceResponse(0, None, [], 7)}, [1])
     assert (trace.transaction, trace.steps, trace.since_us, trace.silent) == (None, [], {1: 7}, [])

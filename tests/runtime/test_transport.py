@@ -7,11 +7,11 @@ import asyncio
 import pytest
 import uvloop
 
-from nodes.network.transport import Connection, Limits
-from tests.runtime.scene import (
+from nodes.network.transport import Connection, ConnectionLimits
+from tests.runtime.harness import (
     Node,
-    Scene,
-    enter,
+    RunAsync,
+    authenticate,
     free_ports,
     messages,
     requests,
@@ -21,8 +21,8 @@ from txstore.protocol.frames import encode_frame
 from txstore.protocol.handshake import CLIENT, NODE
 
 
-def test_messages_arrive_in_order_and_a_turn_of_the_loop_is_one_write(play: Scene) -> None:
-    async def scene() -> None:
+def test_messages_arrive_in_order_and_a_turn_of_the_loop_is_one_write(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(3) as (n1, n2, n3):
             for number in range(500):
                 n1.transport.send(2, messages.encode([number]))
@@ -33,16 +33,16 @@ def test_messages_arrive_in_order_and_a_turn_of_the_loop_is_one_write(play: Scen
             n3.transport.send(2, messages.encode([b"x" * (8 << 20)]))
             await n2.until(lambda: len(n2.received) == 501)
             await n3.until(lambda: len(n3.received) == 500)
-            assert n2.of_bodies(1) == list(range(500))
-            assert n3.of_bodies(1) == [-number for number in range(500)]
-            assert n2.of_bodies(3) == [b"x" * (8 << 20)]
+            assert n2.received_from(1) == list(range(500))
+            assert n3.received_from(1) == [-number for number in range(500)]
+            assert n2.received_from(3) == [b"x" * (8 << 20)]
             assert n1.received == []
 
-    play(scene)
+    run_async(scenario)
 
 
 def test_queued_messages_leave_in_one_write_and_clients_come_first(
-    play: Scene, monkeypatch: pytest.MonkeyPatch
+    run_async: RunAsync, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flushed: list[tuple[str, list[bytes]]] = []
     flush = Connection.flush
@@ -52,10 +52,10 @@ def test_queued_messages_leave_in_one_write_and_clients_come_first(
         flushed.append((connection.peer.role, list(connection._output)))
         flush(connection)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with running(2) as (n1, n2):
-            await enter(n1)
-            writer = await enter(n1)
+            await authenticate(n1)
+            writer = await authenticate(n1)
             writer.write(encode_frame(requests.encode("hello")))
             await n1.until(lambda: len(n1.asked) == 1)
             with monkeypatch.context() as patch:
@@ -66,15 +66,15 @@ def test_queued_messages_leave_in_one_write_and_clients_come_first(
                 await n2.until(lambda: len(n2.received) == 2)
             writer.close()
 
-    play(scene)
+    run_async(scenario)
     assert [(role, output[1::2]) for role, output in flushed] == [
         (CLIENT, [b"named"]),
         (NODE, [messages.encode([1]), messages.encode([2])]),
     ]
 
 
-def test_a_message_to_a_peer_that_is_not_connected_is_dropped(play: Scene) -> None:
-    async def scene() -> None:
+def test_a_message_to_a_peer_that_is_not_connected_is_dropped(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         ports = free_ports(2)
         n1 = Node(1, ports, {})
         await n1.transport.start()
@@ -88,11 +88,11 @@ def test_a_message_to_a_peer_that_is_not_connected_is_dropped(play: Scene) -> No
         for node in (n1, n2):
             await node.transport.stop()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_a_lost_peer_is_reported_once_and_reconnects_after_its_restart(play: Scene) -> None:
-    async def scene() -> None:
+def test_a_lost_peer_is_reported_once_and_reconnects_after_its_restart(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(2) as (n1, n2):
             for round_number in (1, 2):
                 await n2.transport.stop()
@@ -106,37 +106,37 @@ def test_a_lost_peer_is_reported_once_and_reconnects_after_its_restart(play: Sce
             assert (n1.lost, n1.up) == ([2, 2], [2, 2, 2])
             await n2.transport.stop()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_a_newer_connection_of_a_peer_ends_the_older_one(play: Scene) -> None:
-    async def scene() -> None:
+def test_a_newer_connection_of_a_peer_ends_the_older_one(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         ports = free_ports(2)
         n1 = Node(1, ports, {})
         await n1.transport.start()
-        older = await enter(n1, 2)
+        older = await authenticate(n1, 2)
         older.write(encode_frame(messages.encode([1])))
         await n1.until(lambda: len(n1.received) == 1)
-        newer = await enter(n1, 2)
+        newer = await authenticate(n1, 2)
         newer.write(encode_frame(messages.encode([2])))
         await n1.until(lambda: len(n1.received) == 2)
         assert n1.lost == [2]
         older.write(encode_frame(messages.encode([3])))
         newer.write(encode_frame(messages.encode([4])))
         await n1.until(lambda: len(n1.received) == 3)
-        assert n1.of_bodies(2) == [1, 2, 4]
+        assert n1.received_from(2) == [1, 2, 4]
         newer.close()
         await n1.until(lambda: n1.lost == [2, 2])
         older.close()
         await n1.transport.stop()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_a_client_that_does_not_read_is_dropped_and_holds_up_nobody(play: Scene) -> None:
-    async def scene() -> None:
-        async with running(2, limits=Limits(buffer_bytes=8 << 20)) as (n1, n2):
-            writer = await enter(n1)
+def test_a_client_that_does_not_read_is_dropped_and_holds_up_nobody(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(2, limits=ConnectionLimits(buffer_bytes=8 << 20)) as (n1, n2):
+            writer = await authenticate(n1)
             writer.transport.pause_reading()  # type: ignore[attr-defined]
             writer.write(encode_frame(requests.encode("much")))
             await n1.until(lambda: len(n1.asked) == 1)
@@ -146,17 +146,17 @@ def test_a_client_that_does_not_read_is_dropped_and_holds_up_nobody(play: Scene)
                 n1.transport.send(2, messages.encode([number]))
                 n1.transport.flush()
             await n1.until(lambda: n1.gone == [slow])
-            await n2.until(lambda: n2.of_bodies(1) == list(range(40)))
+            await n2.until(lambda: n2.received_from(1) == list(range(40)))
             assert sum("wait to be read" in line for line in n1.lines) == 1
             writer.close()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_closing_a_client_flushes_its_output_and_ignores_its_input(play: Scene) -> None:
-    async def scene() -> None:
+def test_closing_a_client_flushes_its_output_and_ignores_its_input(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(1) as (n1,):
-            writer = await enter(n1)
+            writer = await authenticate(n1)
             writer.write(encode_frame(requests.encode("one")))
             await n1.until(lambda: len(n1.asked) == 1)
             connection = n1.asked[0][0]
@@ -168,25 +168,25 @@ def test_closing_a_client_flushes_its_output_and_ignores_its_input(play: Scene) 
             assert len(n1.asked) == 1
             writer.close()
 
-    play(scene)
+    run_async(scenario)
 
 
-def test_founders_without_a_cluster_id_find_each_other(play: Scene) -> None:
-    async def scene() -> None:
+def test_initial_nodes_without_a_cluster_id_find_each_other(run_async: RunAsync) -> None:
+    async def scenario() -> None:
         async with running(3, cluster_id=lambda: b"") as nodes:
             assert all(sorted(node.up) == [n for n in (1, 2, 3) if n != node.number] for node in nodes)
 
-    play(scene)
+    run_async(scenario)
 
 
 def test_an_exception_in_a_handler_is_not_blamed_on_the_sender() -> None:
     seen: list[BaseException] = []
 
-    async def scene() -> None:
+    async def scenario() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context["exception"]))
         async with running(1) as (n1,):
             n1.on_request = lambda *_: 1 / 0
-            writer = await enter(n1)
+            writer = await authenticate(n1)
             writer.write(encode_frame(requests.encode("hello")))
             await n1.until(lambda: len(n1.gone) == 1)
             assert not any("closed" in line for line in n1.lines)
@@ -194,25 +194,25 @@ def test_an_exception_in_a_handler_is_not_blamed_on_the_sender() -> None:
 
     for loop_factory in (asyncio.new_event_loop, uvloop.new_event_loop):
         with asyncio.Runner(loop_factory=loop_factory) as runner:
-            runner.run(scene())
+            runner.run(scenario())
     assert [type(error) for error in seen] == [ZeroDivisionError] * 2
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
-def test_a_removed_node_learns_of_its_removal_whenever_it_dials(play: Scene, is_connected: bool) -> None:
-    async def scene() -> None:
-        told: list[str] = []
+def test_a_removed_node_learns_of_its_removal_whenever_it_dials(run_async: RunAsync, is_connected: bool) -> None:
+    async def scenario() -> None:
+        responses: list[str] = []
         async with running(3) as (n1, n2, n3):
-            n2.transport.on_removed = lambda: n2._note(told, "removed")
+            n2.transport.on_removed = lambda: n2._note(responses, "removed")
             if not is_connected:
-                n2.transport.know(1, ("127.0.0.1", 1))
-                n1.transport.forget(2)
-                await n2.until(lambda: bool(told))
-                told.clear()
-                n2.transport.know(1, ("127.0.0.1", n1.transport.port))
+                n2.transport.add_peer(1, ("127.0.0.1", 1))
+                n1.transport.remove_peer(2)
+                await n2.until(lambda: bool(responses))
+                responses.clear()
+                n2.transport.add_peer(1, ("127.0.0.1", n1.transport.port))
             else:
-                n1.transport.forget(2)
-            await n2.until(lambda: bool(told))
+                n1.transport.remove_peer(2)
+            await n2.until(lambda: bool(responses))
             n1.received.clear()
             n2.transport.send(1, messages.encode([7]))
             n3.transport.send(1, messages.encode([8]))
@@ -220,4 +220,4 @@ def test_a_removed_node_learns_of_its_removal_whenever_it_dials(play: Scene, is_
             assert n1.received == [(3, [8])]
             assert not n1.transport.is_connected(2)
 
-    play(scene)
+    run_async(scenario)

@@ -2,4 +2,4 @@
 
 from nodes import compiled
 
-compiled.leave_aside()
+compiled.use_sources()

@@ -17,16 +17,17 @@ import sys
 import time
 from collections import Counter
 
-from tests.sim import coverage, spills
-from tests.sim.chart import chart
+from tests.sim import coverage
 from tests.sim.failure import explain
 from tests.sim.faults import PROFILES
-from tests.sim.record import Recorder
 from tests.sim.report import Report
 from tests.sim.schedule import numbers_of
 from tests.sim.shop.traffic import BUSY
 from tests.sim.shrink import MAX_RUNS
 from tests.sim.simulation import simulate
+from tests.sim.tracing.chart import chart
+from tests.sim.tracing.recorder import Recorder
+from tests.sim.workloads import spills
 
 PROCESSES = 2
 ENOUGH = 200

@@ -6,57 +6,57 @@ import random
 from collections.abc import Generator, Iterable
 from typing import Any
 
-from tests.sim.faults import FAULTS_FOR, Faults
-from tests.sim.operations import Operation
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.faults import FAULT_PHASE, FaultInjector
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS, SECOND
-from txstore.protocol.messages import AskChanges
+from tests.sim.workloads.operations import Operation
+from txstore.protocol.messages import ChangesRequest
 from txstore.protocol.requests import Request
 
 TIMEOUT_MS = 1_500
 
-Life = Generator[Request | AskChanges | int, Any, None]
+Actor = Generator[Request | ChangesRequest | int, Any, None]
 """Yields a transaction or a question and gets its answer, or yields a time to sleep."""
 
 
-class Stage:
+class ActorRunner:
     def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.rng = simulation, random.Random(simulation.seed)
 
-    def play(self, schema: Iterable[str], lives: Iterable[Life]) -> None:
+    def run_actors(self, schema: Iterable[str], actors: Iterable[Actor]) -> None:
         simulation, cluster = self.simulation, self.simulation.cluster
         try:
             for sql in schema:
                 simulation._until_committed([("schema", [sql])])
-            faults = Faults(cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
-            for life in lives:
-                self._step(life, None)
-            cluster.run(FAULTS_FOR)
+            faults = FaultInjector(cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
+            for actor in actors:
+                self._step(actor, None)
+            cluster.run(FAULT_PHASE)
             faults.stop()
             cluster.run(5 * SECOND)
         finally:
             cluster.close()
 
-    def _step(self, life: Life, answer: Any) -> None:
-        """Continues a life. It gets None if its node is silent."""
-        cluster, wanted, pending = self.simulation.cluster, life.send(answer), [life]
+    def _step(self, actor: Actor, response: Any) -> None:
+        """Resumes an actor. It gets None if its node is silent."""
+        cluster, wanted, pending = self.simulation.cluster, actor.send(response), [actor]
 
-        def go_on(answer: Any = None) -> None:
+        def resume(response: Any = None) -> None:
             if pending:
-                self._step(pending.pop(), answer)
+                self._step(pending.pop(), response)
 
-        cluster.timeline.at(wanted if isinstance(wanted, int) else 2 * TIMEOUT_MS * MS, go_on)
-        node = cluster.nodes[self.rng.choice(cluster.here())].life
+        cluster.timeline.at(wanted if isinstance(wanted, int) else 2 * TIMEOUT_MS * MS, resume)
+        node = cluster.nodes[self.rng.choice(cluster.members())].process
         if isinstance(wanted, int) or node is None:
             return
 
         def send() -> None:
             if isinstance(wanted, Request):
                 operation = Operation(0, [], 0, False, False, TIMEOUT_MS)
-                self.simulation.watch.of_statements[id(wanted.statements)] = operation
-                node.driver.gateway.submit(wanted, 0, False, b"", lambda name: None, go_on)
+                self.simulation.monitor.of_statements[id(wanted.statements)] = operation
+                node.driver.gateway.submit(wanted, 0, False, b"", lambda name: None, resume)
             else:
-                node.driver.gateway.feeds.ask(wanted, go_on)
+                node.driver.gateway.feeds.ask(wanted, resume)
             node.driver.wake()
 
         node.do(send)

@@ -1,7 +1,7 @@
 """Counts how often each important branch is reached, because the simulator proves nothing about the others.
 
 During a run, probes wrap methods of the code under test. The simulated disk and stores count their own events.
-`CATEGORIES` (categories.py) lists all counters. One that stays at 0 over a few hundred seeds is a failure.
+`CATEGORIES` lists all counters. One that stays at 0 over a few hundred seeds is a failure.
 """
 
 from __future__ import annotations
@@ -12,60 +12,218 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from nodes.core.engine import Incoming
+from nodes.core.engine import IncomingSnapshot
 from nodes.core.paxos import leader as paxos_leader
 from nodes.core.paxos.acceptor import Acceptor
-from nodes.core.paxos.candidate import Preparing
+from nodes.core.paxos.candidate import PrepareRound
 from nodes.core.paxos.learner import Learner
-from nodes.core.paxos.member import Member
-from nodes.core.raft import leader as raft_leader
+from nodes.core.paxos.replica import PaxosReplica
+from nodes.core.raft import replica as raft
 from nodes.core.raft.log import RaftLog
 from nodes.core.raft.replica import RaftReplica
-from nodes.core.transfer import REPEAT_TICKS, Chunk, Receiving, Sending
-from nodes.core.txn.attempt import DECIDING, EXECUTING, Attempt
-from nodes.core.txn.client_keys import ClientKeys
-from nodes.core.txn.coordinator import Coordinator
-from nodes.core.txn.ends import Ends
+from nodes.core.snapshot_transfer import RESEND_TICKS, SnapshotChunk, SnapshotReceiver, SnapshotSender
+from nodes.core.txn.coordinator.idempotency import IdempotencyKeys
+from nodes.core.txn.coordinator.state_machine import Coordinator
+from nodes.core.txn.gateway.attempt import DECIDING, EXECUTING, Attempt
 from nodes.core.txn.messages import CONFIRM, WOUNDED
-from nodes.core.txn.participant import Participant
-from nodes.core.txn.reader import Reader
-from nodes.core.txn.recovery import FIRST_QUESTION_TICKS, Doubts
-from nodes.core.txn.row_locks import RowLocking
-from nodes.core.txn.shard import Shard
-from nodes.core.txn.shard_state import ShardState
-from nodes.core.txn.snapshots import Snapshots
-from nodes.core.txn.spilling import Spilling
-from nodes.gateway.follower_reads import ClosedTimestamps, FollowerRead
+from nodes.core.txn.participant.execution import EndTxnBatcher, Participant
+from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS, InDoubtResolver
+from nodes.core.txn.participant.row_locks import RowLocker
+from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
+from nodes.core.txn.participant.spilling import Spiller
+from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.gateway.dispatch.follower_reads import ClosedTimestamps, FollowerRead
+from nodes.gateway.dispatch.reads import LeaderRead
+from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.one_shot import OneShot
-from nodes.gateway.open_transaction import OpenTransaction
-from nodes.gateway.snapshot import SnapshotRun
-from nodes.gateway.statements import Statements
-from nodes.replicas.building import Builder
+from nodes.gateway.interactive import InteractiveTxn
+from nodes.gateway.one_shot import OneShotRequest
+from nodes.messages import GatewayStatusResponse, LogReset, decode_record
 from nodes.replicas.compaction import Compaction
-from nodes.replicas.disk_watch import DiskWatch
-from nodes.replicas.driver import Driver
-from nodes.replicas.group import Group
+from nodes.replicas.disk_monitor import DiskMonitor
+from nodes.replicas.driver import Driver, Group
+from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.placement import Placement
-from nodes.replicas.rebalance import Rebalance
-from nodes.replicas.transfer import Transfer
-from nodes.runtime.messages import Anew, GatewayTells, decode_record
-from tests.sim.categories import CATEGORIES
+from nodes.replicas.rebalance import LeaderRebalancer
+from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED
+
+LOGS = (
+    "leadership ended",
+    "leader without a majority stepped down",
+    "candidate or leader preempted by a higher ballot",
+    "conflicting suffix cut",
+    "gap filled with a no-op",
+    "value of an older ballot proposed again",
+    "phase 1 in pages",
+    "entry of an older epoch applied as a no-op",
+    "leadership transfer abandoned",
+    "leadership transferred",
+    "replica begun by a new member",
+    "learner made a voter",
+    "replica removed",
+    "replica begun again without its store",
+    "members found in phase 1 asked too",
+    "group given back to its preferred leader",
+    "log compacted",
+    "log rewritten",
+    "snapshot installed",
+    "snapshot installed over a corrupt store",
+    "snapshot of many chunks received",
+    "chunk out of order",
+    "chunk sent again",
+    "partial snapshot replaced",
+    "entries replayed into an engine",
+)
+TRANSACTIONS = (
+    "wound at the shard",
+    "wound through the gateway",
+    "commit although wounded",
+    "decision asked for again",
+    "decision was there already",
+    "outcome batched with another entry",
+    "evaluation without flushing the write buffer",
+    "write buffer flushed before an evaluation",
+    "in doubt, gateway deciding",
+    "in doubt, asked by a new leader at once",
+    "in doubt, commit group asked",
+    "in doubt, decided as abort",
+    "late message refused",
+    "outcome sent although expired",
+    "attempt retried",
+    "statement replanned",
+    "single-shard commit fenced",
+    "key fenced",
+    "key had another outcome",
+    "value waits for a reservation",
+    "oracle asked again",
+    "snapshot waited for those in flight",
+    "snapshot too old",
+    "interactive transaction committed",
+    "interactive transaction that only read committed",
+    "interactive transaction lost",
+    "row that SKIP LOCKED left out",
+    "row locks that waited for a prepared transaction",
+    "row that NOWAIT did not wait for",
+    "interactive transaction abandoned",
+    "interactive transaction that nobody knows any more",
+    "interactive transaction fenced while it was open",
+    "fence of a read-only transaction: committed",
+    "fence of a read-only transaction: aborted",
+    "commit of a read-only transaction withdrawn",
+    "asked again to confirm a read-only transaction",
+    "status reported as open",
+    "status reported by a gateway as committed",
+    "status reported by a gateway as aborted",
+    "node of an interactive transaction not reached",
+    "rollback to a savepoint",
+    "statement failed in an interactive transaction",
+    "asked again in an interactive transaction",
+    "spills committed",
+    "spills undone for a savepoint",
+    "spills undone after an abort",
+    "spills undone by a new leader",
+    "transaction ended while it spilled",
+    "snapshot read beside spills",
+    "historical read",
+    "historical read at replicas",
+    "historical read in the future refused",
+    "follower read",
+    "follower read of a shard that is led elsewhere",
+    "follower read refused: the leaders are asked",
+    "closed timestamp held back by a commit",
+    "no replica here has applied what is closed",
+    "nothing is closed late enough",
+    "stale read with a token",
+)
+DISK = (
+    "unsynced write lost",
+    "unsynced write kept",
+    "unsynced write torn",
+    "torn tail cut",
+    "flip in a torn tail",
+    "bit flip detected at the start",
+    "missing segment detected at the start",
+    "new directory entry at risk",
+    "directory entry lost",
+    "removed directory entry at risk",
+    "removed segment back",
+    "write failed",
+    "write failed for lack of space",
+    "store not written for lack of space",
+    "start refused by a full disk",
+    "low on disk: writes refused",
+    "sync failed",
+    "data lost by a failed sync",
+    "slow sync",
+    "death during a start",
+    "engine back to a commit since its last sync",
+    "engine lost while the node lives",
+    "work done by a worker",
+    "work that a worker did after its cancellation",
+    "engine reverted while the node lives",
+    "store damaged",
+    "corruption detected",
+    "damage found at the start",
+    "replica stopped by a lost engine",
+    "process ended by a lost engine",
+)
+CHECKS = (  # the checks count these situations themselves
+    "locks held until the entry is applied",
+    "conflict names winner and table",
+    "written beside a prefix that is locked",
+    "escalated to a prefix",
+    "escalated to the table",
+    "older waited behind younger",
+    "cycle of waits",
+    "older one met an interactive transaction at a lock",
+    "snapshot repeated at its leader",
+    "snapshot repeated after a change of leaders",
+    "snapshot repeated after a restart",
+    "snapshot read at a replica",
+    "snapshot read in an installed store",
+    "snapshot read in a copy",
+    "snapshot too old to be repeated",
+    "2 transactions at once",
+    "3 transactions at once",
+    "concurrent, serialized in another order",
+    "concurrent, lost a conflict",
+    "concurrent, SQL error",
+    "dependency: ww",
+    "dependency: wr",
+    "dependency: rw",
+    "dependency: rw (predicate)",
+    "dependency: real time",
+)
+SHOP = (
+    "gathered at a snapshot in several rounds",
+    "rows read that changes concern",
+    "later page of a write",
+    "constraint checked at the commit",
+    "sequence advanced for several statements",
+    "page of an index filled",
+    "page of a table copied",
+    "staged entries dropped",
+    "violation confirmed: UNIQUE",
+    "violation confirmed: foreign key",
+    "violation confirmed: deferred foreign key",
+)
+CATEGORIES = LOGS + TRANSACTIONS + DISK + CHECKS + SHOP
 
 counted: Counter[str] = Counter()
 """The counts of the current or the last run."""
 
 
 def count(category: str) -> None:
-    """Counts an event of the simulated world, or a situation that a check has seen."""
+    """Counts an event of the simulated environment, or a situation that a check has seen."""
     assert category in CATEGORIES, "the category is missing from CATEGORIES"
     counted[category] += 1
 
 
 MANY_CHUNKS = 5
-CLOSED_BELOW = "closed below what was drawn"
+CLOSED_BELOW = "closed timestamp held back by a commit"
 BEHIND = "no replica here has applied what is closed"
 
 Probe = Callable[..., Iterator[str]]
@@ -133,16 +291,16 @@ def _if(holds: Any, category: str) -> Iterator[str]:
 
 # -- logs and groups
 
-_before(Shard, "unlead")(lambda self: iter(["leadership ended"]))
-_before(Coordinator, "unlead")(lambda self: iter(["leadership ended"]))
+_before(Shard, "step_down")(lambda self: iter(["leadership ended"]))
+_before(Coordinator, "step_down")(lambda self: iter(["leadership ended"]))
 _after(paxos_leader.Leader, "tick")(lambda self, result, now: _if(not result, "leader without a majority stepped down"))
 _before(RaftLog, "truncate")(lambda self, slot: _if(slot <= self.last_slot, "conflicting suffix cut"))
 _after(Acceptor, "page")(lambda self, result, from_slot: _if(result[1], "phase 1 in pages"))
-_after(Rebalance, "tick")(lambda self, result, *asked: _if(result, "group given back to its preferred leader"))
-_before(Rebalance, "begin")(lambda self, handed_over: _if(handed_over, "leadership handed over"))
+_after(LeaderRebalancer, "tick")(lambda self, result, *asked: _if(result, "group given back to its preferred leader"))
+_before(LeaderRebalancer, "begin")(lambda self, handed_over: _if(handed_over, "leadership transferred"))
 _before(Driver, "join")(lambda self, code, joined: iter(["replica begun by a new member"]))
-_before(Builder, "begin_again")(lambda self, group: iter(["replica begun again without its store"]))
-_before(Placement, "_leave")(lambda self, group, slot: iter(["replica given up"]))
+_before(ReplicaLoader, "rebuild")(lambda self, group: iter(["replica begun again without its store"]))
+_before(Placement, "_leave")(lambda self, group, slot: iter(["replica removed"]))
 
 
 @_before(Placement, "change")
@@ -150,8 +308,8 @@ def _changes(self: Placement, group: Group, members: Any) -> Iterator[str]:
     yield from _if(len(members.voters) > len(group.configuration.members.voters), "learner made a voter")
 
 
-@_before(Preparing, "ask")
-def _asks(self: Preparing, members: Any) -> Iterator[str]:
+@_before(PrepareRound, "ask")
+def _prepares(self: PrepareRound, members: Any) -> Iterator[str]:
     asked = self._next_slot
     yield from _if(len(asked) > 1 and not asked.keys() >= set(members.voters), "members found in phase 1 asked too")
 
@@ -159,55 +317,59 @@ def _asks(self: Preparing, members: Any) -> Iterator[str]:
 _before(Group, "compact")(lambda self, slot: iter(["log compacted"]))
 
 
-@_before(Transfer, "_exchange")
-def _takes_over(self: Transfer, store: Any, epoch: int) -> Iterator[str]:
-    yield "store taken over"
-    yield from _if(self.group.log.lacks_store, "store taken over in place of a damaged one")
+@_before(SnapshotTransfer, "_exchange")
+def _installs_snapshot(self: SnapshotTransfer, store: Any, epoch: int) -> Iterator[str]:
+    yield "snapshot installed"
+    yield from _if(self.group.log.lacks_store, "snapshot installed over a corrupt store")
 
 
-_before(Receiving, "takes")(lambda self, chunk: _if(chunk.offset > self.have, "chunk out of turn"))
-_before(Sending, "tick")(lambda self: _if(self._quiet_ticks + 1 >= REPEAT_TICKS, "chunk sent again"))
+_before(SnapshotReceiver, "accept")(lambda self, chunk: _if(chunk.offset > self.received, "chunk out of order"))
+_before(SnapshotSender, "tick")(lambda self: _if(self._quiet_ticks + 1 >= RESEND_TICKS, "chunk sent again"))
 
 
-@_before(Transfer, "_start")
-def _store_begins(self: Transfer, sender: int, chunk: Chunk) -> Iterator[str]:
+@_before(SnapshotTransfer, "_start")
+def _store_begins(self: SnapshotTransfer, sender: int, chunk: SnapshotChunk) -> Iterator[str]:
     before = self._receiving
-    yield from _if(before is not None and 0 < before.have < before.size, "store half sent given up for another")
+    yield from _if(before is not None and 0 < before.received < before.size, "partial snapshot replaced")
 
 
-@_before(Transfer, "_seal")
-def _store_is_complete(self: Transfer, receiving: Receiving, incoming: Incoming) -> Iterator[str]:
-    yield from _if(receiving.size > MANY_CHUNKS * self.group.driver.constants.chunk_bytes, "store of many chunks came")
+@_before(SnapshotTransfer, "_seal")
+def _store_is_complete(
+    self: SnapshotTransfer, receiving: SnapshotReceiver, incoming: IncomingSnapshot
+) -> Iterator[str]:
+    yield from _if(
+        receiving.size > MANY_CHUNKS * self.group.driver.constants.chunk_bytes, "snapshot of many chunks received"
+    )
 
 
-@_before(raft_leader.Leader, "tick")
-def _raft_leader_ticks(self: raft_leader.Leader) -> Iterator[str]:
+@_before(raft.Leader, "tick")
+def _raft_leader_ticks(self: raft.Leader) -> Iterator[str]:
     heard = 1 + sum(self._is_heard(progress) for progress in self.peers.values())
     yield from _if(heard < self.replica.members.quorum, "leader without a majority stepped down")
 
 
-@_before(RaftReplica, "stand")
-def _stands(self: RaftReplica, transfer: bool) -> Iterator[str]:
-    yield from _if(transfer and isinstance(self.role, raft_leader.Leader), "hand-over given up")
+@_before(RaftReplica, "become_candidate")
+def _campaigns(self: RaftReplica, transfer: bool) -> Iterator[str]:
+    yield from _if(transfer and isinstance(self.role, raft.Leader), "leadership transfer abandoned")
 
 
-@_before(Member, "_on_refused")
-def _outbid(self: Member, sender: int, message: Any) -> Iterator[str]:
+@_before(PaxosReplica, "_on_nack")
+def _preempted(self: PaxosReplica, sender: int, message: Any) -> Iterator[str]:
     ballot = getattr(self._role, "ballot", None)
-    yield from _if(ballot == message.ballot < message.promised, "candidate or leader outbid by a rival")
+    yield from _if(ballot == message.ballot < message.promised, "candidate or leader preempted by a higher ballot")
 
 
-@_after(Preparing, "recovered")
-def _recovered(self: Preparing, result: Any, own: Any, chosen: int) -> Iterator[str]:
+@_after(PrepareRound, "recovered")
+def _recovered(self: PrepareRound, result: Any, own: Any, chosen: int) -> Iterator[str]:
     for entry in result[1]:
-        yield "value of an older ballot proposed again" if entry.data else "gap filled with nothing"
+        yield "value of an older ballot proposed again" if entry.data else "gap filled with a no-op"
 
 
 @_after(Learner, "deliver")
 def _delivered(self: Learner, result: list[Any]) -> Iterator[str]:
     for entry in result:
         held = self._acceptor.entries.get(entry.slot)
-        yield from _if(held is not None and held.data and not entry.data, "entry of an older epoch applied as nothing")
+        yield from _if(held is not None and held.data and not entry.data, "entry of an older epoch applied as a no-op")
 
 
 @_before(Group, "_apply")
@@ -218,11 +380,13 @@ def _applied(self: Group, entries: list[Any]) -> Iterator[str]:
 @_after(Compaction, "records")
 def _compacted(self: Compaction, result: list[bytes]) -> Iterator[str]:
     for record in result:
-        yield from _if(isinstance(decode_record(record)[1], Anew), "log written anew")
+        yield from _if(isinstance(decode_record(record)[1], LogReset), "log rewritten")
 
 
 _before(Group, "stop")(lambda self, why: iter(["replica stopped by a lost engine"]))
-_before(DiskWatch, "look")(lambda self, trouble: _if(trouble and not self.trouble, "low on disk: writes refused"))
+_before(DiskMonitor, "update")(
+    lambda self, trouble: _if(trouble and not self.write_error, "low on disk: writes refused")
+)
 
 # -- transactions
 
@@ -230,24 +394,26 @@ _after(ShardState, "is_late")(lambda self, result, txn: _if(result, "late messag
 _before(ShardState, "evaluate")(
     lambda self, fragments, *rest: _if(
         self.applied > self.engine.applied,
-        "written before an evaluation"
-        if self._unwritten.concerns(fragments)
-        else "evaluation beside what is not written",
+        "write buffer flushed before an evaluation"
+        if self._write_buffer.overlaps(fragments)
+        else "evaluation without flushing the write buffer",
     )
 )
-_before(Statements, "catch_up")(lambda self, version, deadline: iter(["planned afresh"]))
-_before(Ends, "propose")(
-    lambda self, *entries: _if(entries and self._waiting, "end that went along with another entry")
+_before(StatementProcessor, "catch_up")(lambda self, version, deadline: iter(["statement replanned"]))
+_before(EndTxnBatcher, "propose")(
+    lambda self, *entries: _if(entries and self._waiting, "outcome batched with another entry")
 )
 _before(Coordinator, "_hold")(lambda self, leading, serve: iter(["value waits for a reservation"]))
-_before(ClientKeys, "on_fenced")(lambda self, entry: iter(["key fenced"]))
+_before(IdempotencyKeys, "on_fenced")(lambda self, entry: iter(["key fenced"]))
 
 
-_after(RowLocking, "arrive")(lambda self, result, *arguments: _if(result, "row locks that waited for who is prepared"))
+_after(RowLocker, "wait_for_prepared")(
+    lambda self, result, *arguments: _if(result, "row locks that waited for a prepared transaction")
+)
 
 
-@_after(RowLocking, "_free")
-def _left_out(self: RowLocking, result: Any, active: Any, fragment: Any, rows: Any, changed: Any) -> Iterator[str]:
+@_after(RowLocker, "_free")
+def _skips_locked(self: RowLocker, result: Any, active: Any, fragment: Any, rows: Any, changed: Any) -> Iterator[str]:
     wanted = len(rows) if fragment.rows.limit < 0 else fragment.rows.limit
     yield from _if(result != rows[:wanted], "row that SKIP LOCKED left out")
 
@@ -268,28 +434,30 @@ def _decides(self: Attempt) -> Iterator[str]:
     yield from _if(self._decide_sent_at, "decision asked for again")
 
 
-_before(Attempt, "withdraw")(lambda self: iter(["commit of what only read withdrawn"]))
+_before(Attempt, "withdraw")(lambda self: iter(["commit of a read-only transaction withdrawn"]))
 
 
 @_before(Attempt, "_send_execute")
 def _executes(self: Attempt, shard: str) -> Iterator[str]:
-    yield from _if(self._finish == CONFIRM and self._parts[shard].sent_at, "asked again to confirm what only read")
+    yield from _if(
+        self._finish == CONFIRM and self._parts[shard].sent_at, "asked again to confirm a read-only transaction"
+    )
 
 
-@_before(Doubts, "_ask")
-def _asks(self: Doubts, txn: bytes, doubt: Any) -> Iterator[str]:
-    is_inherited = self.host.now - doubt.since < FIRST_QUESTION_TICKS
-    yield from _if(is_inherited and not doubt.asks_home, "in doubt, asked by a new leader at once")
-    yield from _if(doubt.asks_home, "in doubt, home asked")
+@_before(InDoubtResolver, "_ask")
+def _resolves(self: InDoubtResolver, txn: bytes, doubt: Any) -> Iterator[str]:
+    is_inherited = self.host.now - doubt.since < FIRST_REQUEST_TICKS
+    yield from _if(is_inherited and not doubt.asks_commit_group, "in doubt, asked by a new leader at once")
+    yield from _if(doubt.asks_commit_group, "in doubt, commit group asked")
 
 
 @_before(Attempt, "on_in_doubt")
-def _doubted(self: Attempt, message: Any) -> Iterator[str]:
+def _in_doubt(self: Attempt, message: Any) -> Iterator[str]:
     yield "in doubt, gateway deciding"
 
 
 @_before(Coordinator, "_on_decide")
-def _asked(self: Coordinator, leading: Any, message: Any) -> Iterator[str]:
+def _decision_requested(self: Coordinator, leading: Any, message: Any) -> Iterator[str]:
     yield from _if(self.state.decision(message.txn) is not None, "decision was there already")
 
 
@@ -299,89 +467,89 @@ def _aborts(self: Coordinator, txn: bytes, reason: str) -> Iterator[str]:
 
 
 @_before(Coordinator, "_send_outcome")
-def _tells(self: Coordinator, doubter: Any, decision: Any) -> Iterator[str]:
-    yield from _if(decision is None, "outcome told although expired")
+def _sends_outcome(self: Coordinator, doubter: Any, decision: Any) -> Iterator[str]:
+    yield from _if(decision is None, "outcome sent although expired")
 
 
 @_before(Coordinator, "_on_timestamp_request")
 def _oracle(self: Coordinator, leading: Any, message: Any) -> Iterator[str]:
     seen = self.__dict__.setdefault("_seen_requests", set())
-    question = (message.node, message.boot, message.number)
-    yield from _if(question in seen, "oracle asked again")
-    seen.add(question)
+    request = (message.node, message.boot, message.number)
+    yield from _if(request in seen, "oracle asked again")
+    seen.add(request)
 
 
-_before(OpenTransaction, "end_fenced")(lambda self: iter(["interactive transaction fenced while it was open"]))
+_before(InteractiveTxn, "end_fenced")(lambda self: iter(["interactive transaction fenced while it was open"]))
 
 
 @_after(Gateway, "_state_of")
-def _says(self: Gateway, result: GatewayTells, txn: bytes) -> Iterator[str]:
-    yield from _if(result.state == ACTIVE, "fate told as open")
-    yield from _if(result.state == ABORTED, "fate told by a gateway as aborted")
-    yield from _if(result.state == COMMITTED, "fate told by a gateway as committed")
+def _reports_status(self: Gateway, result: GatewayStatusResponse, txn: bytes) -> Iterator[str]:
+    yield from _if(result.state == ACTIVE, "status reported as open")
+    yield from _if(result.state == ABORTED, "status reported by a gateway as aborted")
+    yield from _if(result.state == COMMITTED, "status reported by a gateway as committed")
 
 
-@_before(OneShot, "_attempt")
-def _again(self: OneShot, parts: Any, work: Any) -> Iterator[str]:
-    yield from _if(self.id, "attempt made again")
+@_before(OneShotRequest, "_attempt")
+def _retries(self: OneShotRequest, parts: Any, work: Any) -> Iterator[str]:
+    yield from _if(self.id, "attempt retried")
 
 
-@_before(OneShot, "_repeat")
-def _keyed(self: OneShot, record: Any) -> Iterator[str]:
+@_before(OneShotRequest, "_repeat")
+def _keyed(self: OneShotRequest, record: Any) -> Iterator[str]:
     yield "key had another outcome"
 
 
 @_before(Shard, "_answer_fences")
 def _fenced(self: Shard, leading: Any, txn: bytes) -> Iterator[str]:
-    yield from _if(txn in leading.fences, "shard home fenced")
+    yield from _if(txn in leading.fences, "single-shard commit fenced")
 
 
-@_after(Snapshots, "_in_flight_below")
-def _waits(self: Snapshots, result: Any, need: Any, ts: int) -> Iterator[str]:
+@_after(LeaderReads, "_in_flight_below")
+def _waits(self: LeaderReads, result: Any, need: Any, ts: int) -> Iterator[str]:
     yield from _if(result, "snapshot waited for those in flight")
 
 
-@_before(Snapshots, "on_ask_closed")
-def _closes(self: Snapshots, message: Any) -> Iterator[str]:
-    yield from _if(min(self.floors_in_flight(), default=message.ts) < message.ts, CLOSED_BELOW)
+@_before(LeaderReads, "on_closed_timestamp_request")
+def _closes(self: LeaderReads, message: Any) -> Iterator[str]:
+    yield from _if(min(self.min_commit_timestamps(), default=message.ts) < message.ts, CLOSED_BELOW)
 
 
 @_after(ClosedTimestamps, "find")
 def _finds(self: ClosedTimestamps, result: Any, shards: Any, wanted: Any) -> Iterator[str]:
-    around = self._surroundings
+    host = self._host
     newest = [(shard, self._closed[shard][-1].slot) for shard in shards if self._closed.get(shard)]
-    yield from _if(any(slot > around.applied_slot(shard) for shard, slot in newest), BEHIND)
+    yield from _if(any(slot > host.applied_slot(shard) for shard, slot in newest), BEHIND)
     yield from _if(result is None and newest, "nothing is closed late enough")
 
 
-@_before(Reader, "read_closed")
-def _reads(self: Reader, message: Any) -> Iterator[str]:
+@_before(LocalReader, "read_closed")
+def _reads(self: LocalReader, message: Any) -> Iterator[str]:
     yield from _if(self.host.leader != self.host.node, "follower read of a shard that is led elsewhere")
 
 
-_before(SnapshotRun, "_on_near")(lambda self, rows: _if(rows is not None, "the past read at replicas"))
+_before(LeaderRead, "_on_follower_rows")(lambda self, rows: _if(rows is not None, "historical read at replicas"))
 _before(FollowerRead, "on_refused")(lambda self, message: iter(["follower read refused: the leaders are asked"]))
 _after(FollowerRead, "on_rows")(lambda self, result, message: _if(not self._missing, "follower read"))
 
 
-@_before(Reader, "_answer")
-def _answers(self: Reader, message: Any, rows: Any, error: BaseException | None) -> Iterator[str]:
+@_before(LocalReader, "_answer")
+def _answers(self: LocalReader, message: Any, rows: Any, error: BaseException | None) -> Iterator[str]:
     yield from _if(isinstance(error, SnapshotTooOld), "snapshot too old")
 
 
-_after(Spilling, "__init__")(lambda self, result, participant: _if(self._jobs, "spills undone by a new leader"))
-_before(Reader, "read")(lambda self, message: _if(self.state.spilled, "snapshot read beside spills"))
+_after(Spiller, "__init__")(lambda self, result, *arguments: _if(self._jobs, "spills undone by a new leader"))
+_before(LocalReader, "read")(lambda self, message: _if(self.state.spilled, "snapshot read beside spills"))
 _before(ShardState, "_on_end")(lambda self, entry: _if(entry.commit and entry.txn in self.spilled, "spills committed"))
 
 
-@_before(Spilling, "settle")
-def _settles(self: Spilling, active: Any, keep: int, then: Any) -> Iterator[str]:
-    kept = active.kept[keep].spills if keep else 0
+@_before(Spiller, "prepare_step")
+def _settles(self: Spiller, active: Any, keep: int, callback: Any) -> Iterator[str]:
+    kept = active.write_sets[keep].spills if keep else 0
     yield from _if(kept < self._state.spills_of(active.txn), "spills undone for a savepoint")
 
 
-@_before(Spilling, "abandon")
-def _abandons(self: Spilling, txn: bytes) -> Iterator[str]:
+@_before(Spiller, "abandon")
+def _abandons(self: Spiller, txn: bytes) -> Iterator[str]:
     yield from _if(txn in self._state.spilled, "spills undone after an abort")
     yield from _if(self.is_busy_with(txn), "transaction ended while it spilled")
 

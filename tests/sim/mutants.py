@@ -17,8 +17,8 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.sim import spills
 from tests.sim.shop import traffic
+from tests.sim.workloads import spills
 from tests.support.mutants import MUTANTS, ROOT, copy_with
 
 MAX_SEEDS = 200
@@ -50,7 +50,7 @@ def recorded_seeds() -> dict[str, int]:
 
 
 def run_python(code: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Runs Python with nodes/ from `code`, and with all other packages from this tree."""
+    """Runs Python with nodes/ and txstore/ from `code`, and with all other packages from this tree."""
     environment = {**os.environ, "PYTHONPATH": f"{code}{os.pathsep}{ROOT}"}
     command = [sys.executable, *arguments]
     return subprocess.run(command, cwd=code, env=environment, capture_output=True, text=True, check=False)

@@ -10,10 +10,10 @@ from tests.sim.schedule import Event, Number, numbers_text
 
 @dataclass
 class Report:
-    """`violation` is "" for a sound run, and else starts with `invariant`. `asked` is the requested profile or ""."""
+    """`violation` is "" for a sound run, and else starts with `invariant`. `requested_profile` may be ""."""
 
     seed: int
-    asked: str
+    requested_profile: str
     profile: str
     without: frozenset[Number] = frozenset()  # events that were left out
     trace: str = ""
@@ -27,6 +27,6 @@ class Report:
     @property
     def command(self) -> str:
         """Returns the command that replays the run."""
-        profile = f" --profile {self.asked}" if self.asked else ""
+        profile = f" --profile {self.requested_profile}" if self.requested_profile else ""
         without = f" --without {numbers_text(self.without)}" if self.without else ""
         return f"python -m tests.sim --seed {self.seed}{profile}{without}"

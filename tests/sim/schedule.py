@@ -13,27 +13,27 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from tests.sim.timeline import SECOND, Timeline
+from tests.sim.env.timeline import SECOND, Timeline
 
 Number = tuple[int, ...]
 
-MOST = 10_000  # the limit on events in a run, and on parts of an event
+MAX_EVENTS = 10_000  # the limit on events in a run, and on parts of an event
 
 
 @dataclass(eq=False)
 class Event:
-    """`what` describes the event, and `came` lists the effects that were recorded while it ran."""
+    """`what` describes the event, and `effects` lists the effects that were recorded while it ran."""
 
     number: Number
     due: int
     what: str
     parts: int = 0
     steps: int = 0
-    came: list[str] = field(default_factory=list)
+    effects: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
-        came = f": {', '.join(self.came)}" if self.came else ""
-        return f"{self.due / SECOND:9.4f} s  {number_text(self.number):>6}  {self.what}{came}"
+        effects = f": {', '.join(self.effects)}" if self.effects else ""
+        return f"{self.due / SECOND:9.4f} s  {number_text(self.number):>6}  {self.what}{effects}"
 
 
 class Schedule:
@@ -53,41 +53,41 @@ class Schedule:
         """Reseeds `rng` for a phase of the run that draws numbers outside of events."""
         self.rng.seed(f"{self._seed} {part}")
 
-    def at(self, delay: int, what: str, then: Callable[[], None]) -> None:
+    def at(self, delay: int, what: str, callback: Callable[[], None]) -> None:
         event = Event(self._next_number(), self._timeline.now + max(0, delay), what)
         if event.number not in self._without:
             self.events.append(event)
-            self._timeline.at(delay, lambda: self._do(event, number_text(event.number), then))
+            self._timeline.at(delay, lambda: self._do(event, number_text(event.number), callback))
 
-    def later(self, delay: int, then: Callable[[], None]) -> None:
+    def later(self, delay: int, callback: Callable[[], None]) -> None:
         event = self.current
         assert event is not None, "only an event can plan a step"
         event.steps += 1
-        chance = f"{number_text(event.number)} step {event.steps}"
-        self._timeline.at(delay, lambda: self._do(event, chance, then))
+        stream = f"{number_text(event.number)} step {event.steps}"
+        self._timeline.at(delay, lambda: self._do(event, stream, callback))
 
-    def own_number(self) -> int:
+    def event_id(self) -> int:
         """Returns a unique integer for the current event, which is the same whatever is left out."""
         assert self.current is not None, "only events have numbers"
         number = 0
         for part in self.current.number:
-            number = number * MOST + part
+            number = number * MAX_EVENTS + part
         return number
 
     def _next_number(self) -> Number:
         if self.current is None:
             self._planned += 1
-            assert self._planned < MOST, "too many events for unique numbers"
+            assert self._planned < MAX_EVENTS, "too many events for unique numbers"
             return (self._planned,)
         self.current.parts += 1
-        assert self.current.parts < MOST, "too many parts for unique numbers"
+        assert self.current.parts < MAX_EVENTS, "too many parts for unique numbers"
         return (*self.current.number, self.current.parts)
 
-    def _do(self, event: Event, chance: str, then: Callable[[], None]) -> None:
+    def _do(self, event: Event, stream: str, callback: Callable[[], None]) -> None:
         outer, state = self.current, self.rng.getstate()
         self.current = event
-        self.rng.seed(f"{self._seed} {chance}")
-        then()
+        self.rng.seed(f"{self._seed} {stream}")
+        callback()
         self.on_done()
         self.current = outer
         self.rng.setstate(state)

@@ -1,4 +1,4 @@
-"""Sets up a simulated cluster for a scripted test, and runs it until something has happened."""
+"""Lets a test drive a simulated cluster step by step: statements, interactive transactions and waits."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 from nodes.replicas.driver import Driver
-from tests.sim.operations import Operation
+from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS
+from tests.sim.workloads.operations import Operation, Steps, as_received, statement
 from txstore.protocol import ids
+from txstore.protocol.messages import RUN, TxnRequest
+from txstore.protocol.requests import OpenTxnInfo, Statement
 
 
 def until(simulation: Simulation, holds: Callable[[], Any]) -> None:
@@ -20,11 +22,66 @@ def until(simulation: Simulation, holds: Callable[[], Any]) -> None:
     raise AssertionError("it has not happened within 20 s")
 
 
-def told(simulation: Simulation, operation: Operation) -> Any:
-    until(simulation, lambda: operation.told)
-    return operation.told
+def wait_for_response(simulation: Simulation, operation: Operation) -> Any:
+    until(simulation, lambda: operation.response)
+    return operation.response
 
 
 def staged(driver: Driver) -> list[str]:
     engine: Any = driver.groups[ids.group_code("s0")].store
     return [entry.name for entry in engine.tables() if entry.builder]
+
+
+Ask = Callable[[int, int, Steps], Any]
+
+
+def begin_transaction(simulation: Simulation, driver: Driver) -> tuple[str, Ask]:
+    """Begins a transaction. Returns its id and `ask(verb, seq, steps)`, which runs a second and gives the answer."""
+    response: list[Any] = []
+
+    def ask(verb: int, seq: int, steps: Steps) -> Any:
+        statements = [statement(step_name, arguments) for step_name, arguments in steps]
+        driver.gateway.interactive.handle(
+            TxnRequest(0, response[0].id, verb, seq, statements, "", 5_000), response.append
+        )
+        driver.wake()
+        simulation.cluster.run(SECOND)
+        return as_received(response[-1])
+
+    driver.gateway.interactive.begin(0, b"", response.append)
+    driver.wake()
+    simulation.cluster.run(SECOND)
+    assert isinstance(response[0], OpenTxnInfo), response
+    return response[0].id, ask
+
+
+class SqlClient:
+    """Asks the gateway of n1."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation, self.driver = simulation, simulation.cluster.drivers()[0]
+
+    def send(self, sql: str, limit_ms: int = 0) -> Operation:
+        operation = Operation(len(self.simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
+        operation.request.statements[0].lock_timeout_ms = limit_ms
+        return self.simulation.send(operation)
+
+    def ask(self, sql: str, limit_ms: int = 0) -> Any:
+        return wait_for_response(self.simulation, self.send(sql, limit_ms))
+
+    def answer(self, found: list[Any]) -> Any:
+        self.driver.wake()
+        until(self.simulation, lambda: found)
+        return found[0]
+
+    def begin(self, sql: str) -> str:
+        self.driver.gateway.interactive.begin(0, b"", (found := list[Any]()).append)
+        id: str = self.answer(found).id
+        self.call(id, RUN, Statement(sql))
+        return id
+
+    def call(self, id: str, verb: int, *statements: Statement) -> Any:
+        self.driver.gateway.interactive.handle(
+            TxnRequest(0, id, verb, 0, list(statements), "s"), (found := list[Any]()).append
+        )
+        return self.answer(found)

@@ -67,7 +67,7 @@ class Shrinker:
         self.runs += 1
         gone = self.report.without.union(chunk)
         without = frozenset(number for number in gone if number[:1] not in gone - {number})
-        report = self._run(self.report.seed, self.report.asked, without)
+        report = self._run(self.report.seed, self.report.requested_profile, without)
         if report.invariant != self.report.invariant:
             return False
         self.report = report

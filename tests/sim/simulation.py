@@ -1,4 +1,4 @@
-"""Runs one seed: sets up, sends traffic under faults, heals them ("peace"), then checks progress and the history."""
+"""Runs one seed: sets up, sends traffic under faults, heals them, then checks progress and the history."""
 
 from __future__ import annotations
 
@@ -10,36 +10,48 @@ from functools import partial
 from typing import Any
 
 from nodes.constants import Constants
-from nodes.core.txn import evaluated, participant
+from nodes.core.txn.participant import execution, lock_planning
 from nodes.replicas.driver import Driver
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.sim import coverage, dependencies, history, key_checks, late, phrases, rest, spills
-from tests.sim.cluster import Cluster, Life
-from tests.sim.faults import DRAWN, FAULTS_FOR, OWN_MARKERS, PROFILES, REGULAR, Faults
-from tests.sim.keyed import KeyedTraffic
-from tests.sim.lists import ListTraffic
-from tests.sim.operations import ACCOUNTS, EXTRA_KEYS, EXTRAS, SCHEMA, Mix, Operation, Steps, as_received
-from tests.sim.pairs import Pairs
-from tests.sim.past import PastReads
-from tests.sim.readers import ReaderTraffic
-from tests.sim.record import Recorder
-from tests.sim.replacing import Replacing
-from tests.sim.replay import Replays
+from tests.sim import coverage
+from tests.sim.checks import dependencies, history, idempotency, quiescence
+from tests.sim.checks.monitor import InvariantMonitor
+from tests.sim.checks.reference_model import ReferenceModel, Violation, require
+from tests.sim.checks.snapshots import SnapshotChecker
+from tests.sim.env.cluster import SimCluster, SimProcess
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.faults import FAULT_IDS, FAULT_PHASE, PROFILE_BY_DIGIT, PROFILES, RANDOM_PROFILES, FaultInjector
 from tests.sim.report import Report
 from tests.sim.schedule import Number, Schedule
-from tests.sim.sessions import SessionTraffic
 from tests.sim.shop.traffic import BUSY, Shop
-from tests.sim.stale import StaleReads
-from tests.sim.timeline import MS, SECOND
-from tests.sim.truth import Truth, Violation, demand
-from tests.sim.watch import Watch
+from tests.sim.tracing import formatting
+from tests.sim.tracing.recorder import Recorder
+from tests.sim.workloads import expiry, spills
+from tests.sim.workloads.historical_reads import HistoricalReads
+from tests.sim.workloads.idempotency import IdempotencyWorkload
+from tests.sim.workloads.interleavings import Interleavings
+from tests.sim.workloads.lists import ListWorkload
+from tests.sim.workloads.node_replacement import NodeReplacement
+from tests.sim.workloads.operations import (
+    ACCOUNTS,
+    EXTRA_KEYS,
+    EXTRAS,
+    SCHEMA,
+    Operation,
+    OperationMix,
+    Steps,
+    as_received,
+)
+from tests.sim.workloads.read_only import ReadOnlyWorkload
+from tests.sim.workloads.sessions import SessionWorkload
+from tests.sim.workloads.stale_reads import StaleReads
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Fate, Reply
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnStatus
 
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
-MAX_ACTIVE, MAX_LOCKS = participant.MAX_ACTIVE, evaluated.MAX_LOCKS
+MAX_ACTIVE, MAX_LOCKS = execution.MAX_ACTIVE, lock_planning.MAX_LOCKS
 READERS = 3
 CPU_SECONDS = TIMEOUT_S  # this only ends endless loops, because a run normally takes a few seconds
 
@@ -51,52 +63,56 @@ class Simulation:
         self, seed: int, profile: str = "", without: Iterable[Number] = (), constants: Constants | None = None
     ) -> None:
         self.rng = random.Random(f"{seed} {profile}")
-        self.profile = profile or ("shop" if seed in BUSY else REGULAR.get(seed % 10)) or self.rng.choice(DRAWN)
+        self.profile = (
+            profile or ("shop" if seed in BUSY else PROFILE_BY_DIGIT.get(seed % 10)) or self.rng.choice(RANDOM_PROFILES)
+        )
         assert self.profile in PROFILES, f"profiles: {', '.join(PROFILES)}"
         self.seed, self.shards = seed, self.rng.choice((2, 3))
-        self.truth = Truth()
-        self.watch = Watch(self.truth)
+        self.model = ReferenceModel()
+        self.monitor = InvariantMonitor(self.model)
         self.operations: list[Operation] = []
-        self.largest_told = self.set_up_at = 0  # timestamps
-        self.fates: list[tuple[bytes, Fate]] = []
-        self.replays = Replays(self.truth, self.rng)
-        self.cluster = Cluster(self.rng.getrandbits(64), self.shards, self._on_start, self.profile, constants)
+        self.max_acknowledged_ts = self.set_up_at = 0  # timestamps
+        self.statuses: list[tuple[bytes, TxnStatus]] = []
+        self.replays = SnapshotChecker(self.model, self.rng)
+        self.cluster = SimCluster(self.rng.getrandbits(64), self.shards, self._on_start, self.profile, constants)
         self.schedule = Schedule(self.cluster.timeline, self.rng, f"{seed} {profile}", without)
-        self.truth.constants, self.truth.timeline = self.cluster.constants, self.cluster.timeline
-        self.mix = Mix(self.rng, self.shards)
-        self.lists = ListTraffic(self)
+        self.model.constants, self.model.timeline = self.cluster.constants, self.cluster.timeline
+        self.mix = OperationMix(self.rng, self.shards)
+        self.lists = ListWorkload(self)
         self.shop = Shop(self, seed)
-        self.keyed = KeyedTraffic(self)
-        self.replacing = Replacing(self)
-        self.sessions = SessionTraffic(self, f"{seed} {profile}")
-        self.readers = ReaderTraffic(self, f"{seed} {profile}")
-        self.past = PastReads(self, f"{seed} {profile}")
+        self.keyed = IdempotencyWorkload(self)
+        self.replacement = NodeReplacement(self)
+        self.sessions = SessionWorkload(self, f"{seed} {profile}")
+        self.readers = ReadOnlyWorkload(self, f"{seed} {profile}")
+        self.past = HistoricalReads(self, f"{seed} {profile}")
         self.stale = StaleReads(self, f"{seed} {profile}")
-        self.most_active = self.rng.choice((4_096, 4_096, 2 if self.profile != "shop" else 8))  # 4,096 is rarely met
+        self.max_active = self.rng.choice((4_096, 4_096, 2 if self.profile != "shop" else 8))  # 4,096 is rarely met
         # With a limit of 3, most transactions escalate their locks.
-        self.most_locks = random.Random(f"{seed} {profile} locks").choice((MAX_LOCKS, MAX_LOCKS, MAX_LOCKS, 3))
-        self.watch.look_often(self.cluster)
+        self.max_locks = random.Random(f"{seed} {profile} locks").choice((MAX_LOCKS, MAX_LOCKS, MAX_LOCKS, 3))
+        self.monitor.poll_periodically(self.cluster)
 
-    def _on_start(self, life: Life) -> None:
-        self.watch.on_start(life)
-        self.replays.on_start(life)
+    def _on_start(self, process: SimProcess) -> None:
+        self.monitor.on_start(process)
+        self.replays.on_start(process)
 
     def run(self) -> None:
-        participant.MAX_ACTIVE, evaluated.MAX_LOCKS = self.most_active, self.most_locks
+        execution.MAX_ACTIVE, lock_planning.MAX_LOCKS = self.max_active, self.max_locks
         try:
             with self.shop.small_pages(), spills.limits(self.seed):
-                self._play()
+                self._run_phases()
         finally:  # other tests in this process need the real limits
-            participant.MAX_ACTIVE, evaluated.MAX_LOCKS = MAX_ACTIVE, MAX_LOCKS
+            execution.MAX_ACTIVE, lock_planning.MAX_LOCKS = MAX_ACTIVE, MAX_LOCKS
 
-    def _play(self) -> None:
+    def _run_phases(self) -> None:
         if self.profile == "pairs":
-            Pairs(self).run()
+            Interleavings(self).run()
             return
         self.shop.set_up()
         self.set_up()
-        plan_stale, read_on = self.keyed.plan_stale, self.readers.read_on
-        faults = Faults(self.cluster, self.schedule, self.profile, self._one_of_a_fault, plan_stale, read_on)
+        plan_stale, begin_reader = self.keyed.plan_stale, self.readers.begin_reader
+        faults = FaultInjector(
+            self.cluster, self.schedule, self.profile, self._submit_for_fault, plan_stale, begin_reader
+        )
         within = int(self.rng.uniform(2, 9) * SECOND)
         self._plan_traffic(self.rng.randint(20, 60), within)
         self.keyed.plan(self.rng.randint(0, 16), within)
@@ -106,30 +122,30 @@ class Simulation:
         self.readers.plan(10, within)
         self.shop.plan(within)
         if self.profile == "members":
-            self.replacing.plan()
-        self._run(FAULTS_FOR)
+            self.replacement.plan()
+        self._run(FAULT_PHASE)
         faults.stop()
         self.sessions.is_over = True
-        self.schedule.begin("peace")
-        participant.MAX_ACTIVE = MAX_ACTIVE  # after the faults, no request may be refused as busy
-        self.demand_progress()
+        self.schedule.begin("peace")  # the label seeds the healed phase, so mutant_seeds.json depends on it
+        execution.MAX_ACTIVE = MAX_ACTIVE  # after the faults, no request may be refused as busy
+        self.check_progress()
         self.sessions.fence_one()
-        self.readers.fence_in_peace()
+        self.readers.check_fences()
         if self.cluster.constants.rebalance_after_ms <= 1_000:  # longer delays would take too long
-            self._wait_out(lambda: rest.led_elsewhere(self.cluster.drivers()))
+            self._wait_until(lambda: quiescence.misplaced_leader(self.cluster.drivers()))
         if self.profile == "late":
             self.schedule.begin("rest")
-            self.rng.choice((late.linger, late.idle))(self)
+            self.rng.choice((expiry.linger, expiry.idle))(self)
         self.schedule.begin("end")
-        self.lists.look_at_all()
-        self.shop.look_at_all()
+        self.lists.read_final_state()
+        self.shop.read_final_state()
         self.replays.check_at_end(self._run)
-        self.wait_for_rest()
+        self.wait_for_quiescence()
         self.check_history()
 
     def _run(self, duration: int) -> None:
         self.cluster.run(duration)
-        self.watch.look(self.cluster.drivers(), self.cluster.lost())
+        self.monitor.poll(self.cluster.drivers(), self.cluster.lost())
 
     # -- traffic
 
@@ -141,17 +157,19 @@ class Simulation:
         for name in EXTRAS:
             self._until_committed([("create", [name])])
             self._until_committed([("put", [name, key, key % 3]) for key in range(1, EXTRA_KEYS // 2)])
-        self.set_up_at = self.largest_told
+        self.set_up_at = self.max_acknowledged_ts
 
     def _until_committed(self, steps: Steps, node: int = 0, key: str = "") -> None:
-        operation = self._until_told(steps, node, key)
-        demand(isinstance(operation.told, Reply), "8 progress", f"a request without faults got {operation.told!r}")
+        operation = self._until_answered(steps, node, key)
+        require(
+            isinstance(operation.response, Reply), "8 progress", f"a request without faults got {operation.response!r}"
+        )
 
-    def _until_told(self, steps: Steps, node: int, key: str) -> Operation:
-        operation = self.submit(steps, node or self.rng.choice(self.cluster.here()), timeout_ms=8_000, key=key)
+    def _until_answered(self, steps: Steps, node: int, key: str) -> Operation:
+        operation = self.submit(steps, node or self.rng.choice(self.cluster.members()), timeout_ms=8_000, key=key)
         for _ in range(200):
             self._run(50 * MS)
-            if operation.told is not None:
+            if operation.response is not None:
                 break
         return operation
 
@@ -165,25 +183,25 @@ class Simulation:
             self.schedule.at(self.rng.randint(0, within) if alone else when, "request", request)
 
     def _one_request(self, steps: Steps) -> None:
-        if self.past.takes(steps):
+        if self.past.maybe_submit(steps):
             return
         rng, operation = self.rng, self.submit_any(steps)
         if operation.named and rng.random() < 0.5:
             delay = int(rng.choice((rng.uniform(0, 0.02), rng.uniform(0, 2))) * SECOND)
-            self.schedule.at(delay, "fate of that request", lambda: self.meddle(operation))
-        word, arguments = steps[0]
-        for _ in range(READERS if word == "widen" else 0):  # they read the table while it is altered
-            see: Steps = [("see", arguments[:1])]
+            self.schedule.at(delay, "status of that request", lambda: self.look_up_or_fence(operation))
+        step_name, arguments = steps[0]
+        for _ in range(READERS if step_name == "add_column" else 0):  # they read the table while it is altered
+            see: Steps = [("scan", arguments[:1])]
             self.schedule.at(rng.randint(0, 20 * MS), "reader", partial(self._one_request, see))
 
     def submit_any(self, steps: Steps) -> Operation:
         rng = self.rng
         timeout_ms = rng.choice((400, 1500, 4000))
-        return self.submit(steps, rng.choice(self.cluster.here()), rng.random() < 0.3, timeout_ms)
+        return self.submit(steps, rng.choice(self.cluster.members()), rng.random() < 0.3, timeout_ms)
 
-    def _one_of_a_fault(self, node: int, steps: Steps) -> None:
+    def _submit_for_fault(self, node: int, steps: Steps) -> None:
         """Submits a request for a fault. Empty `steps` mean a random request."""
-        self.mix.marker = OWN_MARKERS // 2 + 100 * self.schedule.own_number()
+        self.mix.entry_id = FAULT_IDS // 2 + 100 * self.schedule.event_id()
         self.submit(steps or self.mix.draw(), node, False, self.rng.choice((400, 1500, 4000)))
 
     def submit(
@@ -193,146 +211,146 @@ class Simulation:
         if locked is None:
             locked = self.rng.random() < 0.3
         operation = Operation(len(self.operations), steps, node, named, locked, timeout_ms, key=key)
-        operation.after = self.largest_told
+        operation.after = self.max_acknowledged_ts
         return self.send(operation)
 
     def send(self, operation: Operation) -> Operation:
         operation.begun_at = self.cluster.timeline.now
         self.operations.append(operation)
         node, request = operation.node, operation.request
-        self.watch.of_statements[id(request.statements)] = operation
-        life = self.cluster.nodes[node].life
-        if life is None:
+        self.monitor.of_statements[id(request.statements)] = operation
+        process = self.cluster.nodes[node].process
+        if process is None:
             return operation
 
-        def told(answer: Reply | StoreError) -> None:
-            answer = as_received(answer)
-            operation.told, operation.told_at = answer, self.cluster.timeline.now
-            operation.newest = max(self.largest_told, self.truth.newest)
-            self.cluster.say(f"request {operation.number} is told {phrases.answer(answer)}", node, "<")
-            self.past.on_told(operation, answer)
-            self.stale.on_told(operation, answer)
-            if isinstance(answer, Reply):
-                self.largest_told = max(self.largest_told, answer.commit_ts, answer.ts)
+        def response(reply: Reply | StoreError) -> None:
+            reply = as_received(reply)
+            operation.response, operation.responded_at = reply, self.cluster.timeline.now
+            operation.newest = max(self.max_acknowledged_ts, self.model.newest)
+            self.cluster.log_event(f"request {operation.number} gets {formatting.answer(reply)}", node, "<")
+            self.past.on_response(operation, reply)
+            self.stale.on_response(operation, reply)
+            if isinstance(reply, Reply):
+                self.max_acknowledged_ts = max(self.max_acknowledged_ts, reply.commit_ts, reply.ts)
 
         def begin() -> None:
-            driver = life.driver
+            driver = process.driver
             assert driver is not None, "a running node has a driver"
-            self.cluster.say(operation.title, node, ">")
-            driver.gateway.submit(request, 0, operation.named, b"", lambda name: None, told)
+            self.cluster.log_event(operation.title, node, ">")
+            driver.gateway.submit(request, 0, operation.named, b"", lambda name: None, response)
             driver.wake()
 
-        life.do(begin)
+        process.do(begin)
         return operation
 
-    # -- fates and fences
+    # -- statuses and fences
 
-    def meddle(self, operation: Operation) -> None:
+    def look_up_or_fence(self, operation: Operation) -> None:
         if operation.txns:
-            self.ask_fate(operation.txns[-1], self.rng.random() < 0.7, self.rng.choice(self.cluster.here()))
+            self.look_up_status(operation.txns[-1], self.rng.random() < 0.7, self.rng.choice(self.cluster.members()))
 
-    def ask_fate(self, txn: bytes, fence: bool, node: int) -> list[Fate | StoreError]:
-        answers: list[Fate | StoreError] = []
-        life = self.cluster.nodes[node].life
-        if life is None:
-            return answers
+    def look_up_status(self, txn: bytes, fence: bool, node: int) -> list[TxnStatus | StoreError]:
+        responses: list[TxnStatus | StoreError] = []
+        process = self.cluster.nodes[node].process
+        if process is None:
+            return responses
 
-        was_committed = txn in self.truth.committed
+        was_committed = txn in self.model.committed
 
-        def then(answer: Fate | StoreError) -> None:
-            answers.append(answer)
-            name = f"{'fence' if fence else 'fate'} of {phrases.txn_name(txn)}"
-            self.cluster.say(f"{name} is told {phrases.answer(answer)}", node, "<")
-            if isinstance(answer, Fate):
-                self._remember_fate(txn, answer, fence, was_committed)
+        def callback(response: TxnStatus | StoreError) -> None:
+            responses.append(response)
+            name = f"{'fence' if fence else 'status'} of {formatting.txn_name(txn)}"
+            self.cluster.log_event(f"{name} gets {formatting.answer(response)}", node, "<")
+            if isinstance(response, TxnStatus):
+                self._record_status(txn, response, fence, was_committed)
 
         def ask(driver: Driver) -> None:
-            driver.gateway.inquiries.ask_fate(ids.to_text(txn), fence, 3_000, then)
+            driver.gateway.rpc.txn_status(ids.to_text(txn), fence, 3_000, callback)
             driver.wake()
 
-        life.do(lambda: ask(life.driver))  # type: ignore[arg-type]
-        return answers
+        process.do(lambda: ask(process.driver))  # type: ignore[arg-type]
+        return responses
 
-    def _remember_fate(self, txn: bytes, fate: Fate, fence: bool, was_committed: bool) -> None:
-        self.fates.append((txn, fate))
-        done = fate.state in (COMMITTED, ABORTED, EXPIRED)
-        demand(
-            done or (not fence and not was_committed), "3 one decision", f"{txn.hex()} has ended but is {fate.state}"
+    def _record_status(self, txn: bytes, status: TxnStatus, fence: bool, was_committed: bool) -> None:
+        self.statuses.append((txn, status))
+        done = status.state in (COMMITTED, ABORTED, EXPIRED)
+        require(
+            done or (not fence and not was_committed), "3 one decision", f"{txn.hex()} has ended but is {status.state}"
         )
-        history.check_fate(self.truth, txn, fate)
+        history.check_status(self.model, txn, status)
 
     # -- the end
 
-    def demand_progress(self) -> None:
-        self._wait_out(self.replacing.why_not_done)
-        self.wait_for_rest()
-        here = self.cluster.here()
+    def check_progress(self) -> None:
+        self._wait_until(self.replacement.why_not_done)
+        self.wait_for_quiescence()
+        here = self.cluster.members()
         for node in here:
             self._until_committed([("add", [a, 1]) for a in range(ACCOUNTS)])
             self._until_committed([("sum", [])])
             for operation in self.operations:
                 is_asked_here = here[operation.number % len(here)] == node
-                if is_asked_here and operation.txns and not isinstance(operation.told, Reply):
-                    self._settle_fate(operation, node)
-        self.stale.demand_near()
-        self.past.demand_near()
-        self.wait_for_rest()
+                if is_asked_here and operation.txns and not isinstance(operation.response, Reply):
+                    self._resolve_status(operation, node)
+        self.stale.check_follower_reads()
+        self.past.check_follower_reads()
+        self.wait_for_quiescence()
 
-    def wait_for_rest(self) -> None:
+    def wait_for_quiescence(self) -> None:
         targets = self._chosen()
-        self._wait_out(lambda: rest.unsettled(self.cluster.drivers(), targets))
+        self._wait_until(lambda: quiescence.unsettled(self.cluster.drivers(), targets))
 
-    def _wait_out(self, why_not: Callable[[], str], step: int = SECOND // 4) -> None:
-        """Runs until `why_not` returns "", for at most PROGRESS_WITHIN seconds."""
+    def _wait_until(self, pending_reason: Callable[[], str], step: int = SECOND // 4) -> None:
+        """Runs until `pending_reason` returns "", for at most PROGRESS_WITHIN seconds."""
         waited = 0.0
-        while why := why_not():
-            demand(waited < PROGRESS_WITHIN, "8 progress", f"after {waited} s: {why}")
+        while reason := pending_reason():
+            require(waited < PROGRESS_WITHIN, "8 progress", f"after {waited} s: {reason}")
             self._run(step)
             waited += step / SECOND
 
-    def _settle_fate(self, operation: Operation, node: int) -> None:
-        """Asks for the operation's fate, and asks again if an earlier fault still makes the node restart."""
-        answers, asked = list[Fate | StoreError](), None
+    def _resolve_status(self, operation: Operation, node: int) -> None:
+        """Asks for the operation's status, and asks again if an earlier fault still makes the node restart."""
+        responses, asked = list[TxnStatus | StoreError](), None
 
-        def why_not() -> str:
-            nonlocal answers, asked
-            if not answers and asked is not self.cluster.nodes[node].life:
-                asked = self.cluster.nodes[node].life
-                answers = self.ask_fate(operation.txns[-1], False, node)
-            return "" if answers else "a fate request has no answer"
+        def pending_reason() -> str:
+            nonlocal responses, asked
+            if not responses and asked is not self.cluster.nodes[node].process:
+                asked = self.cluster.nodes[node].process
+                responses = self.look_up_status(operation.txns[-1], False, node)
+            return "" if responses else "a status request has no answer"
 
-        self._wait_out(why_not, 20 * MS)
-        demand(isinstance(answers[0], Fate), "8 progress", f"no fate after the faults: {answers}")
+        self._wait_until(pending_reason, 20 * MS)
+        require(isinstance(responses[0], TxnStatus), "8 progress", f"no status after the faults: {responses}")
 
     def _chosen(self) -> dict[str, int]:
         """Returns each group's highest applied slot. Watermarks keep adding entries, so zero lag is no usable goal."""
-        return {group: len(log) for group, log in self.truth.logs.items()}
+        return {group: len(log) for group, log in self.model.logs.items()}
 
     def check_history(self) -> None:
         dependencies.check(self.operations)
         self.check_logs()
-        history.check_existence(self.truth, self.operations, self.set_up_at)
-        history.SerialRun(self.truth, self.operations, self.set_up_at).run()
+        history.check_existence(self.model, self.operations, self.set_up_at)
+        history.SerialRun(self.model, self.operations, self.set_up_at).run()
         self.shop.check()
         self.check_engines()
 
     def check_logs(self) -> None:
-        history.check_answers(self.truth, self.operations)
-        key_checks.check(self.truth, self.keyed.families, self.cluster.constants.outcomes_kept_ms)
-        for txn, fate in self.fates:
-            history.check_fate(self.truth, txn, fate)
-        history.check_ends(self.truth)
+        history.check_responses(self.model, self.operations)
+        idempotency.check(self.model, self.keyed.key_histories, self.cluster.constants.outcomes_kept_ms)
+        for txn, status in self.statuses:
+            history.check_status(self.model, txn, status)
+        history.check_atomicity(self.model)
 
     def check_engines(self) -> None:
         for driver in self.cluster.drivers():
             for replica in driver.groups.values():
                 if not replica.stopped:
                     replica.flush()
-        for number in self.cluster.here():
+        for number in self.cluster.members():
             node = self.cluster.nodes[number]
             for group, engine in sorted(node.stores.live.items()):
                 if isinstance(engine, SqliteEngine):
-                    history.check_engine(self.truth.shards[group], engine, f"n{number} {group}")
+                    history.check_engine(self.model.shards[group], engine, f"n{number} {group}")
 
 
 def _on_alarm(number: int, frame: object) -> None:
@@ -364,7 +382,7 @@ def _simulate(simulation: Simulation, report: Report) -> Report:
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         report.trace = simulation.cluster.trace.hexdigest()
-        report.committed = len(simulation.truth.committed)
+        report.committed = len(simulation.model.committed)
         report.events, report.ended_at = simulation.schedule.events, simulation.cluster.timeline.now
         simulation.cluster.close()
     return report

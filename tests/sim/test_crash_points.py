@@ -1,4 +1,4 @@
-"""Injects a failure at each step of a two-shard transfer, a store transfer to a laggard, and a compaction.
+"""Injects a failure at each step of a two-shard transfer, a snapshot transfer to a lagging replica, and a compaction.
 
 This covers the cases C01-C04, C13, C18, P27 and R25, and R26 for the applies in between. A dying node takes no further
 step in the same turn. It loses its unsynced writes, and maybe its engines' newest commits. After its restart, the
@@ -14,19 +14,19 @@ from typing import Any
 import pytest
 
 from nodes.constants import Constants
-from nodes.core.transfer import Chunk, ChunkTaken
+from nodes.core.snapshot_transfer import ChunkAck, SnapshotChunk
 from tests.sim import coverage
-from tests.sim.cluster import NODES, Cluster
-from tests.sim.network import SimNetwork
-from tests.sim.operations import ACCOUNTS, shard_of
+from tests.sim.env.cluster import NODES, SimCluster
+from tests.sim.env.network import SimNetwork
+from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS, SECOND
+from tests.sim.workloads.operations import ACCOUNTS, shard_of
 from txstore.protocol.requests import Reply
 
 SEED = 11
 DOWN_FOR = SECOND // 2
 CUT_FOR = SECOND // 2  # longer than the timeout for a chunk's answer
-LAGGARD = NODES[2]
+LAGGING_NODE = NODES[2]
 SMALL = Constants(
     compact_entries=10,
     kept_entries=1,
@@ -38,13 +38,13 @@ SMALL = Constants(
     rebalance_after_ms=200,
 )
 
-Failure = Callable[["Steps", int, int], None]  # (steps, the acting node, the receiver)
+Failure = Callable[["CrashPoints", int, int], None]  # (steps, the acting node, the receiver)
 
 
-class Steps:
+class CrashPoints:
     """Counts steps for the time `within`, and fails step `wanted` (from 1). A dying node falls silent at once."""
 
-    def __init__(self, cluster: Cluster, wanted: int, within: int, fail: Failure) -> None:
+    def __init__(self, cluster: SimCluster, wanted: int, within: int, fail: Failure) -> None:
         self.cluster = cluster
         self.wanted, self.taken = wanted, 0
         self.silent = 0
@@ -73,10 +73,10 @@ class Steps:
     def watch_frames(self, *kinds: type) -> None:
         """Counts frames as steps. With `kinds`, only frames that contain such a message count."""
         for number in NODES:
-            life = self.cluster.nodes[number].life
-            assert life is not None, "all nodes run"
-            assert isinstance(life.network, SimNetwork)
-            self._watch_frames_of(number, life.network, kinds)
+            process = self.cluster.nodes[number].process
+            assert process is not None, "all nodes run"
+            assert isinstance(process.network, SimNetwork)
+            self._watch_frames_of(number, process.network, kinds)
 
     def _watch_frames_of(self, number: int, network: SimNetwork, kinds: tuple[type, ...]) -> None:
         send = network.send
@@ -122,19 +122,19 @@ class Steps:
         self.cluster.timeline.at(DOWN_FOR, lambda: self.cluster.start(number))
 
 
-def actor_dies(steps: Steps, node: int, peer: int) -> None:
+def actor_dies(steps: CrashPoints, node: int, peer: int) -> None:
     steps.kill(node)
 
 
-def receiver_dies(steps: Steps, node: int, peer: int) -> None:
+def receiver_dies(steps: CrashPoints, node: int, peer: int) -> None:
     steps.kill(peer or node)
 
 
-def link_is_cut(steps: Steps, node: int, peer: int) -> None:
+def link_is_cut(steps: CrashPoints, node: int, peer: int) -> None:
     """Disconnects the two nodes from each other, which also loses the step's frame."""
-    cut, weather = {(node, peer), (peer, node)}, steps.cluster.weather
-    weather.cut.update(cut)
-    steps.cluster.timeline.at(CUT_FOR, lambda: weather.cut.difference_update(cut))
+    cut, network_faults = {(node, peer), (peer, node)}, steps.cluster.network_faults
+    network_faults.cut.update(cut)
+    steps.cluster.timeline.at(CUT_FOR, lambda: network_faults.cut.difference_update(cut))
 
 
 # -- scenarios, which return their number of steps
@@ -147,33 +147,35 @@ def transfer(wanted: int, fail: Failure) -> int:
         shards = simulation.shards
         source = 0
         target = next(a for a in range(ACCOUNTS) if shard_of(a, shards) != shard_of(source, shards))
-        steps = Steps(simulation.cluster, wanted, 120 * MS, fail)  # without a crash, all nodes finish in this time
+        steps = CrashPoints(
+            simulation.cluster, wanted, 120 * MS, fail
+        )  # without a crash, all nodes finish in this time
         steps.watch_syncs()
         steps.watch_frames()
         asked = simulation.submit([("add", [source, -1]), ("add", [target, 1])], NODES[0], timeout_ms=3_000)
         settle(simulation)
-        assert wanted or isinstance(asked.told, Reply), "the transfer failed without any fault"
+        assert wanted or isinstance(asked.response, Reply), "the transfer failed without any fault"
         return steps.taken
     finally:
         simulation.cluster.close()
 
 
-def store_for_a_laggard(wanted: int, fail: Failure) -> int:
+def snapshot_for_a_lagging_replica(wanted: int, fail: Failure) -> int:
     """Restarts a node after the others have compacted the entries that it lacks."""
     simulation = Simulation(SEED, "calm", constants=SMALL)
     try:
         simulation.set_up()
-        simulation.cluster.crash(LAGGARD, power=False)
+        simulation.cluster.crash(LAGGING_NODE, power=False)
         for number in range(30):
             simulation._until_committed([("add", [number % ACCOUNTS, 1])], NODES[0])
-        for step in ("ensure", "drop") * 5:
+        for step in ("create_if_missing", "drop") * 5:
             simulation._until_committed([(step, ["late"])], NODES[0])
         simulation.cluster.run(5 * SECOND)  # the watermarks advance and the logs are compacted
-        simulation.cluster.start(LAGGARD)
-        steps = Steps(simulation.cluster, wanted, 2 * SECOND, fail)
-        steps.watch_frames(Chunk, ChunkTaken)
+        simulation.cluster.start(LAGGING_NODE)
+        steps = CrashPoints(simulation.cluster, wanted, 2 * SECOND, fail)
+        steps.watch_frames(SnapshotChunk, ChunkAck)
         settle(simulation)
-        assert coverage.counted["store of many chunks came"] >= 3, "too few stores were transferred"
+        assert coverage.counted["snapshot of many chunks received"] >= 3, "too few stores were transferred"
         return steps.taken
     finally:
         simulation.cluster.close()
@@ -209,7 +211,7 @@ def compaction(wanted: int, fail: Failure) -> int:
     try:
         simulation.set_up()
         _until_segments_go(simulation)
-        steps = Steps(simulation.cluster, wanted, 2 * SECOND, fail)
+        steps = CrashPoints(simulation.cluster, wanted, 2 * SECOND, fail)
         steps.watch_batches_of(NODES[0])
         steps.watch_store_syncs_of(NODES[0])
         _until_segments_go(simulation)
@@ -221,14 +223,14 @@ def compaction(wanted: int, fail: Failure) -> int:
 
 def settle(simulation: Simulation) -> None:
     simulation.cluster.run(2 * SECOND)
-    simulation.demand_progress()
+    simulation.check_progress()
     simulation.check_history()
 
 
 Scenario = Callable[[int, Failure], int]
 
 
-def played(scenario: Scenario, wanted: int, fail: Failure) -> str:
+def run_scenario(scenario: Scenario, wanted: int, fail: Failure) -> str:
     """Runs the scenario, and returns a description of its failure or ""."""
     try:
         with coverage.counting():
@@ -246,7 +248,7 @@ def played(scenario: Scenario, wanted: int, fail: Failure) -> str:
     ("scenario", "failures", "fewest"),
     [
         (transfer, [actor_dies], 40),
-        (store_for_a_laggard, [actor_dies, receiver_dies, link_is_cut], 20),
+        (snapshot_for_a_lagging_replica, [actor_dies, receiver_dies, link_is_cut], 20),
         (compaction, [actor_dies], 40),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
@@ -262,5 +264,5 @@ def test_the_cluster_survives_a_failure_at_each_step(
         plays = list(zip((steps // 4, steps // 2, 3 * steps // 4), itertools.cycle(failures)))
     else:
         plays = list(itertools.product(range(1, steps + 1), failures))
-    failed = [failure for wanted, fail in plays if (failure := played(scenario, wanted, fail))]
+    failed = [failure for wanted, fail in plays if (failure := run_scenario(scenario, wanted, fail))]
     assert failed == []

@@ -9,11 +9,11 @@ from contextlib import closing
 from itertools import count
 from typing import Any
 
+from tests.sim.env.timeline import MS
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS
 from txstore.errors import StoreError
-from txstore.protocol.messages import BACK_TO, RUN, SAVE, Within
+from txstore.protocol.messages import ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
 from txstore.protocol.requests import Statement
 
 
@@ -22,26 +22,26 @@ def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() 
     with closing(simulation.cluster):
         simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
         driver = simulation.cluster.drivers()[0]
-        sessions, told = driver.gateway.sessions, list[Any]()
+        sessions, response = driver.gateway.interactive, list[Any]()
 
         def answer() -> Any:
             driver.wake()
-            while not told:
+            while not response:
                 simulation.cluster.run(2 * MS)
-            assert not isinstance(told[0], StoreError), told[0]
-            return told.pop()
+            assert not isinstance(response[0], StoreError), response[0]
+            return response.pop()
 
         def checks_after(verb: int, *texts: str) -> int:
             statements = [Statement(sql) for sql in texts]
-            sessions.within(Within(0, begun.id, verb, next(numbers), statements, name="s"), told.append)
+            sessions.handle(TxnRequest(0, begun.id, verb, next(numbers), statements, name="s"), response.append)
             answer()
             (transaction,) = sessions.open.values()
             return len(transaction._steps.deferred)
 
-        sessions.begin(0, b"", told.append)
+        sessions.begin(0, b"", response.append)
         begun = answer()
-        assert checks_after(SAVE) == 0
+        assert checks_after(SAVEPOINT) == 0
         assert checks_after(RUN, *[f"INSERT INTO notes VALUES ({n}, {n})" for n in range(10)]) == 1
-        assert checks_after(BACK_TO) == 0
+        assert checks_after(ROLLBACK_TO) == 0
         assert checks_after(RUN, "INSERT INTO notes VALUES (1, 1)", "INSERT INTO orders VALUES (1)") == 1
         assert checks_after(RUN, "SET CONSTRAINTS ALL IMMEDIATE") == 0

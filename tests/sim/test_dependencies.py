@@ -10,23 +10,26 @@ from typing import Any
 
 import pytest
 
-from tests.sim import dependencies
-from tests.sim.graph import cycle_in
-from tests.sim.operations import Operation
-from tests.sim.truth import Violation
+from tests.sim.checks import dependencies
+from tests.sim.checks.locks import cycle_in
+from tests.sim.checks.reference_model import Violation
+from tests.sim.workloads.operations import Operation
 from txstore.errors import Conflict, OutcomeUnknown
 from txstore.protocol.requests import Reply, Result
 
 _numbers = count()
 
 
-def operation(steps: list[Any], begun_at: int, told_at: int, *read: Any) -> Operation:
+def operation(steps: list[Any], begun_at: int, responded_at: int, *read: Any) -> Operation:
     """Returns a committed operation. `read` has the rows of each reading step, in order."""
     made = Operation(next(_numbers), steps, 1)
-    made.begun_at, made.told_at = begun_at, told_at
-    told = iter(read)
-    results = [Result() if word in ("append", "write", "enter") else Result([], next(told)) for word, _ in steps]
-    made.told = Reply("", "committed", 1, 1, [], results)
+    made.begun_at, made.responded_at = begun_at, responded_at
+    response = iter(read)
+    results = [
+        Result() if step_name in ("append", "write", "add_to_set") else Result([], next(response))
+        for step_name, _ in steps
+    ]
+    made.response = Reply("", "committed", 1, 1, [], results)
     return made
 
 
@@ -47,22 +50,22 @@ def value(row: int) -> tuple[str, list[int]]:
 
 
 def enter(group: int, row: int) -> tuple[str, list[int]]:
-    return "enter", [group, row]
+    return "add_to_set", [group, row]
 
 
 def inside(group: int) -> tuple[str, list[int]]:
-    return "inside", [group]
+    return "read_set", [group]
 
 
 def refused(steps: list[Any]) -> Operation:
     made = operation(steps, 0, 9)
-    made.told = Conflict("it did not happen")
+    made.response = Conflict("it did not happen")
     return made
 
 
 def unknown(steps: list[Any]) -> Operation:
     made = operation(steps, 0, 9)
-    made.told = OutcomeUnknown("perhaps")
+    made.response = OutcomeUnknown("perhaps")
     return made
 
 
@@ -115,7 +118,7 @@ BROKEN = {
     "stale look at a group": [operation([enter(1, 1)], 0, 1), operation([inside(1)], 2, 3, [])],
     "stale look at all rows": [
         operation([append(1, 1), write(1, 2)], 0, 1),
-        operation([("every", [])], 2, 3, [[1, " 1", 0]]),
+        operation([("read_all", [])], 2, 3, [[1, " 1", 0]]),
     ],
     "two readers that saw two orders": [
         operation([append(1, 1)], 0, 9),

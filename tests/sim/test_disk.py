@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from nodes.storage.journal import Journal
-from tests.sim.disk import PLENTY, SimDisk
-from tests.sim.journal import HOME, draw_flip
-from tests.sim.stores import SimStores
-from tests.sim.truth import Violation
+from tests.sim.checks.reference_model import Violation
+from tests.sim.env.disk import UNLIMITED, SimDisk
+from tests.sim.env.journal import JOURNAL_DIR, draw_flip
+from tests.sim.env.stores import SimStores
 from txstore.errors import Corrupt
 
 NAME = Path("file")
@@ -22,17 +22,17 @@ SEEDS = range(60)
 def disk_with(content: bytes, seed: int) -> tuple[SimDisk, int]:
     """Returns a disk with one durable file, and that file's descriptor."""
     disk = SimDisk(random.Random(seed))
-    disk.lock(HOME)
+    disk.lock(JOURNAL_DIR)
     fd = disk.open(NAME)
     disk.write(fd, content, 0)
     disk.sync_file(fd)
-    disk.sync_directory(HOME)
+    disk.sync_directory(JOURNAL_DIR)
     return disk, fd
 
 
 def journal_on(disk: SimDisk) -> Journal:
-    return Journal(HOME, on_durable=lambda ticket: None, on_failure=lambda error: None, segment_bytes=500,
-                   ahead_bytes=64, files=disk)  # fmt: skip
+    return Journal(JOURNAL_DIR, on_durable=lambda ticket: None, on_failure=lambda error: None, segment_bytes=500,
+                   preallocate_bytes=64, files=disk)  # fmt: skip
 
 
 def written(batches: int, seed: int) -> SimDisk:
@@ -65,7 +65,7 @@ def test_a_power_loss_may_drop_a_new_name_and_restore_a_removed_one() -> None:
         disk.open(Path("new"))
         disk.remove(NAME)
         disk.lose_power()
-        names.add(tuple(sorted(disk.names(HOME))))
+        names.add(tuple(sorted(disk.names(JOURNAL_DIR))))
     assert names == {(), ("file",), ("new",), ("file", "new")}
 
 
@@ -79,7 +79,7 @@ def test_data_that_a_failed_sync_lost_stays_visible_until_a_power_loss() -> None
             disk.sync_data(fd)
         with pytest.raises(Violation):
             disk.sync_data(fd)
-        disk.lock(HOME)  # the next process
+        disk.lock(JOURNAL_DIR)  # the next process
         assert disk.read(NAME) == b"syncedlost"
         disk.sync_file(disk.open(NAME))
         disk.lose_power()
@@ -96,7 +96,7 @@ def test_a_full_disk_cuts_a_write_short_but_allows_overwrites() -> None:
     assert failure.value.errno == errno.ENOSPC
     assert disk.read(NAME) == b"x" * 100 + b"y" * 10
     disk.make_room()
-    assert disk.room == PLENTY
+    assert disk.room == UNLIMITED
 
 
 @pytest.mark.parametrize("seed", SEEDS)

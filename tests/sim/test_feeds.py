@@ -11,22 +11,22 @@ from typing import Any
 import msgspec
 import pytest
 
+import nodes.storage.sqlite.feed
 from nodes.constants import Constants
 from nodes.core.entry import Entry
-from nodes.core.txn import spilling
-from nodes.core.txn.watches import Watches
-from nodes.replicas import group
+from nodes.core.txn.participant import spilling
+from nodes.core.txn.participant.watches import Watches
+from nodes.replicas import driver
 from nodes.sql import feed
-from nodes.storage.sqlite import feed as sqlite_feed
-from tests.sim.actors import TIMEOUT_MS, Life, Stage
-from tests.sim.operations import as_received
+from tests.sim.actors import TIMEOUT_MS, Actor, ActorRunner
+from tests.sim.checks.reference_model import Violation
+from tests.sim.env.timeline import MS
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS
-from tests.sim.truth import Violation
+from tests.sim.workloads.operations import as_received
 from tests.support.feeds import Replay
 from txstore.errors import StoreError
 from txstore.protocol.feed import Changes
-from txstore.protocol.messages import AskChanges
+from txstore.protocol.messages import ChangesRequest
 from txstore.protocol.requests import Reply, Request, Statement
 
 ITEMS = "CREATE TABLE items (id BIGINT PRIMARY KEY, n BIGINT NOT NULL)"
@@ -39,7 +39,7 @@ KEYS, WAIT_MS = 12, 700
 PROFILES = ("calm", "pause", "crash", "partition", "network")
 
 
-class Run(Stage):
+class FeedRun(ActorRunner):
     """`snapshots` maps timestamps to rows. `delays` has the times from an acknowledgement to its first delivery."""
 
     def __init__(self, seed: int, profile: str, alters: bool = False) -> None:
@@ -51,7 +51,7 @@ class Run(Stage):
         self.split = 0
         self.altered: dict[int, str] = {}
         other = self._alter() if alters else self._write()
-        self.play([ITEMS], [self._write(), other, self._look(), *map(self._follow, self.replays)])
+        self.run_actors([ITEMS], [self._write(), other, self._read_snapshots(), *map(self._follow, self.replays)])
 
     def check(self) -> None:
         for replay in self.replays:
@@ -60,7 +60,7 @@ class Run(Stage):
             for ts, rows in self.snapshots.items():
                 assert ts > replay.resolved or replay.rows_at(ts) == rows
 
-    def _write(self) -> Life:
+    def _write(self) -> Actor:
         rng, timeline = self.rng, self.simulation.cluster.timeline
         while True:
             yield rng.randint(0, 600 * MS)
@@ -70,7 +70,7 @@ class Run(Stage):
             if isinstance(reply := (yield Request(statements, TIMEOUT_MS, conditions=in_steps)), Reply):
                 self.acknowledged[reply.commit_ts] = timeline.now
 
-    def _alter(self) -> Life:
+    def _alter(self) -> Actor:
         while True:
             yield self.rng.randint(0, 1_000 * MS)
             sql = self.rng.choice(REPLACEMENTS)
@@ -90,18 +90,18 @@ class Run(Stage):
         insert = Statement("INSERT INTO items VALUES ($1, $2)", [key, self.rng.getrandbits(40)])
         return [Statement("DELETE FROM items WHERE id = $1", [key]), insert]
 
-    def _look(self) -> Life:
+    def _read_snapshots(self) -> Actor:
         while True:
             yield self.rng.randint(0, 400 * MS)
             if isinstance(reply := (yield Request([Statement("SELECT id, n FROM items")], TIMEOUT_MS)), Reply):
                 self.snapshots[reply.ts] = {id: {"id": id, "n": n} for id, n in as_received(reply).results[0].rows}
 
-    def _follow(self, replay: Replay) -> Life:
-        rng, timeline, position = self.rng, self.simulation.cluster.timeline, str(self.simulation.largest_told)
+    def _follow(self, replay: Replay) -> Actor:
+        rng, timeline, position = self.rng, self.simulation.cluster.timeline, str(self.simulation.max_acknowledged_ts)
         is_eager = replay is self.replays[0]
         while True:
             limit, wait_ms = (100, WAIT_MS) if is_eager else (rng.choice((1, 2, 5, 100)), 0)
-            answer = yield AskChanges(0, "items", position, "", limit, wait_ms, TIMEOUT_MS)
+            answer = yield ChangesRequest(0, "items", position, "", limit, wait_ms, TIMEOUT_MS)
             if answer is None or isinstance(answer, StoreError):
                 assert answer is None or answer.info.retryable, answer
                 yield 50 * MS
@@ -117,7 +117,7 @@ class Run(Stage):
 
 @pytest.fixture(autouse=True)
 def _spill_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spilling, "KEPT_ROWS", 0)
+    monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", 0)
     monkeypatch.setattr(spilling, "SPILL_ROWS", 1)
 
 
@@ -127,7 +127,7 @@ def _spill_early(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_no_change_is_missing_or_out_of_order(profile: str) -> None:
     changes = split = 0
     for seed in range(20):
-        (run := Run(seed, profile)).check()
+        (run := FeedRun(seed, profile)).check()
         changes, split = changes + min(len(each.changes) for each in run.replays), split + run.split
         if changes >= 100 and split >= 5:
             return
@@ -139,7 +139,7 @@ def test_no_change_is_missing_or_out_of_order(profile: str) -> None:
 def test_no_change_is_missing_while_the_table_is_replaced(profile: str) -> None:
     followed: list[str] = []
     for seed in range(20):
-        (run := Run(seed, profile, alters=True)).check()
+        (run := FeedRun(seed, profile, alters=True)).check()
         followed += [sql for ts, sql in run.altered.items() if all(ts <= each.resolved for each in run.replays)]
         if all(followed.count(sql) >= 2 for sql in REPLACEMENTS):
             return
@@ -150,17 +150,17 @@ def test_no_change_is_missing_while_the_table_is_replaced(profile: str) -> None:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("profile", PROFILES)
 def test_the_feed_matches_the_snapshots_with_any_seed(seed: int, profile: str) -> None:
-    Run(seed, profile, alters=seed % 2 == 1).check()
+    FeedRun(seed, profile, alters=seed % 2 == 1).check()
 
 
-def is_prompt(run: Run) -> bool:
+def is_prompt(run: FeedRun) -> bool:
     return sum(delay > WAIT_MS * MS / 3 for delay in run.delays) <= len(run.delays) / 10
 
 
 def test_a_waiting_consumer_is_woken(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert any(is_prompt(Run(seed, "calm")) for seed in range(10))
+    assert any(is_prompt(FeedRun(seed, "calm")) for seed in range(10))
     monkeypatch.setattr(Watches, "add", lambda *_: None)
-    assert not all(is_prompt(Run(seed, "calm")) for seed in range(10))
+    assert not all(is_prompt(FeedRun(seed, "calm")) for seed in range(10))
 
 
 MUTANTS = {
@@ -169,7 +169,7 @@ MUTANTS = {
         "Lock",
         lambda table, key, mode, lock=feed.Lock: lock(0, key, mode),
     ),
-    "it shows spills": (sqlite_feed, "hidden_between", lambda *_: []),
+    "it shows spills": (nodes.storage.sqlite.feed, "hidden_between", lambda *_: []),
 }
 
 
@@ -178,18 +178,18 @@ MUTANTS = {
 def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[bug])
     with pytest.raises((AssertionError, Violation)):  # the simulator also repeats each read, and may notice first
-        [Run(seed, "network").check() for seed in range(40)]
+        [FeedRun(seed, "network").check() for seed in range(40)]
 
 
 def test_the_followers_of_a_node_apply_one_large_entry_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    applied, apply = Counter[object](), group.Group._apply
+    applied, apply = Counter[object](), driver.Group._apply
 
-    def counting(self: group.Group, entries: list[Entry]) -> None:
+    def counting(self: driver.Group, entries: list[Entry]) -> None:
         if not self.log.leads and self.group != "s0":
             applied[self.driver, self.driver.now] += sum(len(each.data) > 100 for each in entries)
         apply(self, entries)
 
-    monkeypatch.setattr(group, "LARGE_ENTRY_BYTES", 100)
-    monkeypatch.setattr(group.Group, "_apply", counting)
-    Run(0, "partition").check()
+    monkeypatch.setattr(driver, "LARGE_ENTRY_BYTES", 100)
+    monkeypatch.setattr(driver.Group, "_apply", counting)
+    FeedRun(0, "partition").check()
     assert max(applied.values()) == 1

@@ -9,12 +9,11 @@ from contextlib import closing
 import pytest
 
 from nodes.constants import Constants
-from tests.sim.opened import begun
-from tests.sim.operations import Operation, Steps, shard_of
-from tests.sim.scripting import staged, told, until
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.scripting import begin_transaction, staged, until, wait_for_response
 from tests.sim.shop.traffic import SEEDS
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS, SECOND
+from tests.sim.workloads.operations import Operation, Steps, shard_of
 from txstore.errors import ConstraintViolation, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, RUN
@@ -42,7 +41,7 @@ def depose(simulation: Simulation, shard: str) -> tuple[int, int]:
     (old,) = leaders()
     cluster.nodes[old].tick_factor = 50
     for other in set(cluster.nodes) - {old}:
-        cluster.weather.cut_logs |= {(old, other, code), (other, old, code)}
+        cluster.network_faults.cut_logs |= {(old, other, code), (other, old, code)}
     until(simulation, lambda: len(leaders()) == 2)
     (new,) = leaders() - {old}
     return old, new
@@ -53,37 +52,39 @@ def on_shard(simulation: Simulation, shard: int) -> int:
 
 
 @pytest.mark.parametrize("is_interactive", [False, True])
-@pytest.mark.parametrize("word", ["order", "note"])
+@pytest.mark.parametrize("step_name", ["order", "note"])
 def test_a_deposed_leader_causes_no_error_that_has_ceased_to_be_true(
-    simulation: Simulation, word: str, is_interactive: bool
+    simulation: Simulation, step_name: str, is_interactive: bool
 ) -> None:
     """The parent exists, but its shard's old leader does not know that. The key of a note is checked at the commit."""
     parent, child = on_shard(simulation, 1), on_shard(simulation, 2)
     old, new = depose(simulation, "s1")
-    made = told(simulation, simulation.submit([("sign", [parent, "z"]), ("order", [parent, parent])], new))
+    made = wait_for_response(simulation, simulation.submit([("sign", [parent, "z"]), ("order", [parent, parent])], new))
     assert isinstance(made, Reply)
-    steps: Steps = [(word, [child, parent])]
+    steps: Steps = [(step_name, [child, parent])]
     if is_interactive:
-        _, ask = begun(simulation, simulation.cluster.drivers()[old - 1])
+        _, ask = begin_transaction(simulation, simulation.cluster.drivers()[old - 1])
         answers = [ask(RUN, 1, steps), ask(COMMIT, 2, [])]
     else:
-        answers = [told(simulation, simulation.submit(steps, old, timeout_ms=100))]
+        answers = [wait_for_response(simulation, simulation.submit(steps, old, timeout_ms=100))]
     assert not [each for each in answers if isinstance(each, ConstraintViolation)]
 
 
 def test_a_deposed_leader_does_not_fail_a_schema_change_with_a_row_that_is_gone(simulation: Simulation) -> None:
     id = on_shard(simulation, 1)
-    assert isinstance(told(simulation, simulation.submit([("stock", [id, -1])], 1)), Reply)
+    assert isinstance(wait_for_response(simulation, simulation.submit([("stock", [id, -1])], 1)), Reply)
     old, new = depose(simulation, "s1")
-    assert isinstance(told(simulation, simulation.submit([("remove", ["stock", id])], new)), Reply)
+    assert isinstance(wait_for_response(simulation, simulation.submit([("remove", ["stock", id])], new)), Reply)
     change: Steps = [("schema", ["ALTER TABLE stock ADD CHECK (kind >= 0)"])]
-    assert not isinstance(told(simulation, simulation.submit(change, old, timeout_ms=100)), ConstraintViolation)
+    assert not isinstance(
+        wait_for_response(simulation, simulation.submit(change, old, timeout_ms=100)), ConstraintViolation
+    )
 
 
 def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulation) -> None:
     driver = simulation.cluster.drivers()[0]
     simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
-    until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.stepping) == 2)
+    until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.in_steps) == 2)
     driver.gateway._abandon(*driver.gateway.requests)
     driver.wake()
     simulation.cluster.run(SECOND)
@@ -96,9 +97,9 @@ def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simul
     driver = simulation.cluster.drivers()[0]
     with simulation.shop.small_pages():
         asked = simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
-        until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.stepping) == 2)
+        until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.in_steps) == 2)
         simulation.cluster.pause(driver.node, 5 * BRIEF.history_kept_ms * MS)
-        assert isinstance(told(simulation, asked), Reply)
+        assert isinstance(wait_for_response(simulation, asked), Reply)
 
 
 def test_a_stale_read_begins_again_if_its_snapshot_expires_between_two_rounds(simulation: Simulation) -> None:
@@ -110,7 +111,7 @@ def test_a_stale_read_begins_again_if_its_snapshot_expires_between_two_rounds(si
     for id in range(10, 40):  # a shard forgets history only while it writes
         simulation.submit([("stock", [id, 1])], 2)
         simulation.cluster.run(150 * MS)
-    assert isinstance(told(simulation, asked), Reply)
+    assert isinstance(wait_for_response(simulation, asked), Reply)
 
 
 @pytest.mark.parametrize("is_batch_waiting", [False, True])
@@ -119,7 +120,7 @@ def test_a_transaction_gets_its_next_value_although_a_schema_change_waits_for_it
 ) -> None:
     """The sequence's own transaction must not wait behind the change, nor behind a younger request's values."""
     driver = simulation.cluster.drivers()[0]
-    _, ask = begun(simulation, driver)
+    _, ask = begin_transaction(simulation, driver)
     assert isinstance(ask(RUN, 1, [("ticket", [])]), list)
     change = simulation.submit([("schema", ["TRUNCATE tickets RESTART IDENTITY"])], 2, timeout_ms=20_000)
     simulation.cluster.run(200 * MS)
@@ -128,30 +129,32 @@ def test_a_transaction_gets_its_next_value_although_a_schema_change_waits_for_it
         simulation.cluster.run(200 * MS)
     assert [result.rows for result in ask(RUN, 2, [("ticket", [])])] in ([[[3], [4]]], [[[5], [6]]])
     assert isinstance(ask(COMMIT, 3, []), Reply)
-    assert isinstance(told(simulation, change), Reply)
+    assert isinstance(wait_for_response(simulation, change), Reply)
 
 
 def test_a_request_does_not_wait_for_a_sequence_until_the_deadline_of_another(simulation: Simulation) -> None:
     cluster = simulation.cluster
-    assert isinstance(told(simulation, simulation.submit([("ticket", [])], 2)), Reply)
+    assert isinstance(wait_for_response(simulation, simulation.submit([("ticket", [])], 2)), Reply)
     codes = [ids.group_code(f"s{shard}") for shard in range(1, simulation.shards + 1)]
-    cluster.weather.cut_logs |= set(itertools.product(cluster.nodes, cluster.nodes, codes))
-    patient = simulation.submit([("ticket", [])], 2, timeout_ms=20_000)
+    cluster.network_faults.cut_logs |= set(itertools.product(cluster.nodes, cluster.nodes, codes))
+    long_timeout = simulation.submit([("ticket", [])], 2, timeout_ms=20_000)
     simulation.cluster.run(200 * MS)
-    hasty = simulation.submit([("ticket", [])], 2, timeout_ms=300)
+    short_timeout = simulation.submit([("ticket", [])], 2, timeout_ms=300)
     simulation.cluster.run(SECOND)
-    assert patient.told is None
-    assert isinstance(hasty.told, Unavailable)
-    assert "no value of tickets_id_seq" in str(hasty.told)
+    assert long_timeout.response is None
+    assert isinstance(short_timeout.response, Unavailable)
+    assert "no value of tickets_id_seq" in str(short_timeout.response)
 
 
 def test_requests_that_share_a_transaction_of_a_sequence_get_different_values(simulation: Simulation) -> None:
-    told(simulation, simulation.submit([("ticket", [])], 1))
+    wait_for_response(simulation, simulation.submit([("ticket", [])], 1))
     asked = [simulation.submit([("ticket", [])], 1) for _ in range(6)]
-    given = [id for each in asked for (id,) in told(simulation, each).results[0].rows]
+    given = [id for each in asked for (id,) in wait_for_response(simulation, each).results[0].rows]
     assert sorted(given) == list(range(3, 15))
 
 
 def test_a_node_gives_out_the_values_that_it_has_cached(simulation: Simulation) -> None:
-    drawn = [told(simulation, simulation.submit([("draw", [2])], node)).results[0].rows for node in (1, 2, 1)]
+    drawn = [
+        wait_for_response(simulation, simulation.submit([("draw", [2])], node)).results[0].rows for node in (1, 2, 1)
+    ]
     assert drawn == [[[1], [2]], [[21], [22]], [[3], [4]]]

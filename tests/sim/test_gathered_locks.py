@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.sim.operations import as_received
+from tests.sim.env.timeline import MS
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS
-from txstore.protocol.messages import ROLLBACK, RUN, Within
-from txstore.protocol.requests import Begun, Statement
+from tests.sim.workloads.operations import as_received
+from txstore.protocol.messages import ROLLBACK, RUN, TxnRequest
+from txstore.protocol.requests import OpenTxnInfo, Statement
 
 ROWS = (
     "INSERT INTO owners VALUES (1, 'a', 0), (2, 'b', 0), (3, 'c', 0)",
@@ -32,44 +32,44 @@ OWNER, ITEM = "SELECT * FROM owners WHERE id = {}".format, "SELECT * FROM stock 
 JOIN = "SELECT * FROM orders JOIN owners ON owners.id = owner WHERE orders.id = 1"
 
 
-class Feature(NamedTuple):
+class LockCase(NamedTuple):
     sql: str
     blocks: list[str]
     passes: list[str]
 
 
-def of_first_order(sql: str) -> Feature:
+def of_first_order(sql: str) -> LockCase:
     """Describes a read of the first order and its owner."""
-    return Feature(sql, [TOTAL(1), CREDIT(1)], [TOTAL(2), CREDIT(2), OWNER(1), ORDER(9, 1)])
+    return LockCase(sql, [TOTAL(1), CREDIT(1)], [TOTAL(2), CREDIT(2), OWNER(1), ORDER(9, 1)])
 
 
-def of_all_stock(sql: str) -> Feature:
-    return Feature(sql, [STOCK(9)], ["SELECT count(*) FROM stock", CREDIT(2)])
+def of_all_stock(sql: str) -> LockCase:
+    return LockCase(sql, [STOCK(9)], ["SELECT count(*) FROM stock", CREDIT(2)])
 
 
 FEATURES = {
     # An index locks the searched keys, whether or not a row has them, and then the rows that it finds.
-    "unique key": Feature(WHOSE("a"), [CREDIT(1), LEAVE(1)], [CREDIT(2), SIGN(9, "z"), WHOSE("a")]),
-    "unique key, not there": Feature(WHOSE("z"), [SIGN(9, "z")], [SIGN(9, "y"), CREDIT(1)]),
-    "index": Feature(BOUGHT(1), [ORDER(9, 1), TOTAL(1), "UPDATE orders SET owner = 1 WHERE id = 2"], [ORDER(9, 2)]),
-    "index range": Feature("SELECT * FROM orders WHERE owner > 1", [ORDER(9, 3), TOTAL(2)], [TOTAL(1)]),
-    "index for update": Feature(WHOSE("a") + " FOR UPDATE", [OWNER(1), WHOSE("a")], [OWNER(2), SIGN(9, "z")]),
-    "update by an index": Feature("UPDATE orders SET total = 1 WHERE owner = 1", [ORDER(9, 1), JOIN], [ORDER(9, 2)]),
+    "unique key": LockCase(WHOSE("a"), [CREDIT(1), LEAVE(1)], [CREDIT(2), SIGN(9, "z"), WHOSE("a")]),
+    "unique key, not there": LockCase(WHOSE("z"), [SIGN(9, "z")], [SIGN(9, "y"), CREDIT(1)]),
+    "index": LockCase(BOUGHT(1), [ORDER(9, 1), TOTAL(1), "UPDATE orders SET owner = 1 WHERE id = 2"], [ORDER(9, 2)]),
+    "index range": LockCase("SELECT * FROM orders WHERE owner > 1", [ORDER(9, 3), TOTAL(2)], [TOTAL(1)]),
+    "index for update": LockCase(WHOSE("a") + " FOR UPDATE", [OWNER(1), WHOSE("a")], [OWNER(2), SIGN(9, "z")]),
+    "update by an index": LockCase("UPDATE orders SET total = 1 WHERE owner = 1", [ORDER(9, 1), JOIN], [ORDER(9, 2)]),
     # A write locks its entries.
-    "insert": Feature(SIGN(9, "z"), [SIGN(8, "z"), WHOSE("z"), OWNER(9)], [SIGN(8, "y"), WHOSE("a")]),
-    "update of a unique key": Feature(
+    "insert": LockCase(SIGN(9, "z"), [SIGN(8, "z"), WHOSE("z"), OWNER(9)], [SIGN(8, "y"), WHOSE("a")]),
+    "update of a unique key": LockCase(
         "UPDATE owners SET mail = 'z' WHERE id = 1", [SIGN(9, "a"), SIGN(9, "z"), OWNER(1)], [SIGN(9, "y")]
     ),
-    "update of the shard key": Feature("UPDATE stock SET id = 9 WHERE id = 1", [ITEM(1), STOCK(9)], [STOCK(8)]),
-    "ON CONFLICT DO NOTHING": Feature(SIGN(9, "a") + " ON CONFLICT DO NOTHING", [LEAVE(1)], [LEAVE(3)]),
-    "ON CONFLICT DO UPDATE": Feature(
+    "update of the shard key": LockCase("UPDATE stock SET id = 9 WHERE id = 1", [ITEM(1), STOCK(9)], [STOCK(8)]),
+    "ON CONFLICT DO NOTHING": LockCase(SIGN(9, "a") + " ON CONFLICT DO NOTHING", [LEAVE(1)], [LEAVE(3)]),
+    "ON CONFLICT DO UPDATE": LockCase(
         SIGN(9, "a") + " ON CONFLICT (mail) DO UPDATE SET credit = 1", [OWNER(1), LEAVE(1)], [CREDIT(2)]
     ),
     # A child locks its parent, and a parent that goes locks the place of its children.
-    "new child": Feature(ORDER(9, 3), [LEAVE(3), "UPDATE owners SET id = 7 WHERE id = 3"], [ORDER(8, 3), LEAVE(2)]),
-    "cascade": Feature(LEAVE(1), [ORDER(9, 1), TOTAL(1), BOUGHT(1)], [ORDER(9, 2), TOTAL(2)]),
-    "deferred child": Feature("INSERT INTO notes VALUES (1, 9)", ["SELECT * FROM notes"], [ORDER(9, 1)]),
-    "sequence": Feature("INSERT INTO tickets DEFAULT VALUES", [], ["INSERT INTO tickets DEFAULT VALUES"]),
+    "new child": LockCase(ORDER(9, 3), [LEAVE(3), "UPDATE owners SET id = 7 WHERE id = 3"], [ORDER(8, 3), LEAVE(2)]),
+    "cascade": LockCase(LEAVE(1), [ORDER(9, 1), TOTAL(1), BOUGHT(1)], [ORDER(9, 2), TOTAL(2)]),
+    "deferred child": LockCase("INSERT INTO notes VALUES (1, 9)", ["SELECT * FROM notes"], [ORDER(9, 1)]),
+    "sequence": LockCase("INSERT INTO tickets DEFAULT VALUES", [], ["INSERT INTO tickets DEFAULT VALUES"]),
     # A statement over several tables locks what it reads from each.
     "JOIN": of_first_order(JOIN),
     "comma join": of_first_order("SELECT * FROM orders o, owners w WHERE w.id = o.owner AND o.id = 1"),
@@ -78,20 +78,20 @@ FEATURES = {
     "EXISTS": of_first_order("SELECT * FROM orders WHERE id = 1 AND EXISTS (SELECT FROM owners WHERE id = owner)"),
     "UNION": of_first_order("SELECT id FROM orders WHERE id = 1 UNION SELECT id FROM owners WHERE id = 1"),
     "WITH": of_first_order(f"WITH o (a, b, c, d) AS ({JOIN}) SELECT a FROM o"),
-    "join for update": Feature(JOIN + " FOR UPDATE OF owners", [OWNER(1), TOTAL(1)], [BOUGHT(1), CREDIT(2)]),
-    "view": Feature("SELECT * FROM perks WHERE id = 1", [CREDIT(1)], [CREDIT(2)]),
+    "join for update": LockCase(JOIN + " FOR UPDATE OF owners", [OWNER(1), TOTAL(1)], [BOUGHT(1), CREDIT(2)]),
+    "view": LockCase("SELECT * FROM perks WHERE id = 1", [CREDIT(1)], [CREDIT(2)]),
     "window": of_all_stock("SELECT sum(amount) OVER () FROM stock"),
     "subquery": of_all_stock("SELECT count(*) FROM (SELECT DISTINCT kind FROM stock) s"),
     "INSERT of a query": of_all_stock("INSERT INTO tickets (round) SELECT kind FROM stock"),
-    "UPDATE FROM": Feature(
+    "UPDATE FROM": LockCase(
         "UPDATE owners w SET credit = 1 FROM stock s WHERE s.id = 1 AND w.id = s.kind",
         [OWNER(1), "DELETE FROM stock WHERE id = 1"],
         [ITEM(1), CREDIT(2), STOCK(9)],
     ),
-    "DELETE USING": Feature(
+    "DELETE USING": LockCase(
         "DELETE FROM stock USING owners w WHERE mail = 'a' AND stock.id = w.id", [ITEM(1), CREDIT(1)], [ITEM(2)]
     ),
-    "MERGE": Feature(
+    "MERGE": LockCase(
         "MERGE INTO stock s USING (VALUES (1), (9)) v (id) ON s.id = v.id"
         " WHEN MATCHED THEN DELETE WHEN NOT MATCHED THEN INSERT VALUES (v.id)",
         [ITEM(1), STOCK(9)],
@@ -110,33 +110,35 @@ def simulation() -> Iterator[Simulation]:
 
 
 class Transaction:
-    """Runs one statement in an interactive transaction. `told` is empty while the statement waits."""
+    """Runs one statement in an interactive transaction. `response` is empty while the statement waits."""
 
     def __init__(self, simulation: Simulation, sql: str) -> None:
         self._cluster, self._driver = simulation.cluster, simulation.cluster.drivers()[0]
-        self.told: list[Any] = []
-        self._driver.gateway.sessions.begin(0, b"", self.told.append)
+        self.response: list[Any] = []
+        self._driver.gateway.interactive.begin(0, b"", self.response.append)
         self.wait()
-        self._begun: Begun = self.told.pop()
+        self._begun: OpenTxnInfo = self.response.pop()
         self.run(sql)
 
     def run(self, sql: str) -> None:
-        self._driver.gateway.sessions.within(Within(0, self._begun.id, RUN, 0, [Statement(sql)]), self.told.append)
+        self._driver.gateway.interactive.handle(
+            TxnRequest(0, self._begun.id, RUN, 0, [Statement(sql)]), self.response.append
+        )
 
     def wait(self) -> list[Any]:
         """Runs until the answer comes, or until the statement waits for a lock."""
         self._driver.wake()
-        while not self.told and not self._is_anybody_waiting():
+        while not self.response and not self._is_anybody_waiting():
             self._cluster.run(2 * MS)
-        return self.told
+        return self.response
 
     def _is_anybody_waiting(self) -> bool:
         shards = [group for each in self._cluster.drivers() for group in each.groups.values() if group.group[0] == "s"]
-        leaders = [getattr(group.machine, "leading", None) for group in shards]
+        leaders = [getattr(group.machine, "leadership", None) for group in shards]
         return any(each.participant.locks._waiters for each in leaders if each is not None)
 
     def roll_back(self) -> None:
-        self._driver.gateway.sessions.within(Within(0, self._begun.id, ROLLBACK), lambda answer: None)
+        self._driver.gateway.interactive.handle(TxnRequest(0, self._begun.id, ROLLBACK), lambda answer: None)
         self._driver.wake()
         self._cluster.run(20 * MS)
 
@@ -151,8 +153,8 @@ def test_others_wait_for_a_gathered_statement_or_not(simulation: Simulation, nam
         answers[sql] = list(second.wait())
         second.roll_back()
     first.roll_back()
-    assert [sql for sql, told in answers.items() if not told] == feature.blocks
-    assert not [told for told in answers.values() if told and isinstance(told[0], Exception)]
+    assert [sql for sql, response in answers.items() if not response] == feature.blocks
+    assert not [response for response in answers.values() if response and isinstance(response[0], Exception)]
 
 
 def test_of_two_workers_that_choose_the_same_free_row_one_chooses_again(simulation: Simulation) -> None:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.actors import TIMEOUT_MS, Life, Stage
+from tests.sim.actors import TIMEOUT_MS, Actor, ActorRunner
+from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS, SECOND
-from txstore.client.locks import table
+from txstore.client import lock_table
 from txstore.errors import LockLost
 from txstore.protocol.requests import Reply, Request, Statement
 
@@ -19,7 +19,7 @@ PROFILES = ("calm", "pause", "clocks", "crash", "partition")
 WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
 
 
-class Contest(Stage):
+class Contest(ActorRunner):
     """`grants` maps each token to whether its lease is shared. `writes` has each commit's timestamp and token."""
 
     def __init__(self, seed: int, profile: str) -> None:
@@ -35,33 +35,39 @@ class Contest(Stage):
             if any(token < later < ts and not (shared and self.grants[token]) for later, shared in self.grants.items())
         ]
 
-    def contend(self) -> Life:
+    def contend(self) -> Actor:
         rng = self.rng
         while True:
             yield rng.randint(0, 300 * MS)
-            wish, nonce = table.Wish("lock", rng.randbytes(8).hex(), rng.random() < 0.3, "", 0), rng.randbytes(8).hex()
-            if isinstance(granted := (yield Request(table.grant(wish, table.LAST, nonce, TTL_S), TIMEOUT_MS)), Reply):
-                self.grants[granted.commit_ts] = wish.is_shared
-                yield from self._hold(table.lease_id(wish, nonce), granted.commit_ts)
+            options, nonce = (
+                lock_table.ClaimRequest("lock", rng.randbytes(8).hex(), rng.random() < 0.3, "", 0),
+                rng.randbytes(8).hex(),
+            )
+            if isinstance(
+                granted := (yield Request(lock_table.grant(options, lock_table.NO_TICKET, nonce, TTL_S), TIMEOUT_MS)),
+                Reply,
+            ):
+                self.grants[granted.commit_ts] = options.is_shared
+                yield from self._hold(lock_table.lease_id(options, nonce), granted.commit_ts)
 
-    def _hold(self, lease: str, token: int) -> Life:
+    def _hold(self, lease: str, token: int) -> Actor:
         rng = self.rng
         for _ in range(rng.randint(1, 3)):
             yield int(rng.choice((0.1, 0.1, 0.9, 1.0, 2.5)) * TTL_S * SECOND)
             write = Statement("INSERT INTO writes VALUES ($1)", [rng.getrandbits(60)])
-            answer = yield Request([write], TIMEOUT_MS, conditions=table.conditions_of(lease))
+            answer = yield Request([write], TIMEOUT_MS, conditions=lock_table.conditions_of(lease))
             if isinstance(answer, Reply):
                 self.writes.append((answer.commit_ts, token))
             self.refused += isinstance(answer, LockLost)
             if rng.random() < 0.5:
-                yield Request(table.renew(lease, 0, TTL_S), TIMEOUT_MS)
+                yield Request(lock_table.renew(lease, 0, TTL_S), TIMEOUT_MS)
         if rng.random() < 0.7:
-            yield Request(table.release(lease, 0), TIMEOUT_MS)
+            yield Request(lock_table.release(lease, 0), TIMEOUT_MS)
 
 
 def contest(seed: int, profile: str) -> Contest:
     found = Contest(seed, profile)
-    found.play((table.CREATE, WRITES), [found.contend() for _ in range(CONTENDERS)])
+    found.run_actors((lock_table.CREATE, WRITES), [found.contend() for _ in range(CONTENDERS)])
     return found
 
 
@@ -88,12 +94,12 @@ def test_no_write_is_stale_with_any_seed(seed: int, profile: str) -> None:
 
 MUTANTS = {
     "the fence is left out": ("_FENCE", "SELECT $1::text, $2::text, $3::text, $4::bigint"),
-    "a grant ignores others": ("_AHEAD", table._AHEAD.replace("LIMIT 50", "LIMIT 0")),
+    "a grant ignores others": ("_AHEAD", lock_table._AHEAD.replace("LIMIT 50", "LIMIT 0")),
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", MUTANTS)
 def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, *MUTANTS[bug])
+    monkeypatch.setattr(lock_table, *MUTANTS[bug])
     assert any(contest(seed, "calm").stale_writes() for seed in range(10))

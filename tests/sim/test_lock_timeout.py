@@ -7,19 +7,18 @@ from contextlib import closing
 
 import pytest
 
-from tests.sim.scripting import staged, told
+from tests.sim.env.timeline import MS
+from tests.sim.scripting import SqlClient, staged, wait_for_response
 from tests.sim.simulation import Simulation
-from tests.sim.sql_client import Client
-from tests.sim.timeline import MS
-from txstore.protocol.messages import BACK_TO, COMMIT, ROLLBACK, RUN, SAVE
+from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT
 from txstore.protocol.requests import Reply, Statement
 
 LIMIT_MS = 300
 
 
 @pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
-    client = Client(Simulation(7, "calm"))
+def client() -> Iterator[SqlClient]:
+    client = SqlClient(Simulation(7, "calm"))
     with closing(client.simulation.cluster):
         for sql in ("CREATE TABLE t (id INT PRIMARY KEY, a INT)", "INSERT INTO t SELECT generate_series(1, 9), 0"):
             assert isinstance(client.ask(sql), Reply)
@@ -27,7 +26,7 @@ def client() -> Iterator[Client]:
 
 
 @pytest.fixture(autouse=True)
-def holder(client: Client) -> Iterator[None]:
+def holder(client: SqlClient) -> Iterator[None]:
     id = client.begin("UPDATE t SET a = 1 WHERE id = 1")
     yield
     assert client.call(id, ROLLBACK) == []
@@ -45,22 +44,22 @@ def holder(client: Client) -> Iterator[None]:
         "CREATE INDEX ON t (a)",
     ],
 )
-def test_a_request_gives_up_and_those_behind_it_go_on(client: Client, sql: str) -> None:
+def test_a_request_gives_up_and_those_behind_it_go_on(client: SqlClient, sql: str) -> None:
     waiting = client.send(sql, LIMIT_MS)
     client.simulation.cluster.run(LIMIT_MS * MS)
-    assert not waiting.told
+    assert not waiting.response
     behind = client.send("UPDATE t SET a = 0 WHERE id IN (2, 3, 4, 5, 6, 7, 8, 9)")
-    assert told(client.simulation, waiting).info.sqlstate == "55P03"
-    assert isinstance(told(client.simulation, behind), Reply)
+    assert wait_for_response(client.simulation, waiting).info.sqlstate == "55P03"
+    assert isinstance(wait_for_response(client.simulation, behind), Reply)
     assert not staged(client.driver)
 
 
-def test_a_transaction_keeps_its_locks_and_goes_on_from_a_savepoint(client: Client) -> None:
+def test_a_transaction_keeps_its_locks_and_goes_on_from_a_savepoint(client: SqlClient) -> None:
     id = client.begin("UPDATE t SET a = 5 WHERE id IN (2, 3, 4, 5, 6, 7, 8, 9)")
-    client.call(id, SAVE)
+    client.call(id, SAVEPOINT)
     assert client.call(id, RUN, Statement("DELETE FROM t", lock_timeout_ms=LIMIT_MS)).info.sqlstate == "55P03"
     for key in range(2, 10):
         assert client.ask(f"DELETE FROM t WHERE id = {key}", 1).info.sqlstate == "55P03"
-    client.call(id, BACK_TO)
+    client.call(id, ROLLBACK_TO)
     assert isinstance(client.call(id, COMMIT), Reply)
     assert client.ask("SELECT count(*) FROM t WHERE a = 5").results[0].rows == [[8]]

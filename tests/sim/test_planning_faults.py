@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from nodes.postgres import work
+from nodes.postgres import worker
 from nodes.sql.prepare import PlanCache
 from nodes.storage import merge
-from tests.sim.cluster import NODES
-from tests.sim.operations import Steps
+from tests.sim.env.cluster import NODES
+from tests.sim.env.timeline import SECOND
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import SECOND
+from tests.sim.workloads.operations import Steps
 from txstore.errors import DID_NOT_HAPPEN, StoreError
 from txstore.protocol.requests import Reply
 
@@ -24,7 +24,7 @@ def broken(*arguments: Any) -> Any:
     raise IndexError("a fault of ours")
 
 
-@pytest.mark.parametrize(("module", "name"), [(work, "analyse"), (merge, "merge")])
+@pytest.mark.parametrize(("module", "name"), [(worker, "analyse"), (merge, "merge")])
 @pytest.mark.parametrize("steps", [[("sum", [])], [("add", [1, 1])]], ids=["read", "write"])
 def test_an_internal_error_is_reported_and_the_node_keeps_running(
     monkeypatch: pytest.MonkeyPatch, module: Any, name: str, steps: Steps
@@ -34,10 +34,10 @@ def test_an_internal_error_is_reported_and_the_node_keeps_running(
     def ask() -> Reply | StoreError | None:
         driver = simulation.cluster.driver(NODES[0])
         assert driver is not None
-        driver.gateway.statements.plans, work.process.plans = PlanCache(), PlanCache()
+        driver.gateway.statements.plans, worker.process.plans = PlanCache(), PlanCache()
         operation = simulation.submit(steps, NODES[0], timeout_ms=4_000)
         simulation.cluster.run(SECOND)
-        return operation.told
+        return operation.response
 
     try:
         simulation.set_up()

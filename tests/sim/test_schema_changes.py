@@ -11,12 +11,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from nodes.sql.ddl import described
-from tests.sim.opened import begun
-from tests.sim.operations import Operation, Steps
-from tests.sim.scripting import staged, told, until
+from nodes.sql.ddl import introspection
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.scripting import begin_transaction, staged, until, wait_for_response
 from tests.sim.simulation import Simulation
-from tests.sim.timeline import MS, SECOND
+from tests.sim.workloads.operations import Operation, Steps
 from tests.support.tiers import long
 from txstore.errors import StoreError
 from txstore.protocol.messages import COMMIT, RUN
@@ -30,8 +29,8 @@ ROWS = ("INSERT INTO p VALUES (1), (2)", "INSERT INTO t SELECT n, n, -n FROM gen
 UNIQUE, FOREIGN_KEY, CHECK, REFUSED = "23505", "23503", "23514", "0A000"
 
 
-class Store:
-    """Runs statements in a calm simulation whose passes have small pages."""
+class SchemaTestbed:
+    """Runs statements in a calm simulation whose backfills have small pages."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.cluster = simulation, simulation.cluster
@@ -40,7 +39,7 @@ class Store:
         """Submits a request. Returns a function that waits for its reply or its error."""
         steps: Steps = [("schema", [sql]) for sql in sqls]
         operation = Operation(len(self.simulation.operations), steps, node, False, False, timeout_ms, as_of=as_of)
-        return partial(told, self.simulation, self.simulation.send(operation))
+        return partial(wait_for_response, self.simulation, self.simulation.send(operation))
 
     def ask(self, *sqls: str, as_of: str = "") -> Any:
         """Returns the rows of the last statement, or the sqlstate."""
@@ -55,18 +54,18 @@ class Store:
     def staged(self) -> list[str]:
         return staged(self.cluster.drivers()[-1])
 
-    def until_passing(self) -> None:
-        """Runs until a pass on n1 writes a page."""
+    def until_backfilling(self) -> None:
+        """Runs until a backfill on n1 writes a page."""
         attempts = self.cluster.drivers()[0].gateway.attempts
         until(self.simulation, self.staged)
-        until(self.simulation, lambda: len(attempts.stepping) == 2)
+        until(self.simulation, lambda: len(attempts.in_steps) == 2)
 
 
 @pytest.fixture
-def store() -> Iterator[Store]:
+def store() -> Iterator[SchemaTestbed]:
     simulation = Simulation(7, "calm")
     with closing(simulation.cluster), simulation.shop.small_pages():
-        store = Store(simulation)
+        store = SchemaTestbed(simulation)
         store.do(*TABLES, *ROWS)
         yield store
 
@@ -74,11 +73,13 @@ def store() -> Iterator[Store]:
 # -- what early builds of 0.3.0 have stored; the patches bring their faults back
 
 
-def test_a_truncated_box_is_reported_with_a_remedy_that_works(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    column = described._column
+def test_a_truncated_box_is_reported_with_a_remedy_that_works(
+    store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    column = introspection._column
     store.do("CREATE INDEX ON p (id)")
     with monkeypatch.context() as patch:
-        patch.setattr(described, "_column", lambda new, *more: column(replace(new, before="(1"), *more))
+        patch.setattr(introspection, "_column", lambda new, *more: column(replace(new, before="(1"), *more))
         store.do("ALTER TABLE p ADD c box NOT NULL DEFAULT '(1,1),(0,0)'")
     store.do("INSERT INTO p VALUES (0, '(2,2),(0,0)')")
     for sql in ("DELETE FROM p", "ALTER TABLE p ADD CHECK (id < 9)"):
@@ -89,7 +90,9 @@ def test_a_truncated_box_is_reported_with_a_remedy_that_works(store: Store, monk
     assert store.ask("SELECT area(c) FROM p ORDER BY id") == [[4], [1], [1]]
 
 
-def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(
+    store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("nodes.sql.ddl.passes.may_exceed_page", lambda _: False)
         store.do("ALTER TABLE p " + ", ".join(f"ADD c{n} name DEFAULT ''" for n in range(130)))
@@ -101,11 +104,11 @@ def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(store: Store, mo
 
 
 def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key = described._key
+    key = introspection._key
     with monkeypatch.context() as patch:
-        patch.setattr(described, "_key", lambda *given: replace(key(*given), type="INT"))
+        patch.setattr(introspection, "_key", lambda *given: replace(key(*given), type="INT"))
         create = "CREATE TABLE h (id int PRIMARY KEY, mail text)", "CREATE INDEX i ON h USING hash (lower(mail))"
         assert store.ask(*create) == []
     for id, change in enumerate(["SELECT", "ALTER INDEX i RENAME TO j", "ALTER TABLE h ALTER id TYPE bigint"], 1):
@@ -127,7 +130,7 @@ def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
     ],
 )
 def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_other_pages(
-    store: Store, change: str
+    store: SchemaTestbed, change: str
 ) -> None:
     store.do("UPDATE t SET a = 1 WHERE id = 20")
     assert store.ask(change) == UNIQUE
@@ -144,21 +147,21 @@ def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_oth
          "ALTER TABLE c ADD FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE", "ALTER TABLE p ADD PRIMARY KEY (id)"],
     ],
 )  # fmt: skip
-def test_a_foreign_key_follows_its_columns_into_a_new_table(store: Store, changes: list[str]) -> None:
+def test_a_foreign_key_follows_its_columns_into_a_new_table(store: SchemaTestbed, changes: list[str]) -> None:
     store.do("CREATE TABLE c (id INT DEFAULT 5, p INT CONSTRAINT k REFERENCES p ON DELETE CASCADE, x INT)")
     store.do("INSERT INTO c VALUES (1, 1, 2)", *changes)
     assert store.ask("INSERT INTO c (p, x) VALUES (99, 1)") == FOREIGN_KEY
     assert store.ask("DELETE FROM p WHERE id = 1", "SELECT * FROM c") == []
 
 
-def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(store: Store) -> None:
+def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(store: SchemaTestbed) -> None:
     store.do("CREATE TABLE c (id INT PRIMARY KEY, u INT UNIQUE, p INT REFERENCES p)", "INSERT INTO c VALUES (1, 1, 1)")
     assert store.ask("ALTER TABLE c DROP p, ADD p INT DEFAULT 99 REFERENCES p") == FOREIGN_KEY
     store.do("ALTER TABLE c DROP u, ADD u INT DEFAULT 7 UNIQUE")
     assert store.ask("SELECT id FROM c WHERE u = 7") == [[1]]
 
 
-def test_an_index_that_becomes_deferrable_gets_new_entries(store: Store) -> None:
+def test_an_index_that_becomes_deferrable_gets_new_entries(store: SchemaTestbed) -> None:
     store.do("CREATE UNIQUE INDEX i ON t (a)", "ALTER TABLE t ADD UNIQUE USING INDEX i DEFERRABLE")
     store.do("DELETE FROM t WHERE id = 1", "INSERT INTO t VALUES (21, 1)")
 
@@ -172,11 +175,11 @@ def test_an_index_that_becomes_deferrable_gets_new_entries(store: Store) -> None
         long("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id) INCLUDE (note)"),
     ],
 )
-def test_an_index_refuses_overlong_values_while_it_is_being_built(store: Store, index: str) -> None:
-    """An older transaction holds up the pass, so that all writes come before its end."""
+def test_an_index_refuses_overlong_values_while_it_is_being_built(store: SchemaTestbed, index: str) -> None:
+    """An older transaction holds up the backfill, so that all writes come before its end."""
     value = random.Random(1).randbytes(1_500).hex()
     store.do("CREATE DOMAIN label AS text", "ALTER TABLE t ADD note text")
-    _, ask = begun(store.simulation, store.cluster.drivers()[1])
+    _, ask = begin_transaction(store.simulation, store.cluster.drivers()[1])
     built = store.begin(index)
     until(store.simulation, store.staged)
     assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
@@ -188,7 +191,7 @@ def test_an_index_refuses_overlong_values_while_it_is_being_built(store: Store, 
     assert not store.staged()
 
 
-def test_a_pass_checks_the_values_that_the_rows_will_have(store: Store) -> None:
+def test_a_backfill_checks_the_values_that_the_rows_will_have(store: SchemaTestbed) -> None:
     add, drop = "ALTER TABLE t ADD c INT DEFAULT {} REFERENCES p".format, "ALTER TABLE t ALTER c DROP DEFAULT"
     assert store.ask(add(99), drop) == FOREIGN_KEY
     assert store.ask(add(1), drop, "ALTER TABLE t ADD s SERIAL") == REFUSED
@@ -200,7 +203,7 @@ def test_a_pass_checks_the_values_that_the_rows_will_have(store: Store) -> None:
     assert store.ask("ALTER TABLE g ALTER p SET EXPRESSION AS (id)") == REFUSED
 
 
-def test_not_valid_is_refused_if_it_would_have_to_spare_a_row(store: Store) -> None:
+def test_not_valid_is_refused_if_it_would_have_to_spare_a_row(store: SchemaTestbed) -> None:
     store.do("UPDATE t SET b = NULL WHERE id = 9")
     assert store.ask("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == REFUSED
     assert store.ask("ALTER TABLE t ADD CHECK (a < 20)") == CHECK
@@ -209,7 +212,7 @@ def test_not_valid_is_refused_if_it_would_have_to_spare_a_row(store: Store) -> N
     store.do("ALTER TABLE t ADD CHECK (a <= 20) NOT VALID")
 
 
-def test_a_pass_gives_out_no_value_that_a_sequence_gives_again(store: Store) -> None:
+def test_a_backfill_gives_out_no_value_that_a_sequence_gives_again(store: SchemaTestbed) -> None:
     store.do("CREATE SEQUENCE s")
     assert store.ask("ALTER TABLE t ADD n INT DEFAULT nextval('s')") == REFUSED
     assert store.ask("ALTER TABLE t ALTER a TYPE BIGINT USING nextval('s')") == REFUSED
@@ -218,11 +221,11 @@ def test_a_pass_gives_out_no_value_that_a_sequence_gives_again(store: Store) -> 
 
 
 @pytest.mark.parametrize("option", ["CACHE 9223372036854775807", "INCREMENT 4000000000000000000"])
-def test_a_sequence_whose_steps_would_overflow_is_refused(store: Store, option: str) -> None:
+def test_a_sequence_whose_steps_would_overflow_is_refused(store: SchemaTestbed, option: str) -> None:
     assert store.ask(f"CREATE SEQUENCE s {option}") == REFUSED
 
 
-def test_a_read_of_the_past_finds_a_dropped_table_whose_name_an_older_table_has_taken(store: Store) -> None:
+def test_a_historical_read_finds_a_dropped_table_whose_name_an_older_table_has_taken(store: SchemaTestbed) -> None:
     before = str(store.begin("SELECT * FROM p")().ts)
     assert store.ask("DROP TABLE p", "ALTER TABLE t RENAME TO p") == []
     assert store.ask("SELECT count(*) FROM p", as_of=before) == [[2]]
@@ -238,15 +241,15 @@ def test_a_read_of_the_past_finds_a_dropped_table_whose_name_an_older_table_has_
         ("ALTER b SET NOT NULL", "SELECT t.id FROM t, p WHERE p.id = 1 ORDER BY b DESC LIMIT 1", [[0]]),
     ],
 )
-def test_a_read_of_the_past_sees_rows_that_a_later_constraint_forbids(
-    store: Store, change: str, query: str, rows: list[Any]
+def test_a_historical_read_sees_rows_that_a_later_constraint_forbids(
+    store: SchemaTestbed, change: str, query: str, rows: list[Any]
 ) -> None:
     before = str(store.begin("INSERT INTO t VALUES (0, 1, NULL)")().commit_ts)
     store.do("DELETE FROM t WHERE id = 0", f"ALTER TABLE t {change}")
     assert store.ask(query, as_of=before) == rows
 
 
-def test_every_snapshot_keeps_its_schema_after_a_restart(store: Store) -> None:
+def test_every_snapshot_keeps_its_schema_after_a_restart(store: SchemaTestbed) -> None:
     changes = ("RENAME a TO c", "DROP b, ADD a INT DEFAULT 7", "ALTER c TYPE TEXT", "RENAME TO u")
     query, replies = "SELECT * FROM t WHERE id = 1", []
     for change in changes:
@@ -260,7 +263,7 @@ def test_every_snapshot_keeps_its_schema_after_a_restart(store: Store) -> None:
         assert store.ask("SELECT * FROM u", as_of=str(reply.ts)) == "42P01"
 
 
-def test_a_snapshot_reads_a_sequence_that_was_changed_later(store: Store) -> None:
+def test_a_snapshot_reads_a_sequence_that_was_changed_later(store: SchemaTestbed) -> None:
     store.do("CREATE SEQUENCE s", "SELECT setval('s', 5)")
     before = str(store.begin("TABLE p")().ts)
     for change in ("ALTER SEQUENCE s INCREMENT 3", "ALTER SEQUENCE s RESTART", "DROP SEQUENCE s"):
@@ -268,17 +271,17 @@ def test_a_snapshot_reads_a_sequence_that_was_changed_later(store: Store) -> Non
         assert store.ask("SELECT last_value, is_called FROM s", as_of=before) == [[5, True]]
 
 
-def test_a_read_of_the_past_does_not_need_the_index_of_a_dropped_column(store: Store) -> None:
+def test_a_historical_read_does_not_need_the_index_of_a_dropped_column(store: SchemaTestbed) -> None:
     before = str(store.begin("CREATE INDEX ON t (b)")().commit_ts)
     store.do("ALTER TABLE t DROP b", "DROP TABLE p")
     assert store.ask("SELECT count(*) FROM t JOIN p USING (id)", as_of=before) == [[2]]
 
 
-def test_no_column_has_the_type_of_a_table_whose_columns_could_change(store: Store) -> None:
+def test_no_column_has_the_type_of_a_table_whose_columns_could_change(store: SchemaTestbed) -> None:
     assert [store.ask(sql) for sql in ("CREATE TABLE c (v t[])", "CREATE TYPE c AS (v t)")] == [REFUSED, REFUSED]
 
 
-def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: Store) -> None:
+def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: SchemaTestbed) -> None:
     store.do("CREATE TABLE c (p SERIAL REFERENCES t ON DELETE SET DEFAULT)", "INSERT INTO c VALUES (9)")
     store.do("DELETE FROM t WHERE id = 9")
     assert store.ask("SELECT p, nextval('c_p_seq') FROM c") == [[1, 2]]
@@ -290,7 +293,7 @@ def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: S
 @pytest.mark.parametrize("delay_ms", [0, 60])
 @pytest.mark.parametrize("other", ["ALTER TABLE t ADD c INT", "ALTER TABLE t ALTER b TYPE TEXT"])
 def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
-    store: Store, other: str, delay_ms: int
+    store: SchemaTestbed, other: str, delay_ms: int
 ) -> None:
     begun_at, first = store.cluster.timeline.now, store.begin("ALTER TABLE t ALTER a TYPE TEXT")
     store.cluster.run(delay_ms * MS)
@@ -300,11 +303,11 @@ def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
     assert all(isinstance(each, Reply) or each.info.retryable for each in answers)
 
 
-def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(store: Store) -> None:
+def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(store: SchemaTestbed) -> None:
     """An older transaction holds back the change's last step on one shard, while another request takes the name."""
-    _, ask = begun(store.simulation, store.cluster.drivers()[1])
+    _, ask = begin_transaction(store.simulation, store.cluster.drivers()[1])
     change = store.begin("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
-    store.until_passing()
+    store.until_backfilling()
     assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
     store.do("CREATE SEQUENCE i")
     assert [type(each) for each in (ask(COMMIT, 2, []), change())] == [Reply, Reply]
@@ -312,17 +315,17 @@ def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(
     assert store.staged() == []
 
 
-def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: Store) -> None:
+def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: SchemaTestbed) -> None:
     change = store.begin("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
-    store.until_passing()
+    store.until_backfilling()
     assert store.ask("ALTER INDEX t_pkey RENAME TO t_expr_idx") == []
     assert isinstance(change(), Reply)
     store.do(*(f"INSERT INTO t VALUES ({20 + n}, {-n}, {n})" for n in range(1, 9)))
 
 
-def test_a_unique_index_whose_gateway_has_died_stops_refusing_rows(store: Store) -> None:
+def test_a_unique_index_whose_gateway_has_died_stops_refusing_rows(store: SchemaTestbed) -> None:
     store.begin("CREATE UNIQUE INDEX ON t (a)", timeout_ms=1_000)
-    store.until_passing()
+    store.until_backfilling()
     store.cluster.crash(1)
     until(store.simulation, lambda: not store.staged())
     assert isinstance(store.begin("UPDATE t SET a = 1", node=2)(), Reply)

@@ -7,12 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from nodes.gateway.schema_changes import SchemaChanger
-from nodes.gateway.tasks import Future
-from tests.sim.scripting import told, until
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.schema_changes import SchemaChanger
+from tests.sim.env.timeline import MS
+from tests.sim.scripting import SqlClient, until, wait_for_response
 from tests.sim.simulation import Simulation
-from tests.sim.sql_client import Client
-from tests.sim.timeline import MS
 from txstore.protocol.messages import ROLLBACK
 from txstore.protocol.requests import Reply
 
@@ -20,14 +19,14 @@ LIMIT_MS = 300
 
 
 @pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
-    client = Client(Simulation(7, "calm"))
+def client() -> Iterator[SqlClient]:
+    client = SqlClient(Simulation(7, "calm"))
     with closing(client.simulation.cluster):
         yield client
 
 
 def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
-    client: Client, monkeypatch: pytest.MonkeyPatch
+    client: SqlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read, pause = SchemaChanger._read_last_values, Future[None]()
 
@@ -41,16 +40,16 @@ def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
     until(client.simulation, lambda: pause.waiter)
     client.ask("SELECT nextval('s') FROM generate_series(1, 9)")
     pause.resolve()
-    assert told(client.simulation, change).info.sqlstate == "22023"
+    assert wait_for_response(client.simulation, change).info.sqlstate == "22023"
     assert client.ask("SELECT nextval('s')").results[0].rows == [[10]]
 
 
-def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: Client) -> None:
+def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: SqlClient) -> None:
     client.ask("CREATE TABLE t (id SERIAL PRIMARY KEY)")
     holder = client.begin("SELECT * FROM t")
     change = client.send("TRUNCATE t RESTART IDENTITY")
     client.simulation.cluster.run(LIMIT_MS * MS)
-    patient = client.send("SELECT nextval('t_id_seq')")
+    long_timeout = client.send("SELECT nextval('t_id_seq')")
     for sql in (
         "SELECT nextval('t_id_seq')",
         "SELECT setval('t_id_seq', 5)",
@@ -59,5 +58,5 @@ def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: Client) ->
     ):
         assert client.ask(sql, LIMIT_MS).info.sqlstate == "55P03", sql
     client.call(holder, ROLLBACK)
-    assert isinstance(told(client.simulation, change), Reply)
-    assert told(client.simulation, patient).results[0].rows == [[1]]
+    assert isinstance(wait_for_response(client.simulation, change), Reply)
+    assert wait_for_response(client.simulation, long_timeout).results[0].rows == [[1]]

@@ -39,18 +39,18 @@ def test_leaving_events_out_does_not_change_the_others() -> None:
     assert planned(part) == [each for each in planned(whole) if each[0] not in left_out]
 
 
-def _pretended(seed: int, asked: str, without: frozenset[Number]) -> Report:
+def _fake_run(seed: int, requested_profile: str, without: frozenset[Number]) -> Report:
     """Fakes a run of thirty events with two parts each. It breaks agreement if 5, 21 and 8.2 are present."""
     numbers = [number for event in range(1, 31) for number in ((event,), (event, 1), (event, 2))]
     left = [number for number in numbers if number not in without and number[:1] not in without]
     fails = {(5,), (21,), (8, 2)} <= set(left)
-    report = Report(seed, asked, "calm", without, invariant="1 agreement" if fails else "8 progress")
+    report = Report(seed, requested_profile, "calm", without, invariant="1 agreement" if fails else "8 progress")
     report.events = [Event(number, number[0], "") for number in left]
     return report
 
 
 def test_shrinking_keeps_exactly_the_events_that_matter() -> None:
-    shrinker = Shrinker(_pretended(1, "", frozenset()), 60, _pretended)
+    shrinker = Shrinker(_fake_run(1, "", frozenset()), 60, _fake_run)
     left = [event.number for event in shrinker.shrink().events]
     assert left == [(5,), (8,), (8, 2), (21,)]
     assert shrinker.runs < 60
@@ -58,7 +58,7 @@ def test_shrinking_keeps_exactly_the_events_that_matter() -> None:
 
 
 def test_without_a_budget_nothing_is_tried() -> None:
-    shrinker = Shrinker(_pretended(1, "", frozenset()), 0, _pretended)
+    shrinker = Shrinker(_fake_run(1, "", frozenset()), 0, _fake_run)
     assert (len(shrinker.shrink().events), shrinker.runs) == (90, 0)
 
 
@@ -72,11 +72,11 @@ def test_a_mutants_failure_is_shrunk_and_the_printed_command_shows_it_again(tmp_
     finding = search(BUG)
     assert finding is not None
     seed, invariant, _ = finding
-    told = run("-m", "tests.sim", "--seed", str(seed), "--shrink", str(RUNS))
-    assert f"FAILED {invariant}" in told
-    before, after = map(int, re.findall(r"shrunk: (\d+) events to (\d+) ", told)[0])
+    output = run("-m", "tests.sim", "--seed", str(seed), "--shrink", str(RUNS))
+    assert f"FAILED {invariant}" in output
+    before, after = map(int, re.findall(r"shrunk: (\d+) events to (\d+) ", output)[0])
     assert after < before
-    (command,) = re.findall(r"replay: python (.*--without .*)", told)
+    (command,) = re.findall(r"replay: python (.*--without .*)", output)
     assert f": {invariant}: " in run(*command.split()).splitlines()[-1]
-    for chart in (told, run("-m", "tests.sim", "--seed", str(seed), "--shrink", "0")):
+    for chart in (output, run("-m", "tests.sim", "--seed", str(seed), "--shrink", "0")):
         assert re.search("├[─┼]+>│|│<[─┼]+┤", chart), "the chart shows no delivered message"

@@ -7,17 +7,25 @@ import random
 import subprocess
 import sys
 
+import msgspec
 import pytest
 
-from tests.sim import spills
 from tests.sim.failure import explain
-from tests.sim.faults import PROFILES
+from tests.sim.faults import CONSENSUS_MESSAGES, MESSAGES, PROFILES, FaultInjector
 from tests.sim.shop.traffic import BUSY
 from tests.sim.simulation import simulate
+from tests.sim.workloads import spills
 
 SEEDS = 200
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
 KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY}
+
+
+def test_faults_name_only_messages_and_methods_that_exist() -> None:
+    """A fault that targets a renamed message would silently do nothing."""
+    structs = {each.__name__ for each in msgspec.Struct.__subclasses__() if each.__module__.startswith("nodes.core")}
+    assert {*MESSAGES, *CONSENSUS_MESSAGES} <= structs
+    assert {name for weights in PROFILES.values() for name in weights} <= vars(FaultInjector).keys()
 
 
 @pytest.mark.long
@@ -57,7 +65,7 @@ def test_any_seed_gives_a_sound_history(seed: int, kind: str, count: int) -> Non
 @pytest.mark.parametrize("count", [1, pytest.param(len(RUNS), marks=pytest.mark.long)])
 def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs(count: int) -> None:
     """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently, and that
-    leave other things in the mirror."""
+    leave other things in the embedded PostgreSQL."""
     runs = RUNS[:count]
     traces = set()
     for hash_seed, order in (("1", runs), ("2", runs[::-1])):

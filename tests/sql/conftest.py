@@ -9,46 +9,46 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.sql import one_table
-from tests.sql.both import PATHS, Both, Store, both
+from tests.sql.differential import PATHS, DatabasePair, StoreClient, database_pair
 from tests.support.samples import ACCOUNTS
 from tests.support.tiers import long
 
 
 @pytest.fixture(scope="package")
-def nodes() -> Iterator[Callable[[str], Both]]:
+def nodes() -> Iterator[Callable[[str], DatabasePair]]:
     """Yields a function that returns the node for one of PATHS, and starts it at the first call."""
     with contextlib.ExitStack() as stack:
-        yield functools.cache(lambda path: stack.enter_context(both(PATHS[path])))
+        yield functools.cache(lambda path: stack.enter_context(database_pair(PATHS[path])))
 
 
-@pytest.fixture(params=["event loop", long("helpers")])
-def shared(nodes: Callable[[str], Both], request: pytest.FixtureRequest) -> Both:
+@pytest.fixture(params=["event loop", long("workers")])
+def shared(nodes: Callable[[str], DatabasePair], request: pytest.FixtureRequest) -> DatabasePair:
     return nodes(request.param)
 
 
 @pytest.fixture
-def sides(shared: Both) -> Both:
+def databases(shared: DatabasePair) -> DatabasePair:
     """Has no tables."""
     shared.clear()
     return shared
 
 
 @pytest.fixture
-def with_table(sides: Both) -> Both:
+def with_table(databases: DatabasePair) -> DatabasePair:
     """Has the table of one_table.py."""
-    one_table.create(sides)
-    return sides
+    one_table.create(databases)
+    return databases
 
 
 @pytest.fixture
-def store(shared: Both) -> Store:
+def store(shared: DatabasePair) -> StoreClient:
     """Has no tables."""
     shared.ours.clear()
     return shared.ours
 
 
 @pytest.fixture
-def bank(store: Store) -> Store:
+def bank(store: StoreClient) -> StoreClient:
     """Has the accounts 1 to 9, with a balance of 100 each."""
     store.execute(ACCOUNTS)
     store.execute("INSERT INTO accounts (id, owner) SELECT id, 'owner ' || id FROM generate_series(1, 9) AS id")

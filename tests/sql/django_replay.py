@@ -17,23 +17,23 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from tests.sql.both import REFUSED, Answer, Both, both, difference
+from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, database_pair, difference
 
-LEAST_EQUAL = 0.99
+MIN_EQUAL = 0.99
 EQUAL, UNEXPLAINED = "equal", "unexplained"
 DDL = "DDL is refused in an interactive transaction, and is equal as a request of its own"
 TIES = "the statement leaves open which of several rows comes first, and the store's choice is a valid one"
 OWN_TABLE = "PostgreSQL's catalog also lists the store's own table txstore_tables"
-CHANCE = "the values come from the clock or from a random number"
+NONDETERMINISTIC = "the values come from the clock or from a random number"
 
 _LIMIT = re.compile(r"(.*?)(?: LIMIT \d+)?(?: OFFSET (\d+))?(?: FOR (?:NO KEY )?UPDATE.*)?", re.S)
-_CHANCE = re.compile(r"\b(random\(|gen_random_uuid\(|now\(|statement_timestamp\(|current_timestamp)", re.I)
+_NONDETERMINISTIC = re.compile(r"\b(random\(|gen_random_uuid\(|now\(|statement_timestamp\(|current_timestamp)", re.I)
 
 
 class Replay:
-    def __init__(self, sides: Both) -> None:
+    def __init__(self, databases: DatabasePair) -> None:
         self.counts = Counter[str]()
-        self._sides = sides
+        self._databases = databases
         self._class = self._test = ""
 
     def run(self, records: Iterable[list[Any]]) -> None:
@@ -47,23 +47,23 @@ class Replay:
     def _enter(self, context: str) -> None:
         kind, _, name = context.partition(":")
         if (wanted := {"C": name, "T": name.rpartition(".")[0]}.get(kind, "")) != self._class:
-            self._sides.run("ROLLBACK")
+            self._databases.run("ROLLBACK")
             self._class, self._test = wanted, ""
             self._begin()
         if kind == "T" and name != self._test:
             self._test = name
-            self._sides.run("SAVEPOINT test")
+            self._databases.run("SAVEPOINT test")
 
     def _begin(self) -> None:
         for sql, is_needed in (("BEGIN", self._class), ("SAVEPOINT test", self._test)):
             if is_needed:
-                self._sides.run(sql)
+                self._databases.run(sql)
 
     def _end_test(self) -> None:
         """Django checks the deferred constraints at the end of each test."""
         if self._test:
             self._compare("SET CONSTRAINTS ALL IMMEDIATE", self._test)
-            self._sides.run("ROLLBACK TO test")
+            self._databases.run("ROLLBACK TO test")
             self._test = ""
 
     def _statement(self, sql: str, context: str) -> None:
@@ -79,24 +79,24 @@ class Replay:
 
     def _verdict(self, sql: str, context: str) -> str:
         if self._class:
-            self._sides.run("SAVEPOINT statement")
-        theirs, ours = self._sides.ask(sql)
+            self._databases.run("SAVEPOINT statement")
+        theirs, ours = self._databases.ask(sql)
         if self._class and (theirs.error or ours.error):
-            self._sides.run("ROLLBACK TO statement")
+            self._databases.run("ROLLBACK TO statement")
         equal = EQUAL
         if ours.error == REFUSED and "within an interactive transaction" in ours.message:
-            self._sides.ask("COMMIT")
-            equal, (theirs, ours) = DDL, self._sides.ask(sql)
+            self._databases.ask("COMMIT")
+            equal, (theirs, ours) = DDL, self._databases.ask(sql)
             self._begin()
-        if not (told := difference(theirs, ours, _is_ordered(sql))):
+        if not (diff := difference(theirs, ours, _is_ordered(sql))):
             return equal
         verdict = self._reason(sql, theirs, ours)
         print(
-            f"{context}: {verdict}: {' '.join(sql.split())[:2000]}{told if verdict == UNEXPLAINED else ''}", flush=True
+            f"{context}: {verdict}: {' '.join(sql.split())[:2000]}{diff if verdict == UNEXPLAINED else ''}", flush=True
         )
         return verdict
 
-    def _reason(self, sql: str, theirs: Answer, ours: Answer) -> str:
+    def _reason(self, sql: str, theirs: QueryOutcome, ours: QueryOutcome) -> str:
         others = [row for row in ours.rows if "txstore_tables" not in repr(row)]
         if len(others) < len(ours.rows) and not difference(
             theirs, ours._replace(rows=others, row_count=len(others)), _is_ordered(sql)
@@ -104,19 +104,19 @@ class Replay:
             return OWN_TABLE
         if theirs.error or ours.error or (theirs.columns, theirs.row_count) != (ours.columns, ours.row_count):
             return UNEXPLAINED
-        if _CHANCE.search(sql):
-            return CHANCE
+        if _NONDETERMINISTIC.search(sql):
+            return NONDETERMINISTIC
         return TIES if sql.lstrip("( ").startswith("SELECT") and self._is_valid_order(sql, ours) else UNEXPLAINED
 
-    def _is_valid_order(self, sql: str, ours: Answer) -> bool:
+    def _is_valid_order(self, sql: str, ours: QueryOutcome) -> bool:
         """The store's first rows must always be among PostgreSQL's first ones and those that tie with them."""
         whole, offset = _LIMIT.fullmatch(sql).groups("0")
         count = 0
         while count < len(ours.rows):
             first = f" FETCH FIRST {int(offset) + count + 1} ROWS WITH TIES" if _is_ordered(sql) else ""
-            allowed = self._sides.theirs.ask(whole + first)
+            allowed = self._databases.theirs.ask(whole + first)
             if allowed.error and self._class:
-                self._sides.run("ROLLBACK TO statement")
+                self._databases.run("ROLLBACK TO statement")
             count = max(count + 1, len(allowed.rows) - int(offset))
             if Counter(map(repr, ours.rows[:count])) - Counter(map(repr, allowed.rows)):
                 return False
@@ -133,13 +133,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("path", type=Path, help="a file *.jsonl or *.jsonl.xz")
     path = parser.parse_args().path
-    with both() as sides, (lzma.open if path.suffix == ".xz" else open)(path, "rt", encoding="utf-8") as lines:
-        replay = Replay(sides)
+    with (
+        database_pair() as databases,
+        (lzma.open if path.suffix == ".xz" else open)(path, "rt", encoding="utf-8") as lines,
+    ):
+        replay = Replay(databases)
         replay.run(map(json.loads, lines))
     counts = replay.counts
     for verdict, count in counts.most_common():
         print(f"{count:6} {count / counts.total():7.2%}  {verdict}")
-    return int(counts[EQUAL] < LEAST_EQUAL * counts.total() or counts[UNEXPLAINED] > 0)
+    return int(counts[EQUAL] < MIN_EQUAL * counts.total() or counts[UNEXPLAINED] > 0)
 
 
 if __name__ == "__main__":

@@ -214,10 +214,10 @@ class Generator:
 
     def _test(self, depth: int) -> str:
         if self.rng.random() < 0.5:
-            word = self.rng.choice(["IS NULL", "IS NOT NULL", "ISNULL", "NOTNULL"])
-            return f"{self.expression(self._any(), depth)} {word}"
-        word = self.rng.choice(["IS TRUE", "IS NOT TRUE", "IS FALSE", "IS NOT FALSE"])
-        return f"{self.expression('BOOLEAN', depth)} {word}"
+            keyword = self.rng.choice(["IS NULL", "IS NOT NULL", "ISNULL", "NOTNULL"])
+            return f"{self.expression(self._any(), depth)} {keyword}"
+        keyword = self.rng.choice(["IS TRUE", "IS NOT TRUE", "IS FALSE", "IS NOT FALSE"])
+        return f"{self.expression('BOOLEAN', depth)} {keyword}"
 
     def _range(self, depth: int) -> str:
         no = self.rng.choice(["", "NOT "])
@@ -262,10 +262,10 @@ class Generator:
         if distinct:
             return self.rng.choice(["", " ORDER BY 1"])
         nulls = self.rng.choice(["", "", " NULLS FIRST", " NULLS LAST"])
-        way = self.rng.choice(["", " ASC", " DESC"])
+        direction = self.rng.choice(["", " ASC", " DESC"])
         key = self.rng.choice(["1", "a", "b", "s", "f", self.expression(self._any(), 1)])
         limit = self.rng.choice(["", "", " LIMIT 3", " LIMIT 2 OFFSET 1", " OFFSET 2", " LIMIT ALL", " LIMIT 0"])
-        return f" ORDER BY {key}{way}{nulls}, id{limit}"
+        return f" ORDER BY {key}{direction}{nulls}, id{limit}"
 
     def _aggregate(self, depth: int = 1) -> str:
         return self.rng.choice(

@@ -15,9 +15,9 @@ from decimal import Decimal, InvalidOperation
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.sql.both import Answer, Both, both, difference
+from tests.sql.differential import DatabasePair, QueryOutcome, database_pair, difference
 
-LEAST_ANSWERED = 0.995
+MIN_ANSWERED = 0.995
 RIGHT, AS_POSTGRES, UNANSWERED, WRONG = "as in the file", "as PostgreSQL, not as in the file", "unanswered", "wrong"
 
 
@@ -36,8 +36,8 @@ def records(text: str) -> Iterator[Record]:
         lines = [each for each in block.strip("\n").split("\n") if each and not each.startswith("#")]
         is_skipped = False
         while lines and lines[0].startswith(("skipif", "onlyif")):
-            word, engine = lines.pop(0).split()[:2]
-            is_skipped |= (word == "skipif") == (engine == "postgresql")
+            keyword, engine = lines.pop(0).split()[:2]
+            is_skipped |= (keyword == "skipif") == (engine == "postgresql")
         if lines == ["halt"] and not is_skipped:
             return
         if lines and lines[0].startswith(("statement", "query")) and not is_skipped:
@@ -57,14 +57,14 @@ def _printed(value: Any, letter: str) -> str:
         return "0" if letter == "I" else "0.000"
 
 
-def _values(record: Record, answer: Answer) -> list[str]:
+def _values(record: Record, answer: QueryOutcome) -> list[str]:
     letters, sort = record.head[1], [*record.head, ""][2]
     rows = [[_printed(value, letter) for value, letter in zip(row, letters, strict=False)] for row in answer.rows]
     values = [value for row in (sorted(rows) if sort == "rowsort" else rows) for value in row]
     return sorted(values) if sort == "valuesort" else values
 
 
-def is_as_recorded(record: Record, answer: Answer) -> bool:
+def is_as_recorded(record: Record, answer: QueryOutcome) -> bool:
     if record.head[0] == "statement" or answer.error:
         return bool(answer.error) == (record.head[:2] == ["statement", "error"])
     values = _values(record, answer)
@@ -72,7 +72,7 @@ def is_as_recorded(record: Record, answer: Answer) -> bool:
     return record.result in (values, [f"{len(values)} values hashing to {digest}"])
 
 
-def verdict(record: Record, theirs: Answer, ours: Answer) -> str:
+def verdict(record: Record, theirs: QueryOutcome, ours: QueryOutcome) -> str:
     if is_as_recorded(record, theirs):
         is_same_form = (theirs.error, theirs.columns, theirs.row_count) == (ours.error, ours.columns, ours.row_count)
         if is_same_form and is_as_recorded(record, ours):
@@ -84,11 +84,11 @@ def verdict(record: Record, theirs: Answer, ours: Answer) -> str:
     return UNANSWERED if ours.error else WRONG
 
 
-def run(sides: Both, path: Path) -> Counter[str]:
-    sides.clear()
+def run(databases: DatabasePair, path: Path) -> Counter[str]:
+    databases.clear()
     counts = Counter[str]()
     for record in records(path.read_text(encoding="utf-8")):
-        theirs, ours = sides.ask(record.sql)
+        theirs, ours = databases.ask(record.sql)
         counts[found := verdict(record, theirs, ours)] += 1
         if found in (UNANSWERED, WRONG):
             print(f"{path.name}:{record.line}: {found}: {record.sql}{difference(theirs, ours, True)}", flush=True)
@@ -100,13 +100,13 @@ def main() -> int:
     parser.add_argument("paths", type=Path, nargs="+", help="files, or folders with *.test")
     paths = [each for path in parser.parse_args().paths for each in sorted(path.rglob("*.test")) or [path]]
     total = Counter[str]()
-    with both() as sides:
+    with database_pair() as databases:
         for path in paths:
-            total += (counts := run(sides, path))
+            total += (counts := run(databases, path))
             print(f"{path.name}: {dict(counts)}", flush=True)
     answered = 1 - total[UNANSWERED] / total.total()
     print(f"{total.total()} records, {answered:.3%} answered: {dict(total)}")
-    return int(answered < LEAST_ANSWERED or total[WRONG] > 0)
+    return int(answered < MIN_ANSWERED or total[WRONG] > 0)
 
 
 if __name__ == "__main__":

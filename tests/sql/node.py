@@ -9,7 +9,7 @@ from nodes import compiled
 
 
 def main() -> int:
-    compiled.leave_aside()
+    compiled.use_sources()
     command = sys.argv.index(sys.executable)
     for setting in sys.argv[1:command]:
         module, name, value = setting.replace("=", ":").split(":")

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.sql.both import REFUSED, Answer, Both, difference, gathered
+from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference, gathered
 from tests.sql.expressions import TABLE, rows
 
 LAST_DIGITS = 1e-12  # the relative difference allowed between sums in different orders
 DOCUMENTED = re.compile(
     "avg of a double precision beyond|outside the years 1 to 9999|a LIKE pattern that ends with its escape"
     "|several statements in one text|CREATE TABLE AS"
-    "|SELECT INTO|as a statement; docs/sql.md|a temporary table|the row type of a table or a view"
+    "|SELECT INTO|as a statement; docs/reference/sql.md|a temporary table|the row type of a table or a view"
 )
 
 _INSERT = f"INSERT INTO t VALUES ({', '.join(f'${at}' for at in range(1, 13))})"
@@ -24,39 +24,39 @@ _SIMPLE = re.compile(r"(SELECT|INSERT|UPDATE|DELETE)\b")
 _DDL = re.compile(r"\W*(CREATE|ALTER|DROP)", re.I)
 
 
-def create(sides: Both) -> None:
-    sides.run(TABLE)
+def create(databases: DatabasePair) -> None:
+    databases.run(TABLE)
     for row in rows(random.Random(20), 14):
-        sides.run(_INSERT, row)
+        databases.run(_INSERT, row)
 
 
-def answers(sides: Both, sql: str, params: Sequence[Any] = ()) -> tuple[Answer, Answer]:
-    """DDL cannot be rolled back in the store, so the table is made anew after it."""
+def answers(databases: DatabasePair, sql: str, params: Sequence[Any] = ()) -> tuple[QueryOutcome, QueryOutcome]:
+    """DDL cannot be rolled back in the store, so the table is made again after it."""
     is_ddl, is_write = _DDL.match(sql), not sql.startswith("SELECT") or " INTO " in sql.upper()
     if is_write and not is_ddl:
-        sides.run("BEGIN")
-    theirs, ours = sides.ask(sql, params)
+        databases.run("BEGIN")
+    theirs, ours = databases.ask(sql, params)
     if is_ddl and not (theirs.error and ours.error):
-        sides.clear()
-        create(sides)
+        databases.clear()
+        create(databases)
     elif is_write and not is_ddl:
-        sides.run("ROLLBACK")
+        databases.run("ROLLBACK")
     return theirs, ours
 
 
-def complaints(sides: Both, sql: str, params: Sequence[Any] = (), gathers: bool = True) -> list[str]:
+def mismatches(databases: DatabasePair, sql: str, params: Sequence[Any] = (), gathers: bool = True) -> list[str]:
     """Compares the statement as it is. If it `gathers`, it also compares a form that the shards cannot run."""
     found = []
     for text in (sql, gathered(sql)) if gathers and _SIMPLE.match(sql) else (sql,):
-        theirs, ours = answers(sides, text, params)
+        theirs, ours = answers(databases, text, params)
         is_ordered = ("ORDER BY" in sql and "DISTINCT" not in sql) or "VALUES" in sql
-        if told := complaint(sql, theirs, ours, is_ordered):
-            found.append(f"{text} {params}{told}")
+        if diff := mismatch(sql, theirs, ours, is_ordered):
+            found.append(f"{text} {params}{diff}")
     return found
 
 
-def complaint(sql: str, theirs: Answer, ours: Answer, is_ordered: bool) -> str:
-    """Returns "" if the answers are equal, or differ only as docs/sql.md says."""
+def mismatch(sql: str, theirs: QueryOutcome, ours: QueryOutcome, is_ordered: bool) -> str:
+    """Returns "" if the answers are equal, or differ only as docs/reference/sql.md says."""
     if (ours.error == REFUSED and DOCUMENTED.search(ours.message)) or _depends_on_plan(sql, theirs.error, ours.error):
         return ""
     if ("sum(" in sql or "avg(" in sql) and theirs.columns == ours.columns:
@@ -79,7 +79,7 @@ def _depends_on_plan(sql: str, theirs: str, ours: str) -> bool:
     data error, unless the statement reads exactly one row or all rows."""
     if theirs and ours:
         return {theirs[:2], ours[:2]} <= {"22", "23"}
-    is_certain = "WHERE id = " in sql or not any(word in sql for word in ("WHERE", "HAVING", "LIMIT", "OFFSET"))
+    is_certain = "WHERE id = " in sql or not any(keyword in sql for keyword in ("WHERE", "HAVING", "LIMIT", "OFFSET"))
     return (theirs or ours)[:2] == "22" and not is_certain
 
 

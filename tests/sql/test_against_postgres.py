@@ -10,10 +10,10 @@ import random
 
 import pytest
 
-from nodes.sql import texts
-from tests.sql.both import PATHS
+from nodes.sql.values import text_format
+from tests.sql.differential import PATHS
 from tests.sql.expressions import Generator
-from tests.sql.one_table import TRAPS, complaints
+from tests.sql.one_table import TRAPS, mismatches
 from tests.support.tiers import long
 
 ROUNDS = 900
@@ -95,17 +95,17 @@ WITH_PARAMETERS: list[tuple[str, list[object]]] = [
 
 @pytest.mark.parametrize(
     ("shared", "part"),
-    [*(("event loop", part) for part in range(3)), ("helpers", 0), long("helpers", 1), long("helpers", 2)],
+    [*(("event loop", part) for part in range(3)), ("workers", 0), long("workers", 1), long("workers", 2)],
     indirect=["shared"],
 )
 def test_known_traps_agree_with_postgresql(with_table, part):
-    found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS][part::3] for line in complaints(with_table, sql)]
+    found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS][part::3] for line in mismatches(with_table, sql)]
     assert not found, "\n".join(found)
 
 
 @pytest.mark.parametrize("shared", PATHS, indirect=True)
 def test_parameters_take_the_types_that_postgresql_gives_them(with_table):
-    found = [line for sql, params in WITH_PARAMETERS for line in complaints(with_table, sql, params)]
+    found = [line for sql, params in WITH_PARAMETERS for line in mismatches(with_table, sql, params)]
     assert not found, "\n".join(found)
 
 
@@ -121,15 +121,15 @@ def test_floats_have_the_digits_of_postgresql(shared, seed, type, max_power):
     query = f"SELECT n::float8, n::text FROM unnest($1::float8[]::{type}[]) AS n"
     pairs = shared.theirs.ask(query, [numbers]).rows
     assert len(pairs) == len(numbers)
-    assert [text for number, text in pairs if texts._WRITERS[type](float(number)) != text] == []
+    assert [text for number, text in pairs if text_format._WRITERS[type](float(number)) != text] == []
 
 
 @pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("helpers", 2)], indirect=["shared"])
+@pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("workers", 2)], indirect=["shared"])
 def test_random_statements_agree_with_postgresql(with_table, seed, offset):
     rng = random.Random(seed + offset)
     generator = Generator(rng)
     statements = [generator.select() if rng.random() < 0.7 else generator.write() for _ in range(ROUNDS)]
-    found = [line for at, sql in enumerate(statements) for line in complaints(with_table, sql, gathers=at % 4 == 0)]
+    found = [line for at, sql in enumerate(statements) for line in mismatches(with_table, sql, gathers=at % 4 == 0)]
     assert not found, "\n".join(found)

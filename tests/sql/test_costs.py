@@ -1,4 +1,4 @@
-"""No text from a client can keep a node or its helpers busy. These inputs once took seconds or minutes.
+"""No text from a client can keep a node or its workers busy. These inputs once took seconds or minutes.
 
 Each input used to exceed the limit many times over. Only `make test-long` measures the time.
 """
@@ -11,11 +11,11 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from nodes.sql import text as texts
-from nodes.sql import types
+from nodes.sql.text import MAX_LENGTH, QUESTION_MARKS, read
+from nodes.sql.values import types
 from nodes.sql.values.patterns import like
-from tests.sql.both import REFUSED, difference
-from tests.support.mirror import Schema
+from tests.sql.differential import REFUSED, difference
+from tests.support.embedded_postgres import Schema
 from tests.support.samples import ACCOUNTS
 from tests.support.tiers import long
 from txstore.errors import BadRequest, TooLarge
@@ -33,15 +33,15 @@ def limited_cpu_time():
 
 
 @pytest.fixture(params=[pytest.param(contextlib.nullcontext, id="result"), long(limited_cpu_time, id="time")])
-def soon(request):
+def time_limit(request):
     return request.param
 
 
 @pytest.mark.parametrize("type", ["INT", "BIGINT", "BOOLEAN", "NUMERIC", "DOUBLE PRECISION", "BYTEA", "UUID"])
 @pytest.mark.parametrize("text", ["9", "0", " ", ".", "1.9", "\\x", "a "], ids=repr)
-def test_a_long_invalid_literal_is_refused_quickly(soon, type, text):
+def test_a_long_invalid_literal_is_refused_quickly(time_limit, type, text):
     whole = text + text[-1] * LONG + "!"
-    with soon(), pytest.raises(BadRequest):
+    with time_limit(), pytest.raises(BadRequest):
         types.from_text(whole if type != "BYTEA" else "\\x" + whole, type)
 
 
@@ -55,21 +55,21 @@ def test_a_long_invalid_literal_is_refused_quickly(soon, type, text):
     ],
     ids=["a long run", "many runs", "a run that nearly repeats", "a run at the beginning"],
 )
-def test_a_like_mismatch_is_found_quickly(soon, text, pattern):
-    with soon():
+def test_a_like_mismatch_is_found_quickly(time_limit, text, pattern):
+    with time_limit():
         assert like(text, pattern, "\\") == 0
 
 
 @pytest.mark.parametrize("pattern", ["%a_b%", "%" + "a_" * 5_000 + "b%", "%" + "a" * 50_000 + "_b%"], ids=len)
-def test_the_cost_of_a_pattern_with_underscores_is_bounded(soon, pattern):
-    with soon(), pytest.raises(TooLarge):
+def test_the_cost_of_a_pattern_with_underscores_is_bounded(time_limit, pattern):
+    with time_limit(), pytest.raises(TooLarge):
         like("a" * LONG, pattern, "\\")
     prose = "The quick brown fox jumps over the lazy dog. " * 20_000
     assert like(prose, "%quick_brown%lazy_dog_%", "\\") == 1
     assert like(prose, "%e_x%", "\\") == 0
 
 
-def test_a_number_with_very_many_digits_gets_the_answer_of_postgresql_or_is_refused(sides):
+def test_a_number_with_very_many_digits_gets_the_answer_of_postgresql_or_is_refused(databases):
     for sql, *params in [
         ("SELECT 1e-4400 + 1",),
         ("SELECT 1e999 * 1e999 * 1e999 * 1e999 * 1e999",),
@@ -80,9 +80,9 @@ def test_a_number_with_very_many_digits_gets_the_answer_of_postgresql_or_is_refu
         (f"SELECT 1 LIMIT {'9' * 4301}",),
         ("SELECT '1e999999'::numeric",),
     ]:
-        assert not difference(*sides.ask(sql, params), is_ordered=True), sql[:50]
+        assert not difference(*databases.ask(sql, params), is_ordered=True), sql[:50]
     for sql, value in [("SELECT 1.0 * $1 * $1 * $1 * $1", "1e1500"), ("SELECT $1 + 1.5", "1e-4400")]:
-        assert sides.ours.ask(sql, [value]).error == REFUSED
+        assert databases.ours.ask(sql, [value]).error == REFUSED
 
 
 def test_arithmetic_works_on_numbers_with_many_digits(store):
@@ -113,17 +113,17 @@ def nested(text: str, innermost: str) -> str:
     ],
     ids=["CASE", "BETWEEN", "IN", "nullif", "date_trunc", "OR"],
 )
-def test_repeated_operands_do_not_double_with_each_nesting_level(soon, schema, sql):
-    with soon(), suppress(TooLarge):
+def test_repeated_operands_do_not_double_with_each_nesting_level(time_limit, schema, sql):
+    with time_limit(), suppress(TooLarge):
         schema.plan(f"SELECT {sql} FROM accounts")
 
 
 @pytest.mark.parametrize("part", ["(", "'", "$a", "/*", "1,", '"', "e'\\", "?", ":a "])
-def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(soon, part):
-    with soon(), suppress(BadRequest, TooLarge):
-        texts.read(part * (LONG // 10), texts.MARKS)
+def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(time_limit, part):
+    with time_limit(), suppress(BadRequest, TooLarge):
+        read(part * (LONG // 10), QUESTION_MARKS)
     with pytest.raises(TooLarge):
-        texts.read(part * (texts.MAX_LENGTH + 1), texts.MARKS)
+        read(part * (MAX_LENGTH + 1), QUESTION_MARKS)
 
 
 def repeated(head: str, unit: str, tail: str = "", separator: str = ",") -> str:
@@ -155,8 +155,8 @@ def enclosed(before: str, innermost: str, after: str, head: str = "SELECT ") -> 
     ],
     ids=lambda sql: sql[:30],
 )
-def test_a_short_text_is_planned_with_little_work(soon, schema, sql):
-    with soon():
+def test_a_short_text_is_planned_with_little_work(time_limit, schema, sql):
+    with time_limit():
         schema.plan(sql)
 
 

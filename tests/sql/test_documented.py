@@ -1,4 +1,4 @@
-"""The examples and limits in docs/sql.md are true."""
+"""The examples and limits in docs/reference/sql.md are true."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.both import REFUSED
-from tests.support.mirror import Schema
+from tests.sql.differential import REFUSED
+from tests.support.embedded_postgres import Schema
 from txstore.errors import TooLarge
 
-PAGE = (Path(__file__).parents[2] / "docs" / "sql.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference/sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql( refused)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
@@ -26,7 +26,7 @@ def test_the_examples_run_or_are_refused_as_they_are_marked(store):
     assert {error for _, error in marked} == {REFUSED, ""}
 
 
-def number_told(pattern):
+def documented_number(pattern):
     (found,) = re.findall(pattern.replace(" ", r"\s+"), PAGE)
     return int(found.replace(",", ""))
 
@@ -48,13 +48,13 @@ BOUNDS = {
 
 @pytest.mark.parametrize("pattern", BOUNDS)
 def test_each_limit_is_as_documented(store, pattern):
-    count = number_told(pattern)
+    count = documented_number(pattern)
     store.execute(*BOUNDS[pattern](count))
     assert store.ask(*BOUNDS[pattern](count + 1)).error[:2] in ("54", "0A")
 
 
 def test_the_limit_on_result_rows_is_as_documented_even_if_each_shard_is_within_it(store):
-    count = number_told(r"also ([\d,]+) rows, on each shard")
+    count = documented_number(r"also ([\d,]+) rows, on each shard")
     store.execute(TABLE)
     store.execute("INSERT INTO t SELECT b, b FROM generate_series(0, $1::int) AS b", [count])
     assert store.execute("SELECT a FROM t WHERE a > 0").row_count == count
@@ -69,5 +69,5 @@ def test_the_limit_on_row_locks_is_as_documented():
         bound = schema.bind(f"DELETE FROM t WHERE b = 1 AND a IN ({', '.join(map(str, range(count)))})")
         return sum(len(fragment.locks) for fragment in bound.fragments.values())
 
-    schema, most = Schema(TABLE), number_told(r"locks those rows \(up to ([\d,]+)")
-    assert locks(most) > most > locks(most + 1)
+    schema, limit = Schema(TABLE), documented_number(r"locks those rows \(up to ([\d,]+)")
+    assert locks(limit) > limit > locks(limit + 1)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.sql.both import Store
+from tests.sql.differential import StoreClient
 from tests.support.feeds import Replay
 from tests.support.tiers import long
 from txstore.protocol.feed import RowChange
@@ -18,11 +18,11 @@ MERGE = """MERGE INTO t USING generate_series(9, 1, -1) AS g ON id::int = g WHEN
 SWAP = ["UPDATE t SET id = id::int + 100", "UPDATE t SET id = 107 - id::int"]
 
 
-def write(store: Store, *sqls: str) -> int:
+def write(store: StoreClient, *sqls: str) -> int:
     return store.client.execute_many([(sql, ()) for sql in sqls]).commit_ts
 
 
-def replayed(store: Store, start: int, limit: int = 1_000) -> list[RowChange]:
+def replayed(store: StoreClient, start: int, limit: int = 1_000) -> list[RowChange]:
     """Returns the changes, which must give the table's rows."""
     replay, page = Replay("id"), None
     while page is None or page.has_more:
@@ -36,13 +36,13 @@ def replayed(store: Store, start: int, limit: int = 1_000) -> list[RowChange]:
 
 
 @pytest.fixture
-def store(nodes: Any) -> Store:
+def store(nodes: Any) -> StoreClient:
     (store := nodes("event loop").ours).clear()
     return store
 
 
 @pytest.mark.parametrize("key", ["NUMERIC", long("CHAR(3)"), long("INT")])
-def test_a_transaction_gives_one_change_for_each_primary_key(store: Store, key: str) -> None:
+def test_a_transaction_gives_one_change_for_each_primary_key(store: StoreClient, key: str) -> None:
     start = write(store, f"CREATE TABLE t (id {key} PRIMARY KEY, n INT)")
     steps = ([ROWS], [UPSERT], [MERGE], ["DELETE FROM t", ROWS], SWAP, ["TRUNCATE t"], [ROWS])
     commits = [write(store, *each) for each in steps]
@@ -51,7 +51,7 @@ def test_a_transaction_gives_one_change_for_each_primary_key(store: Store, key: 
     replayed(store, start, limit=2)
 
 
-def test_a_table_without_a_key_shows_each_row_before_and_after(store: Store) -> None:
+def test_a_table_without_a_key_shows_each_row_before_and_after(store: StoreClient) -> None:
     parents = "CREATE TABLE p (id INT PRIMARY KEY)"
     start = write(store, parents, "CREATE TABLE t (id INT UNIQUE, n INT REFERENCES p ON UPDATE CASCADE)")
     write(store, "INSERT INTO p SELECT generate_series(-9, 9)", ROWS)
@@ -60,7 +60,7 @@ def test_a_table_without_a_key_shows_each_row_before_and_after(store: Store) -> 
     replayed(store, start)
 
 
-def test_copies_that_keep_the_values_add_no_changes(store: Store) -> None:
+def test_copies_that_keep_the_values_add_no_changes(store: StoreClient) -> None:
     start = write(store, "CREATE TABLE t (gone INT, id INT, n INT)")
     changes = ("DROP gone, ADD slug TEXT UNIQUE", "ADD PRIMARY KEY (id)", "ADD b BOOL DEFAULT true")
     for id, change in enumerate((*changes, "ALTER n TYPE BIGINT USING n::bigint", "RENAME n TO m")):
@@ -70,7 +70,7 @@ def test_copies_that_keep_the_values_add_no_changes(store: Store) -> None:
 
 
 @pytest.mark.parametrize("change", ["ALTER n TYPE BIGINT USING n * 100", long("ALTER id TYPE TEXT"), "ADD s SERIAL"])
-def test_a_copy_that_changes_values_deletes_and_inserts_all_rows(store: Store, change: str) -> None:
+def test_a_copy_that_changes_values_deletes_and_inserts_all_rows(store: StoreClient, change: str) -> None:
     start = write(store, "CREATE TABLE t (id INT PRIMARY KEY, n INT)")
     for sql in (ROWS, f"ALTER TABLE t {change}", "UPDATE t SET n = 0"):
         write(store, sql)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sql.both import difference
+from tests.sql.differential import difference
 from tests.support.tiers import long
 
 # Each case has the types of the parent and the child, a parent's value, an equal one, and a different one.
@@ -33,7 +33,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case[1]} to {case[0]}")
-def test_a_foreign_key_finds_equal_values(sides, case):
+def test_a_foreign_key_finds_equal_values(databases, case):
     parent, child, value, equal, different = case
     script = f"""CREATE TYPE mood AS ENUM ('sad', 'ok')
         CREATE DOMAIN prices AS numeric[]
@@ -51,7 +51,7 @@ def test_a_foreign_key_finds_equal_values(sides, case):
         DELETE FROM p
         SELECT k::text FROM c"""
     for sql, _, error in (line.partition(" -- ") for line in script.splitlines()):
-        theirs, ours = sides.ask(sql)
+        theirs, ours = databases.ask(sql)
         assert (ours.error, difference(theirs, ours, is_ordered=False)) == (error, ""), sql
 
 

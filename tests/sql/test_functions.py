@@ -12,12 +12,12 @@ from itertools import product
 
 import pytest
 
-from nodes.sql import types
 from nodes.sql.pushdown import operators
-from tests.sql.one_table import complaint
+from nodes.sql.values import types
+from tests.sql.one_table import mismatch
 
 SAMPLES = 30  # of the combinations of values, for each signature
-_MOMENTS = ["0001-01-01T00:00:00", "1969-12-31T23:59:59.999999", "2024-02-29T12:30:30.5", "9999-12-31T23:59:59"]
+_TIMESTAMPS = ["0001-01-01T00:00:00", "1969-12-31T23:59:59.999999", "2024-02-29T12:30:30.5", "9999-12-31T23:59:59"]
 _TEXTS = ["", "a", "A", "aé€", "a%", "_", "\\\\", " 1 ", "abc  "]
 VALUES = {
     "boolean": [True, False],
@@ -33,54 +33,56 @@ VALUES = {
     "uuid": ["0" * 32, "0197A3B4-0000-7fff-8000-00000000002a"],
     "date": ["0001-01-01", "1969-12-31", "2024-02-29", "9999-12-31", "infinity", "-infinity"],
     "time without time zone": ["00:00:00", "12:30:30.5", "23:59:59.999999"],
-    "timestamp without time zone": [*_MOMENTS, "infinity", "-infinity"],
-    "timestamp with time zone": [*(f"{each}Z" for each in _MOMENTS), "infinity", "-infinity"],
+    "timestamp without time zone": [*_TIMESTAMPS, "infinity", "-infinity"],
+    "timestamp with time zone": [*(f"{each}Z" for each in _TIMESTAMPS), "infinity", "-infinity"],
 }
 _LISTED = {*operators.COMPARISONS, *(key[0] for key in (*operators._TEMPLATES, *operators._INTEGER_RESULTS))}
 NAMES = sorted(_LISTED - {"text", "numeric", "varchar"})  # the shards run these only as casts
 _OPERATORS = """SELECT array_remove(ARRAY[oprleft, oprright], 0)::regtype[] FROM pg_operator WHERE oprname = $1"""
 _FUNCTIONS = """SELECT proargtypes::regtype[] FROM pg_proc WHERE proname = $1 AND prokind = 'f'"""
 _FITTED = ("varchar(2)", "numeric(3, 1)", "numeric(2, -1)", "numeric(2, 4)", "timestamp(0)", "time(0)")
-_SPANS = ("1 day", "-25 hours", "1 microsecond", "1 month")
+_INTERVALS = ("1 day", "-25 hours", "1 microsecond", "1 month")
 _UNITS = ("second", "minute", "hour", "day", "month", "DAY")
 
 
-def differences(sides, forms):
+def differences(databases, forms):
     """Compares the forms that the shards run. Each is an expression over `{}`, and the types of its arguments."""
-    found, fast = [], 0
+    found, pushdown = [], 0
     for form, listed in forms:
         sql = "SELECT " + form.format(*(f"${at}::{type}" for at, type in enumerate(listed, 1)))
         nulls = [None] * len(listed)
-        if sides.theirs.ask(sql, nulls).error or not sides.ours.is_fast(sql, nulls):
+        if databases.theirs.ask(sql, nulls).error or not databases.ours.is_pushed_down(sql, nulls):
             continue
-        fast += 1
+        pushdown += 1
         combinations = list(product(*([*VALUES[type], None] for type in listed)))
         for params in random.Random(sql).sample(combinations, min(SAMPLES, len(combinations))):
-            told = complaint(sql, *sides.ask(sql, params), is_ordered=True)
-            found += [f"{sql} {params}{told}"] if told else []
-    assert fast, "the shards run none of these"
+            diff = mismatch(sql, *databases.ask(sql, params), is_ordered=True)
+            found += [f"{sql} {params}{diff}"] if diff else []
+    assert pushdown, "the shards run none of these"
     return "\n".join(found)
 
 
-def test_every_type_of_the_engine_has_values_here(sides):
-    names = sides.theirs.ask("SELECT format_type(unnest($1::oid[]), NULL)", [list(types.NATIVE)]).rows
+def test_every_type_of_the_engine_has_values_here(databases):
+    names = databases.theirs.ask("SELECT format_type(unnest($1::oid[]), NULL)", [list(types.NATIVE)]).rows
     assert {name for (name,) in names} == set(VALUES)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_each_signature_gives_the_values_and_errors_of_postgresql(sides, name):
+def test_each_signature_gives_the_values_and_errors_of_postgresql(databases, name):
     forms = []
-    for (listed,) in sides.theirs.ask(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
-        marks = ["{}"] * len(listed)
-        form = f'"{name}"({", ".join(marks)})' if name[0].isalpha() else f"{'{}' * (len(listed) - 1)} {name} {{}}"
+    for (listed,) in databases.theirs.ask(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
+        placeholders = ["{}"] * len(listed)
+        form = (
+            f'"{name}"({", ".join(placeholders)})' if name[0].isalpha() else f"{'{}' * (len(listed) - 1)} {name} {{}}"
+        )
         forms += [(form, listed)] if set(listed) <= set(VALUES) else []
-    told = differences(sides, forms)
-    assert not told, told
+    diff = differences(databases, forms)
+    assert not diff, diff
 
 
-def test_casts_and_the_arithmetic_of_times_agree_with_postgresql(sides):
+def test_casts_and_the_arithmetic_of_times_agree_with_postgresql(databases):
     forms = [f"{{}}::{type}" for type in (*VALUES, *_FITTED)]
-    forms += [f"{{}} {sign} interval '{span}'" for sign, span in product("+-", _SPANS)]
+    forms += [f"{{}} {sign} interval '{span}'" for sign, span in product("+-", _INTERVALS)]
     forms += [f"date_trunc('{unit}', {{}})" for unit in _UNITS]
-    told = differences(sides, [(form, [type]) for form, type in product(forms, VALUES)])
-    assert not told, told
+    diff = differences(databases, [(form, [type]) for form, type in product(forms, VALUES)])
+    assert not diff, diff

@@ -8,8 +8,38 @@ import re
 import pytest
 
 from tests.sql.expressions import Generator
-from tests.sql.mutations import mutated
-from tests.sql.one_table import TRAPS, answers, complaint
+from tests.sql.one_table import TRAPS, answers, mismatch
+
+_PIECES = re.compile(r"\s+|'(?:[^']|'')*'|\"[^\"]*\"|[\w.]+|<>|!=|<=|>=|::|\|\||.", re.DOTALL)
+_INSERTED = (
+    "''", "','", "'('", "'from'", "'", '"', '"a"', "(", ")", ",", ".", ";", "%", "||", "::", "=", "-", "*", ":", "$",
+    "$1", "?", "²", "1", "5", "1.5", "id", "t", "a", "null", "not", "is", "as", "from", "where", "and", "in", "limit",
+    "order by", "distinct", "select", "cast", "text", "--", "/*", "\\", "é", "E'a'", "[", "]", "{", "@", "#", "!", "~",
+)  # fmt: skip
+
+
+def mutated(rng: random.Random, sql: str) -> str:
+    """Returns the statement with one or two random changes."""
+    pieces = _PIECES.findall(sql)
+    for _ in range(rng.choice((1, 1, 2))):
+        place = rng.randrange(len(pieces))
+        change = rng.randrange(7)
+        if change == 0:
+            pieces.insert(place, rng.choice(_INSERTED))
+        elif change == 1:
+            pieces.insert(place, f" {rng.choice(_INSERTED)} ")
+        elif change == 2 and len(pieces) > 1:
+            del pieces[place]
+        elif change == 3:
+            pieces[place] = rng.choice(_INSERTED)
+        elif change == 4:
+            pieces[place] = rng.choice(pieces)
+        elif change == 5:
+            pieces[place] = "'" + pieces[place].replace("'", "''") + "'"
+        else:
+            pieces = [piece for piece in pieces if not piece.isspace() or rng.random() < 0.5]
+    return "".join(pieces)
+
 
 COMPARED = 2_000
 # Rows may differ legitimately: by the time, or by those that a LIMIT chooses when the order has lost a key.
@@ -20,7 +50,7 @@ MALFORMED = re.compile(r"^\s*--|\$\d")
 
 @pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("helpers", 2)], indirect=["shared"])
+@pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("workers", 2)], indirect=["shared"])
 def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table, seed, offset):
     rng, found = random.Random(seed + offset), []
     generator = Generator(rng)
@@ -31,6 +61,6 @@ def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table
             continue
         if UNCERTAIN.search(sql):
             theirs, ours = theirs._replace(rows=[]), ours._replace(rows=[])
-        if told := complaint(sql, theirs, ours, is_ordered=False):
-            found.append(sql + told)
+        if diff := mismatch(sql, theirs, ours, is_ordered=False):
+            found.append(sql + diff)
     assert not found, "\n".join(found)

@@ -1,4 +1,4 @@
-"""Tests that simple statements stay on the fast path, and that a gathered one reads only what it needs."""
+"""Tests that simple statements are pushed down, and that a gathered one reads only what it needs."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import re
 
 import pytest
 
-from tests.support.mirror import Schema
+from tests.support.embedded_postgres import Schema
 from tests.support.samples import ACCOUNTS
 
 EVENTS = """CREATE TABLE events (customer BIGINT, number INT, id UUID, at TIMESTAMPTZ DEFAULT now(), weight FLOAT8,
     label TEXT CHECK (length(label) < 50), seal BYTEA, price NUMERIC(10, 2), PRIMARY KEY (customer, number))"""
-FAST = [
+PUSHED_DOWN = [
     "SELECT 1",
     "SELECT now(), current_timestamp, 1 / 3.0, $1 || 'x'",
     "SELECT * FROM accounts WHERE id = $1",
@@ -64,10 +64,10 @@ def schema() -> Schema:
     return Schema(ACCOUNTS, EVENTS)
 
 
-@pytest.mark.parametrize("sql", FAST)
-def test_a_simple_statement_takes_the_fast_path(schema, sql):
+@pytest.mark.parametrize("sql", PUSHED_DOWN)
+def test_a_simple_statement_is_pushed_down(schema, sql):
     plan = schema.plan(sql)
-    assert plan.fast is not None
+    assert plan.pushdown is not None
     assert plan.gathered is None
 
 

@@ -7,9 +7,9 @@ import json
 
 import pytest
 
-from tests.sql.both import PATHS, both
+from tests.sql.differential import PATHS, database_pair
 from tests.sql.fuzz.all_types import OWN_TYPES, SAMPLES
-from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, Differs, Round
+from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.sql.fuzz.storage import CYCLE, StorageRound
 from tests.sql.fuzz.values import TYPES
 from tests.support.tiers import long, sampled
@@ -17,30 +17,30 @@ from tests.support.tiers import long, sampled
 ROUNDS = 3_000 // STATEMENTS // len(PATHS)  # on each path
 
 
-@pytest.fixture(scope="module", params=["event loop", long("helpers")])
+@pytest.fixture(scope="module", params=["event loop", long("workers")])
 def path(request):
     return request.param
 
 
 @pytest.fixture(scope="module")
 def tiny(path):
-    with both([*TINY_LIMITS, *PATHS[path]], HISTORY_KEPT_MS) as sides:
-        yield sides
+    with database_pair([*TINY_LIMITS, *PATHS[path]], HISTORY_KEPT_MS) as databases:
+        yield databases
 
 
 @pytest.mark.parametrize("number", sampled(range(ROUNDS), ROUNDS))
 def test_a_round_of_random_statements_agrees_with_postgresql(tiny, path, number):
-    played = Round(tiny, number + ROUNDS * list(PATHS).index(path))
-    played.run()
-    assert played.counts["query with rows"] > STATEMENTS // 10
-    assert played.counts["write with rows"] > 0
+    fuzz_round = Round(tiny, number + ROUNDS * list(PATHS).index(path))
+    fuzz_round.run()
+    assert fuzz_round.counts["query with rows"] > STATEMENTS // 10
+    assert fuzz_round.counts["write with rows"] > 0
 
 
 @pytest.mark.parametrize("number", [8, long(3), long(11), long(CYCLE - 2)])
 def test_a_round_about_stored_values_agrees_with_postgresql(tiny, path, number):
-    played = StorageRound(tiny, number + list(PATHS).index(path))
-    played.run()
-    assert played.counts["write with rows"] > 0
+    fuzz_round = StorageRound(tiny, number + list(PATHS).index(path))
+    fuzz_round.run()
+    assert fuzz_round.counts["write with rows"] > 0
 
 
 def test_unloading_keeps_the_trailing_spaces_that_loading_cannot_restore(tiny):
@@ -79,5 +79,5 @@ def test_a_round_notices_a_lost_row(tiny, monkeypatch):
         return answer._replace(rows=answer.rows[1:]) if " JOIN " in sql else answer
 
     monkeypatch.setattr(tiny.ours, "ask", losing)
-    with pytest.raises(Differs, match="make sql-random SEED=0"):
+    with pytest.raises(MismatchError, match="make sql-random SEED=0"):
         Round(tiny, 0).run()

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from nodes.sql import keys
-from nodes.sql.binding import MAX_COMBINED, MAX_KEYS, Binder
+from nodes.sql.binding import MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, Binder
 from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import SKIP_LOCKED, RowLocks
-from tests.support.mirror import Schema
+from tests.support.embedded_postgres import Schema
 from txstore.errors import ExpectationFailed
 
 LEDGER = "CREATE TABLE ledger (account INT, number BIGINT, note TEXT, PRIMARY KEY (number, account)) SHARD BY (account)"
@@ -129,19 +129,19 @@ def test_an_update_of_key_columns_locks_the_common_prefix_of_the_old_and_new_key
 
 
 def test_too_many_keys_escalate_to_a_coarser_lock(ledger):
-    many, few = ", ".join(map(str, range(MAX_KEYS + 1))), ", ".join(map(str, range(MAX_KEYS)))
+    many, few = ", ".join(map(str, range(MAX_LOCKED_KEYS + 1))), ", ".join(map(str, range(MAX_LOCKED_KEYS)))
     assert locks(ledger, f"SELECT * FROM ledger WHERE number = 7 AND account IN ({many})") == {
         n: [("IS", b""), ("S", key(7))] for n in (1, 2, 3)
     }
     found = locks(ledger, f"DELETE FROM ledger WHERE number IN ({few}) AND account = 5")
     assert found.keys() == {shard(5)}
-    assert len(found[shard(5)]) == 1 + 2 * MAX_KEYS
+    assert len(found[shard(5)]) == 1 + 2 * MAX_LOCKED_KEYS
     assert locks(ledger, f"DELETE FROM ledger WHERE number IN ({many}) AND account = 5") == {shard(5): [("SIX", b"")]}
     assert locks(ledger, f"SELECT * FROM ledger WHERE account IN ({many})") == {n: [("S", b"")] for n in (1, 2, 3)}
 
 
 def test_too_many_key_combinations_escalate_to_a_coarser_lock(ledger):
-    few, many = ", ".join(map(str, range(10))), ", ".join(map(str, range(MAX_COMBINED // 10 + 1)))
+    few, many = ", ".join(map(str, range(10))), ", ".join(map(str, range(MAX_KEY_COMBINATIONS // 10 + 1)))
     found = locks(ledger, f"DELETE FROM ledger WHERE account IN ({few}) AND number IN ({few})")
     assert sum(mode == "X" for modes in found.values() for mode, _ in modes) == 100
     found = locks(ledger, f"DELETE FROM ledger WHERE account IN ({few}) AND number IN ({many})")
@@ -210,7 +210,7 @@ def test_the_catalog_is_read_on_the_system_shard(ledger, store):
 def test_snapshot_look_ups_by_key_search_both_tables_by_their_keys(sql):
     ledger = Schema(LEDGER)
     (part,) = bound(ledger, sql, [1, 2]).fragments.values()
-    ledger.engine._tables.lay_out([ledger.table("ledger").id])
+    ledger.engine._tables.materialize([ledger.table("ledger").id])
     found = ledger.engine._main.db.execute("EXPLAIN QUERY PLAN " + part.snapshot_sql, (*part.params, 9))
     tables = [step for *_, step in found if ledger.table("ledger").physical in step]
     assert len(tables) == 2

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sql import django_replay, logic
-from tests.sql.both import Answer
+from tests.sql.differential import QueryOutcome
 
 LOGIC = """statement ok
 CREATE TABLE t (a INT, b TEXT)
@@ -49,11 +49,11 @@ DJANGO = [
 ]
 
 
-def spoil(monkeypatch, store, change):
+def corrupt_results(monkeypatch, store, change):
     """Makes the store's answers to SELECTs wrong."""
     ask = store.ask
     monkeypatch.setattr(
-        store, "ask", lambda sql, *rest: (change if "SELECT " in sql[:7] else Answer._make)(ask(sql, *rest))
+        store, "ask", lambda sql, *rest: (change if "SELECT " in sql[:7] else QueryOutcome._make)(ask(sql, *rest))
     )
 
 
@@ -64,23 +64,23 @@ def reversed_rows(answer):
 @pytest.mark.parametrize(
     ("change", "counts"),
     [
-        (Answer._make, {logic.RIGHT: 4, logic.AS_POSTGRES: 1}),
+        (QueryOutcome._make, {logic.RIGHT: 4, logic.AS_POSTGRES: 1}),
         (reversed_rows, {logic.RIGHT: 3, logic.AS_POSTGRES: 1, logic.WRONG: 1}),
-        (lambda _: Answer("0A000"), {logic.RIGHT: 2, logic.UNANSWERED: 3}),
+        (lambda _: QueryOutcome("0A000"), {logic.RIGHT: 2, logic.UNANSWERED: 3}),
     ],
     ids=["right", "in the wrong order", "refused"],
 )
-def test_each_record_of_a_logic_test_gets_its_verdict(sides, tmp_path, monkeypatch, change, counts):
+def test_each_record_of_a_logic_test_gets_its_verdict(databases, tmp_path, monkeypatch, change, counts):
     (tmp_path / "short.test").write_text(LOGIC)
-    spoil(monkeypatch, sides.ours, change)
-    assert logic.run(sides, tmp_path / "short.test") == counts
+    corrupt_results(monkeypatch, databases.ours, change)
+    assert logic.run(databases, tmp_path / "short.test") == counts
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"), [(Answer._make, django_replay.TIES), (reversed_rows, django_replay.UNEXPLAINED)]
+    ("change", "reason"), [(QueryOutcome._make, django_replay.TIES), (reversed_rows, django_replay.UNEXPLAINED)]
 )
-def test_a_different_order_is_excused_only_among_ties(sides, monkeypatch, change, reason):
-    spoil(monkeypatch, sides.ours, change)
-    replay = django_replay.Replay(sides)
+def test_a_different_order_is_excused_only_among_ties(databases, monkeypatch, change, reason):
+    corrupt_results(monkeypatch, databases.ours, change)
+    replay = django_replay.Replay(databases)
     replay.run([context, "default", sql, False, sql, None] for context, sql in DJANGO)
-    assert replay.counts == {django_replay.EQUAL: 4, django_replay.CHANCE: 1, django_replay.DDL: 1, reason: 1}
+    assert replay.counts == {django_replay.EQUAL: 4, django_replay.NONDETERMINISTIC: 1, django_replay.DDL: 1, reason: 1}

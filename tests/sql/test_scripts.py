@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.both import REFUSED, Both, difference
+from tests.sql.differential import REFUSED, DatabasePair, difference
 
 SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
 
 
-def complaint(sides: Both, line: str) -> str:
+def mismatch(databases: DatabasePair, line: str) -> str:
     sql, _, mark = line.partition(" -- ")
     if mark == "refused":
-        return "" if (ours := sides.ours.ask(sql)).error == REFUSED else f": it is not refused: {ours}"
-    theirs, ours = sides.ask(sql)
+        return "" if (ours := databases.ours.ask(sql)).error == REFUSED else f": it is not refused: {ours}"
+    theirs, ours = databases.ask(sql)
     if bool(theirs.error) != (mark == "fails"):
         return f": its mark does not fit PostgreSQL's answer: {theirs}"
     is_new_index = theirs.message.startswith("could not create unique index")  # the store reports the duplicate
@@ -29,7 +29,7 @@ def complaint(sides: Both, line: str) -> str:
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_a_script_gets_the_answers_of_postgresql(sides, path):
+def test_a_script_gets_the_answers_of_postgresql(databases, path):
     lines = [line for line in path.read_text(encoding="utf-8").splitlines() if not line.startswith("--")]
-    found = [line + told for line in lines if (told := complaint(sides, line))]
+    found = [line + diff for line in lines if (diff := mismatch(databases, line))]
     assert not found, "\n".join(found)

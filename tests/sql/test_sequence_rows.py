@@ -10,12 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.sql import sequences
-from nodes.sql.ddl.described import COUNTER_COLUMNS, Described, entry
-from nodes.sql.schema import Counter, TableDef
-from nodes.sql.sequences import State, Update
+from nodes.sql.ddl.introspection import PLACEHOLDER_COLUMNS, PgObject, entry
+from nodes.sql.schema import SequenceDef, TableDef
+from nodes.sql.sequences import SequenceState, SequenceUpdate
 
 
-def updated(sequence: TableDef, state: State, update: Update) -> State:
+def updated(sequence: TableDef, state: SequenceState, update: SequenceUpdate) -> SequenceState:
     with closing(sqlite3.connect(":memory:")) as engine:
         engine.create_function("pg_int8", 1, int)
         engine.execute(f"CREATE TABLE s ({', '.join(each.sql for each in sequence.columns)})")
@@ -25,14 +25,14 @@ def updated(sequence: TableDef, state: State, update: Update) -> State:
 
 
 @pytest.mark.parametrize(
-    ("columns", "end"), [(sequences.COLUMNS, 9), (sequences.COLUMNS, 2**63 - 1), (COUNTER_COLUMNS, 9)]
+    ("columns", "end"), [(sequences.COLUMNS, 9), (sequences.COLUMNS, 2**63 - 1), (PLACEHOLDER_COLUMNS, 9)]
 )
 def test_a_row_advances_to_the_end_of_its_sequence_and_is_not_set_back(columns, end):
     for sign, is_called, count in product((1, -1), (False, True), (0, 1, 2, 50)):
-        sequence = replace(entry(Described(), Counter(-3 * sign, 2 * sign, -end, end, 1)), columns=columns)
-        start = State(-3 * sign, is_called)
+        sequence = replace(entry(PgObject(), SequenceDef(-3 * sign, 2 * sign, -end, end, 1)), columns=columns)
+        start = SequenceState(-3 * sign, is_called)
         later = sequences.after(sequence, start, count)
-        assert updated(sequence, start, sequences.advancing(sequence, count)) == later
-        assert updated(sequence, start, sequences.replacing(sequence, later, only_ahead=True)) == later
-        assert updated(sequence, later, sequences.replacing(sequence, start, only_ahead=True)) == later
-        assert updated(sequence, later, sequences.replacing(sequence, start, only_ahead=False)) == start
+        assert updated(sequence, start, sequences.update_to_advance(sequence, count)) == later
+        assert updated(sequence, start, sequences.update_to_set(sequence, later, only_ahead=True)) == later
+        assert updated(sequence, later, sequences.update_to_set(sequence, start, only_ahead=True)) == later
+        assert updated(sequence, later, sequences.update_to_set(sequence, start, only_ahead=False)) == start

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sql.both import difference, gathered
-from tests.support.mirror import Schema
+from tests.sql.differential import difference, gathered
+from tests.support.embedded_postgres import Schema
 from txstore.errors import ConstraintViolation, NotSupported, StoreError
 from txstore.protocol.requests import Column
 
@@ -111,10 +111,10 @@ def test_names_are_folded_and_truncated_as_in_postgresql(store):
     assert refusal(store, "SELECT * FROM Big")[0] == "42P01"
 
 
-def test_a_deeply_nested_statement_is_answered_or_refused_without_a_crash(sides):
+def test_a_deeply_nested_statement_is_answered_or_refused_without_a_crash(databases):
     for depth in (150, 1_500, 15_000):
         for sql in ("SELECT " + "(" * depth + "1" + ")" * depth, "SELECT " + " + ".join(["1"] * depth)):
-            assert not difference(*sides.ask(sql), is_ordered=True)
+            assert not difference(*databases.ask(sql), is_ordered=True)
 
 
 def test_the_definition_of_a_table_is_bounded(bank) -> None:
@@ -126,15 +126,15 @@ def test_the_definition_of_a_table_is_bounded(bank) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sql", "params", "words"),
+    ("sql", "params", "message"),
     [
         ("SELECT id FROM accounts WHERE id = %s", [1], "write $1"),
         ("SELECT id FROM accounts WHERE id=%(id)s", {"id": 1}, "write $1"),
         ("EXPLAIN (FORMAT JSON) SELECT id FROM accounts", [], "other than TEXT"),
     ],
 )
-def test_a_habit_from_another_tool_gets_advice(bank, sql, params, words):
-    assert words in refusal(bank, sql, params)[1]
+def test_a_habit_from_another_tool_gets_advice(bank, sql, params, message):
+    assert message in refusal(bank, sql, params)[1]
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_a_habit_from_another_tool_gets_advice(bank, sql, params, words):
         ("SELECT nextval('numbers'::text)", "0A000"),
     ],
 )
-def test_nothing_reaches_the_state_of_the_mirror(bank, sql, sqlstate):
+def test_nothing_reaches_the_state_of_the_embedded_database(bank, sql, sqlstate):
     bank.execute("CREATE SEQUENCE numbers")
     assert refusal(bank, sql)[0] == sqlstate
     assert bank.execute("SELECT nextval('numbers'), count(*) > 0 FROM information_schema.tables").rows == [[1, True]]
@@ -163,7 +163,7 @@ def test_no_function_with_the_rights_of_the_superuser_looks_into_the_users_schem
     assert store.execute(unsafe).rows == []
 
 
-def test_no_function_of_the_mirror_can_change_anything(store):
+def test_no_function_of_the_embedded_database_can_change_anything(store):
     """Users can call every function. PostgreSQL lets only volatile ones write."""
     volatile = "SELECT proname FROM pg_proc WHERE proname LIKE 'txstore%' AND prokind = 'f' AND provolatile = 'v'"
     assert store.execute(volatile).rows == [["txstore_diverted"]], "that is a trigger, which no statement can call"

@@ -1,4 +1,4 @@
-"""A write is refused whenever PostgreSQL refuses it, and a row that is stored is never judged again."""
+"""A write is refused whenever PostgreSQL refuses it, and a row that is stored is never validated again."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import random
 
 import pytest
 
-from tests.sql.both import Both, Store, difference, gathered
+from tests.sql.differential import DatabasePair, StoreClient, difference, gathered
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
 from txstore.protocol.requests import Request, Statement
-from txstore.server.backups.jobs import Jobs
-from txstore.server.backups.restoring import restore
-from txstore.server.backups.saving import back_up
+from txstore.server.backups.dump import back_up
+from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.restore import restore
 
 LONG, HUGE = (random.Random(1).randbytes(size).hex() for size in (1_500, 10_000))  # they cannot be compressed
 DEFAULTS = {
@@ -26,21 +26,21 @@ DEFAULTS = {
 }  # fmt: skip
 
 
-def agreed(sides: Both, sql: str, *params: object) -> str:
+def common_sqlstate(databases: DatabasePair, sql: str, *params: object) -> str:
     """Returns the sqlstate that both have given."""
-    theirs, ours = sides.ask(sql, params)
+    theirs, ours = databases.ask(sql, params)
     assert not difference(theirs, ours, is_ordered=False), sql
     return ours.error
 
 
-def test_a_key_is_refused_if_it_is_too_long_for_postgresql(sides):
-    sides.run("CREATE TABLE t (site int, url text, PRIMARY KEY (site, url))")
+def test_a_key_is_refused_if_it_is_too_long_for_postgresql(databases):
+    databases.run("CREATE TABLE t (site int, url text, PRIMARY KEY (site, url))")
     insert = "INSERT INTO t VALUES (1, $1)"
-    found = [agreed(sides, insert, key) for key in ("a", LONG, HUGE, LONG[:2_600], "x" * 9_000)]
+    found = [common_sqlstate(databases, insert, key) for key in ("a", LONG, HUGE, LONG[:2_600], "x" * 9_000)]
     assert found == ["", "54000", "54000", "", ""]
-    assert agreed(sides, f"INSERT INTO t VALUES (2, 'b'), (2, '' || '{LONG}')") == "54000"
-    assert agreed(sides, "UPDATE t SET url = $1 WHERE url = 'a'", LONG) == "54000"
-    assert sides.ours.is_fast(insert, ["b"])
+    assert common_sqlstate(databases, f"INSERT INTO t VALUES (2, 'b'), (2, '' || '{LONG}')") == "54000"
+    assert common_sqlstate(databases, "UPDATE t SET url = $1 WHERE url = 'a'", LONG) == "54000"
+    assert databases.ours.is_pushed_down(insert, ["b"])
 
 
 @pytest.mark.parametrize(
@@ -56,37 +56,37 @@ def test_a_key_is_refused_if_it_is_too_long_for_postgresql(sides):
         long("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id) INCLUDE (note)"),
     ],
 )
-def test_every_kind_of_index_judges_old_and_new_rows(sides, index):
-    sides.run("CREATE TABLE t (id int PRIMARY KEY, hits int, note text)")
-    sides.run("INSERT INTO t VALUES (1, 1, '1'), (2, 2, $1)", [HUGE])
-    assert agreed(sides, index)
-    sides.run("DELETE FROM t WHERE id = 2")
-    sides.run(index)
-    assert agreed(sides, "INSERT INTO t VALUES (2, 2, $1)", HUGE)
-    assert agreed(sides, "UPDATE t SET note = $1 WHERE id = 1", HUGE)
-    assert not agreed(sides, "SELECT id FROM t WHERE note::int::text = '1'")
-    assert sides.ours.is_fast("UPDATE t SET hits = 2 WHERE id = 1")
+def test_every_kind_of_index_validates_old_and_new_rows(databases, index):
+    databases.run("CREATE TABLE t (id int PRIMARY KEY, hits int, note text)")
+    databases.run("INSERT INTO t VALUES (1, 1, '1'), (2, 2, $1)", [HUGE])
+    assert common_sqlstate(databases, index)
+    databases.run("DELETE FROM t WHERE id = 2")
+    databases.run(index)
+    assert common_sqlstate(databases, "INSERT INTO t VALUES (2, 2, $1)", HUGE)
+    assert common_sqlstate(databases, "UPDATE t SET note = $1 WHERE id = 1", HUGE)
+    assert not common_sqlstate(databases, "SELECT id FROM t WHERE note::int::text = '1'")
+    assert databases.ours.is_pushed_down("UPDATE t SET hits = 2 WHERE id = 1")
 
 
-def test_a_hash_index_has_the_type_of_its_expression(sides):
-    sides.run("CREATE TABLE t (id int PRIMARY KEY, mail text)")
+def test_a_hash_index_has_the_type_of_its_expression(databases):
+    databases.run("CREATE TABLE t (id int PRIMARY KEY, mail text)")
     for key in ("lower(mail)", "id * 0.5", "id > 0", "ARRAY[id]", "mail::char(9)"):
-        sides.run(f"CREATE INDEX ON t USING hash (({key}))")
-    sides.run("INSERT INTO t VALUES (1, 'Ann')")
-    assert not agreed(sides, "SELECT id FROM t WHERE lower(mail) = 'ann'")
+        databases.run(f"CREATE INDEX ON t USING hash (({key}))")
+    databases.run("INSERT INTO t VALUES (1, 'Ann')")
+    assert not common_sqlstate(databases, "SELECT id FROM t WHERE lower(mail) = 'ann'")
 
 
-def test_a_domain_judges_a_column_that_an_insert_omits(sides):
-    sides.run("CREATE DOMAIN required AS int NOT NULL")
-    sides.run("CREATE TABLE t (id int PRIMARY KEY, a required)")
-    assert agreed(sides, "INSERT INTO t (id) VALUES (1)") == "23502"
+def test_a_domain_validates_a_column_that_an_insert_omits(databases):
+    databases.run("CREATE DOMAIN required AS int NOT NULL")
+    databases.run("CREATE TABLE t (id int PRIMARY KEY, a required)")
+    assert common_sqlstate(databases, "INSERT INTO t (id) VALUES (1)") == "23502"
 
 
-def test_a_row_must_fit_on_a_page_of_postgresql(sides):
-    sides.run(f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{n} uuid' for n in range(520))})")
-    assert agreed(sides, f"INSERT INTO t VALUES (1{', $1' * 520})", "0" * 32) == "54000"
-    sides.run(f"INSERT INTO t VALUES (1{', $1' * 500})", ["0" * 32])
-    assert sides.ours.ask("ALTER TABLE t ADD a name DEFAULT '', ADD b name DEFAULT ''").error == "54000"
+def test_a_row_must_fit_on_a_page_of_postgresql(databases):
+    databases.run(f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{n} uuid' for n in range(520))})")
+    assert common_sqlstate(databases, f"INSERT INTO t VALUES (1{', $1' * 520})", "0" * 32) == "54000"
+    databases.run(f"INSERT INTO t VALUES (1{', $1' * 500})", ["0" * 32])
+    assert databases.ours.ask("ALTER TABLE t ADD a name DEFAULT '', ADD b name DEFAULT ''").error == "54000"
 
 
 def test_no_row_depends_on_an_object_that_may_be_dropped(store):
@@ -107,29 +107,29 @@ def test_no_row_has_a_value_that_postgresql_cannot_read_back(store):
         assert store.ask(sql).error == "0A000", sql
 
 
-def test_a_constant_in_a_stored_definition_is_not_judged_again(sides):
-    sides.run("CREATE DOMAIN future AS date NOT NULL CHECK ((VALUE > now()) IS TRUE)")
-    sides.run("CREATE TABLE t (dates future[] DEFAULT '{2999-01-01}')")
-    sides.run("CREATE TABLE u (id int, at date)")
-    sides.run("CREATE INDEX ON u (id) WHERE id > cardinality('{2999-01-01}'::future[])")
-    sides.run("INSERT INTO u VALUES (1, '2001-01-01'), (2, NULL)")
-    sides.run("INSERT INTO t DEFAULT VALUES")
+def test_a_constant_in_a_stored_definition_is_not_validated_again(databases):
+    databases.run("CREATE DOMAIN future AS date NOT NULL CHECK ((VALUE > now()) IS TRUE)")
+    databases.run("CREATE TABLE t (dates future[] DEFAULT '{2999-01-01}')")
+    databases.run("CREATE TABLE u (id int, at date)")
+    databases.run("CREATE INDEX ON u (id) WHERE id > cardinality('{2999-01-01}'::future[])")
+    databases.run("INSERT INTO u VALUES (1, '2001-01-01'), (2, NULL)")
+    databases.run("INSERT INTO t DEFAULT VALUES")
     insert = "INSERT INTO t SELECT ARRAY[at] FROM u WHERE id = $1"
-    assert [agreed(sides, insert, id) for id in (1, 2)] == ["23514", "23502"]
-    sides.run("DROP TABLE t, u")
+    assert [common_sqlstate(databases, insert, id) for id in (1, 2)] == ["23514", "23502"]
+    databases.run("DROP TABLE t, u")
 
 
-def test_older_rows_have_the_default_of_a_new_column_of_any_type(sides):
-    sides.run("CREATE TABLE t (id int)")
-    sides.run("INSERT INTO t VALUES (1)")
+def test_older_rows_have_the_default_of_a_new_column_of_any_type(databases):
+    databases.run("CREATE TABLE t (id int)")
+    databases.run("INSERT INTO t VALUES (1)")
     added = [f"ADD c{n} {type} NOT NULL DEFAULT '{text}'" for n, (type, text) in enumerate(DEFAULTS.items())]
-    sides.run(f"ALTER TABLE t {', '.join(added)}, ADD nothing text DEFAULT nullif('', '')")
-    sides.run("INSERT INTO t VALUES (2)")
-    assert not agreed(sides, "DELETE FROM t RETURNING t::text")
+    databases.run(f"ALTER TABLE t {', '.join(added)}, ADD nothing text DEFAULT nullif('', '')")
+    databases.run("INSERT INTO t VALUES (2)")
+    assert not common_sqlstate(databases, "DELETE FROM t RETURNING t::text")
 
 
 @pytest.fixture
-def misfits(store: Store) -> Store:
+def violating_rows(store: StoreClient) -> StoreClient:
     """Has a row that has aged, and that no index of PostgreSQL could hold, as older versions have accepted it."""
     schema = [
         "CREATE DOMAIN future AS date CHECK ((VALUE > now()) IS TRUE)",
@@ -146,37 +146,37 @@ def misfits(store: Store) -> Store:
     return store
 
 
-def test_a_stored_row_can_be_read_changed_and_deleted(misfits):
-    assert misfits.execute(gathered("SELECT url FROM t WHERE url = $1"), [LONG]).rows == [[LONG]]
-    assert misfits.execute("UPDATE t SET at = 'infinity', hits = 1").row_count == 2
-    assert misfits.execute("DELETE FROM t").row_count == 2
+def test_a_stored_row_can_be_read_changed_and_deleted(violating_rows):
+    assert violating_rows.execute(gathered("SELECT url FROM t WHERE url = $1"), [LONG]).rows == [[LONG]]
+    assert violating_rows.execute("UPDATE t SET at = 'infinity', hits = 1").row_count == 2
+    assert violating_rows.execute("DELETE FROM t").row_count == 2
 
 
-def test_new_values_are_judged_beside_a_row_that_would_not_pass(misfits):
+def test_new_values_are_validated_beside_a_row_that_would_not_pass(violating_rows):
     refused = {
         "hits = -1": "23514", "due = at - 1": "23514", "a = hits": "23502", "url = url || 'x'": "54000",
         "note = 'x'": "22P02", "doc = '1.0'": "23505", "id = 2, note = '1'": "23505", f"url = '{LONG}'": "23505",
     }  # fmt: skip
-    assert {each: misfits.ask(f"UPDATE t SET at = 'infinity', {each}").error for each in refused} == refused
+    assert {each: violating_rows.ask(f"UPDATE t SET at = 'infinity', {each}").error for each in refused} == refused
 
 
-def test_a_schema_change_judges_rows_only_by_what_it_adds(misfits):
+def test_a_schema_change_validates_rows_only_by_what_it_adds(violating_rows):
     key = "ADD FOREIGN KEY (id) REFERENCES t (id)"
     changes = {
         "ALTER id SET NOT NULL": "", "ALTER hits TYPE bigint": "", key: "", "ADD n serial": "",
         "ADD CHECK (at > now())": "23514", f"{key}, ADD CHECK (at > now())": "23514", "ADD UNIQUE (note)": "54000",
         f"{key}, ADD late future": "23514",
     }  # fmt: skip
-    assert {each: misfits.ask(f"ALTER TABLE t {each}").error for each in changes} == changes
+    assert {each: violating_rows.ask(f"ALTER TABLE t {each}").error for each in changes} == changes
 
 
-def test_a_stored_row_can_be_backed_up_and_restored(misfits, tmp_path):
-    misfits.execute("ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES t (id)")
-    before, jobs = misfits.execute("SELECT * FROM t ORDER BY id").rows, Jobs(1)
-    backup, _ = back_up(misfits.client, tmp_path, jobs)
-    misfits.clear()
-    restore(misfits.client, backup, jobs)
-    assert misfits.execute("SELECT * FROM t ORDER BY id").rows == before
+def test_a_stored_row_can_be_backed_up_and_restored(violating_rows, tmp_path):
+    violating_rows.execute("ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES t (id)")
+    before, jobs = violating_rows.execute("SELECT * FROM t ORDER BY id").rows, ParallelJobs(1)
+    backup, _ = back_up(violating_rows.client, tmp_path, jobs)
+    violating_rows.clear()
+    restore(violating_rows.client, backup, jobs)
+    assert violating_rows.execute("SELECT * FROM t ORDER BY id").rows == before
 
 
 def test_a_definition_that_is_refused_by_now_can_be_restored_and_changed(store, tmp_path):
@@ -191,9 +191,9 @@ def test_a_definition_that_is_refused_by_now_can_be_restored_and_changed(store, 
     for sql in schema:
         store.client.submit(Request([Statement(sql, is_restore=True)], TIMEOUT_MS))
     store.execute("INSERT INTO t (id, query, dates) VALUES (1, 'a', NULL)")
-    backup, _ = back_up(store.client, tmp_path, Jobs(1))
+    backup, _ = back_up(store.client, tmp_path, ParallelJobs(1))
     store.clear()
-    restore(store.client, backup, Jobs(1))
+    restore(store.client, backup, ParallelJobs(1))
     store.execute("ALTER TABLE t ADD more int")
     assert store.ask("INSERT INTO t (id, query, dates) VALUES (2, 'a', NULL)").error == "23505"
     assert store.ask("ALTER TABLE t REPLICA IDENTITY FULL").error == "0A000"
@@ -210,9 +210,9 @@ def test_a_backup_keeps_trailing_spaces_unless_a_length_restores_them(store):
 
 
 @pytest.mark.parametrize("target", ["(owner) WHERE state = {}", "(owner, coalesce(state, {}))"])
-def test_on_conflict_finds_its_index_by_the_values_of_parameters(sides, target):
-    sides.run("CREATE TABLE t (owner int, state text, hits int)")
-    sides.run(f"CREATE UNIQUE INDEX ON t {target.format(repr('open'))}")
+def test_on_conflict_finds_its_index_by_the_values_of_parameters(databases, target):
+    databases.run("CREATE TABLE t (owner int, state text, hits int)")
+    databases.run(f"CREATE UNIQUE INDEX ON t {target.format(repr('open'))}")
     for action in ("NOTHING", "UPDATE SET hits = t.hits + $2"):
         sql = f"INSERT INTO t VALUES (1, 'open', $2) ON CONFLICT {target.format('$1')} DO {action} RETURNING *"
-        assert [agreed(sides, sql, state, 1) for state in ("open", "open", "closed")] == ["", "", "42P10"]
+        assert [common_sqlstate(databases, sql, state, 1) for state in ("open", "open", "closed")] == ["", "", "42P10"]

@@ -37,8 +37,8 @@ def test_the_transactions_of_tpc_c_keep_its_conditions_and_each_condition_can_fa
         store.execute("ROLLBACK")
 
 
-def test_the_queries_of_tpc_h_give_the_results_of_postgresql(sides):
-    h.load(sides, scale=0.0012)
-    found = [sql + told for sql in h.QUERIES if (told := h.complaint(sides, sql))]
+def test_the_queries_of_tpc_h_give_the_results_of_postgresql(databases):
+    h.load(databases, scale=0.0012)
+    found = [sql + diff for sql in h.QUERIES if (diff := h.mismatch(databases, sql))]
     assert len(h.QUERIES) == 22
     assert not found, "\n".join(found)

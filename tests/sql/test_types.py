@@ -12,13 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.sql import types
 from nodes.sql.schema import ShardRows
-from nodes.sql.values import doubles, moments, numerics
+from nodes.sql.values import datetimes, doubles, numerics, types
 from nodes.sql.values.doubles import ExactSum
 from nodes.storage.merge import merge
-from tests.sql.both import Store, gathered
-from tests.support.mirror import Schema
+from tests.sql.differential import StoreClient, gathered
+from tests.support.embedded_postgres import Schema
 from txstore.errors import BadRequest
 
 DOUBLES = st.floats(allow_nan=False)
@@ -28,7 +27,7 @@ TABLE = """CREATE TABLE v (id INT PRIMARY KEY, d float8, y bytea, i uuid, z time
 
 
 @pytest.fixture
-def values(store: Store) -> Store:
+def values(store: StoreClient) -> StoreClient:
     store.execute(TABLE)
     return store
 
@@ -196,9 +195,9 @@ def test_numerics_compare_and_add_by_value(left, right):
 
 @given(st.datetimes(timezones=st.just(UTC)))
 def test_a_time_survives_a_round_trip_through_text(moment):
-    micros = moments.from_datetime(moment)
-    assert moments.to_datetime(micros) == moment
-    assert moments.text_to_moment(moments.moment_to_text(micros)) == micros
+    micros = datetimes.from_datetime(moment)
+    assert datetimes.to_datetime(micros) == moment
+    assert datetimes.text_to_timestamptz(datetimes.timestamptz_to_text(micros)) == micros
 
 
 def test_every_type_accepts_null():

@@ -7,9 +7,10 @@ import re
 from monitoring.checks.rules import CHECKS, TITLES
 from monitoring.selfcheck.checker.anomalies import MEANINGS
 from monitoring.selfcheck.run import WORKLOADS
-from nodes.core.txn import evaluated, steps
+from nodes.core import limits
+from nodes.core.txn import trace_events
 from nodes.gateway import gateway
-from nodes.reports import activity
+from nodes.recorders import activity
 from nodes.storage.sqlite import connection
 from tests.support.tidy import ROOT, source_files
 from txstore import errors
@@ -29,25 +30,25 @@ def store_error_classes() -> list[type[StoreError]]:
 
 
 def test_each_error_code_of_the_store_has_its_heading() -> None:
-    assert {cls.code for cls in store_error_classes()} <= headings("errors.md")
+    assert {cls.code for cls in store_error_classes()} <= headings("reference/errors.md")
 
 
 def test_the_error_headings_match_the_codes_of_the_api() -> None:
-    from txstore.server.api.errors import TABLE
+    from txstore.problems import PROBLEM_TYPES
 
-    assert set(TABLE) == headings("errors.md")
+    assert set(PROBLEM_TYPES) == headings("reference/errors.md")
 
 
 def test_each_transaction_step_and_each_kind_of_change_is_documented() -> None:
-    rows = set(re.findall(r"^\| `([a-z ]+)` \|", (DOCS / "admin.md").read_text(), re.MULTILINE))
-    assert set(steps.DETAILS) == rows
+    rows = set(re.findall(r"^\| `([a-z ]+)` \|", (DOCS / "reference/admin.md").read_text(), re.MULTILINE))
+    assert set(trace_events.DETAILS) == rows
     kinds = {value for name, value in vars(activity).items() if name.isupper() and isinstance(value, str)}
-    (told,) = re.findall(r"Kinds: (.*?) \|", (DOCS / "operations.md").read_text())
-    assert set(re.findall(r"`([a-z ]+)`", told)) == kinds
+    (documented,) = re.findall(r"Kinds: (.*?) \|", (DOCS / "reference/status.md").read_text())
+    assert set(re.findall(r"`([a-z ]+)`", documented)) == kinds
 
 
 def test_the_error_table_has_the_status_and_class_of_each_error() -> None:
-    text = (DOCS / "errors.md").read_text()
+    text = (DOCS / "reference/errors.md").read_text()
     for cls in store_error_classes():
         assert f"| [{cls.code}](#{cls.code}) | {cls.status} | `{cls.__name__}` |" in text
 
@@ -59,11 +60,11 @@ def sections(document: str) -> dict[str, str]:
 
 
 def test_the_monitoring_headings_match_the_checks() -> None:
-    assert set(sections("monitoring.md")) == set(TITLES)
+    assert set(sections("reference/monitoring.md")) == set(TITLES)
 
 
 def test_the_documented_thresholds_match_the_defaults_of_the_checks() -> None:
-    for name, text in sections("monitoring.md").items():
+    for name, text in sections("reference/monitoring.md").items():
         rows = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", text, re.MULTILINE))
         thresholds = CHECKS[name]().thresholds() if name in CHECKS else {}
         assert rows == {threshold: f"{default:g}" for threshold, default in thresholds.items()}, name
@@ -71,16 +72,18 @@ def test_the_documented_thresholds_match_the_defaults_of_the_checks() -> None:
 
 
 def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
-    section = (DOCS / "operations.md").read_text().partition("## Self-check\n")[2].partition("\n## ")[0]
+    section = (DOCS / "how-to/self-check.md").read_text()
     rows = re.findall(r"^\| ([\w, -]+) \|", section, re.MULTILINE)
     named = {name for row in rows for name in row.split(", ")}
     assert set(WORKLOADS) | set(MEANINGS) <= named
 
 
-def test_each_variable_of_the_front_has_its_row() -> None:
+def test_each_variable_of_the_web_server_has_its_row() -> None:
     code = (DOCS.parent / "txstore" / "server" / "config" / "environment.py").read_text()
     variables = set(re.findall(r'environment\.get\("(\w+)"\)', code))
-    rows = set(re.findall(r"^\| `(\w+)` \|", (DOCS / "operations.md").read_text(), re.MULTILINE))
+    pages = ("reference/configuration.md", "reference/limits.md", "how-to/deploying.md")
+    text = "".join((DOCS / page).read_text() for page in pages)
+    rows = set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
     assert variables
     assert variables <= rows
 
@@ -93,22 +96,27 @@ def test_each_python_file_that_a_page_names_exists() -> None:
         assert [name for name in sorted(named) if not any(file.endswith(f"/{name}") for file in files)] == [], page.name
 
 
+def test_each_page_that_the_code_names_exists() -> None:
+    named = {name for path in source_files() for name in re.findall(r"\bdocs/([\w/-]+\.md)", path.read_text())}
+    assert [name for name in sorted(named) if not (DOCS / name).exists()] == []
+
+
 def test_the_documented_limits_match_the_code() -> None:
     from django.conf import settings
 
     from txstore.server.api.endpoints import tokens
 
     bounds = {
-        ("errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,
-        ("errors.md", r"the statements of a request \(([\d,]+)\)"): gateway.MAX_STATEMENTS,
-        ("errors.md", r"changes on one shard \(([\d,]+)\)"): evaluated.MAX_IMAGES,
-        ("errors.md", r"of a result \(([\d,]+) on each shard"): connection.RESULT_ROWS,
-        ("errors.md", r"reads on one shard \(([\d,]+) MiB\)"): evaluated.MAX_BYTES >> 20,
-        ("errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
-        ("sql.md", r"\| a row \| ([\d,]+) MiB"): MAX_ROW_BYTES >> 20,
-        ("sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
-        ("sql.md", r"\| result \| ([\d,]+) MiB"): connection.RESULT_BYTES >> 20,
+        ("reference/errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,
+        ("reference/errors.md", r"the statements of a request \(([\d,]+)\)"): gateway.MAX_STATEMENTS,
+        ("reference/errors.md", r"changes on one shard \(([\d,]+)\)"): limits.MAX_IMAGES,
+        ("reference/errors.md", r"of a result \(([\d,]+) on each shard"): connection.RESULT_ROWS,
+        ("reference/errors.md", r"reads on one shard \(([\d,]+) MiB\)"): limits.MAX_BYTES >> 20,
+        ("reference/errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
+        ("reference/sql.md", r"\| a row \| ([\d,]+) MiB"): MAX_ROW_BYTES >> 20,
+        ("reference/sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
+        ("reference/sql.md", r"\| result \| ([\d,]+) MiB"): connection.RESULT_BYTES >> 20,
     }
     for (page, pattern), bound in bounds.items():
-        (told,) = re.findall(pattern, " ".join((DOCS / page).read_text().split()))
-        assert int(told.replace(",", "")) == bound, f"{page}: {pattern}"
+        (documented,) = re.findall(pattern, " ".join((DOCS / page).read_text().split()))
+        assert int(documented.replace(",", "")) == bound, f"{page}: {pattern}"

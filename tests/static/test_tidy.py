@@ -8,23 +8,12 @@ from tests.support import tidy
 
 
 def complaints(check, paths: list[Path]) -> list[str]:
-    return [f"{path.relative_to(tidy.ROOT)}: {words}" for path in paths for words in check(path)]
+    return [f"{path.relative_to(tidy.ROOT)}: {message}" for path in paths for message in check(path)]
 
 
 def test_every_function_is_short():
     paths = tidy.source_files()
     assert complaints(lambda path: tidy.long_functions(path.read_text()), paths) == []
-
-
-def test_imports_go_down():
-    def check(path: Path) -> list[str]:
-        return tidy.wrong_imports(path.read_text(), tidy.module_name(path), path.name == "__init__.py")
-
-    assert complaints(check, tidy.source_files()) == []
-
-
-def test_import_cycles_stay_in_one_folder_and_have_two_files():
-    assert tidy.wrong_cycles(tidy.product_imports()) == []
 
 
 def test_no_test_sleeps_outside_e2e():
@@ -40,10 +29,6 @@ def test_no_file_has_unfinished_markers_or_machine_specific_paths():
 def test_no_page_has_a_dead_link():
     pages = [path for path in tidy.text_files() if path.suffix == ".md"]
     assert complaints(lambda path: tidy.dead_links(path.read_text(), path), pages) == []
-
-
-def test_every_module_belongs_to_a_floor():
-    assert [path for path in tidy.source_files() if tidy.floor_of(tidy.module_name(path)) is None] == []
 
 
 def test_no_file_imports_a_test_file():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.core.engine import Marks
+from nodes.core.engine import Watermarks
 from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Ddl, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 
@@ -105,11 +105,11 @@ def is_sound(engine: SqliteEngine) -> bool:
     return list(engine._main.execute("PRAGMA integrity_check")) == [("ok",)]
 
 
-def forget(engine: SqliteEngine, horizon: int, most: int = 1) -> None:
+def collect_garbage(engine: SqliteEngine, horizon: int, limit: int = 1) -> None:
     engine.begin()
-    engine.set_marks(Marks(horizon=horizon))
+    engine.set_watermarks(Watermarks(horizon=horizon))
     engine.commit()
-    while engine.forget(most):
+    while engine.collect_garbage(limit):
         pass
 
 

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from nodes.storage.files import Files
+from nodes.storage.files import FileSystem
 from nodes.storage.journal import Journal
 from tests.support.waiting import TIMEOUT_S
 
-HOME = Path("journal")
+JOURNAL_DIR = Path("journal")
 
 
-class Disk(Files):
+class FakeDisk(FileSystem):
     """Keeps files in memory. Only synced data is sure to survive a crash, and directory entries need their own sync.
 
     `calls` records (call, file name). Clearing `gate` blocks every sync. `fail` maps a call to the error it raises.
@@ -92,9 +92,9 @@ class Disk(Files):
     def free_bytes(self, directory: Path) -> int:
         return 1 << 30
 
-    def after_crash(self, keep: Callable[[int], int]) -> Disk:
+    def after_crash(self, keep: Callable[[int], int]) -> FakeDisk:
         """Returns the disk after a crash, with all synced data and `keep(length)` bytes of each other write."""
-        disk = Disk()
+        disk = FakeDisk()
         for name in sorted(self.entries):
             content = bytearray(self.synced.get(name, b""))
             for offset, data in self.unsynced.get(name, []):
@@ -107,16 +107,18 @@ class Disk(Files):
         return disk
 
 
-class Run:
+class JournalRunner:
     """Runs a journal on a disk and records its callbacks."""
 
-    def __init__(self, disk: Disk, **options: Any) -> None:
+    def __init__(self, disk: FakeDisk, **options: Any) -> None:
         self.changed = threading.Condition()
         self.disk = disk
         self.tickets: list[int] = []
         self.failures: list[BaseException] = []
-        options = {"segment_bytes": 2000, "ahead_bytes": 256, **options}
-        self.journal = Journal(HOME, on_durable=self._on_durable, on_failure=self._on_failure, files=disk, **options)
+        options = {"segment_bytes": 2000, "preallocate_bytes": 256, **options}
+        self.journal = Journal(
+            JOURNAL_DIR, on_durable=self._on_durable, on_failure=self._on_failure, files=disk, **options
+        )
         self.replayed = list(self.journal.replay())
 
     def _on_durable(self, ticket: int) -> None:
@@ -143,7 +145,7 @@ class Run:
         self.wait_until(lambda: self.journal.durable >= ticket and bool(self.tickets) and self.tickets[-1] >= ticket)
 
 
-def replay_of(disk: Disk) -> list[bytes]:
-    run = Run(disk)
+def replay_of(disk: FakeDisk) -> list[bytes]:
+    run = JournalRunner(disk)
     run.journal.close()
     return run.replayed

@@ -50,7 +50,7 @@ def changes(engine: SqliteEngine) -> None:
     apply(engine, images, 30)
 
 
-def looked_at_by_a_helper(engine: SqliteEngine) -> None:
+def read_by_worker(engine: SqliteEngine) -> None:
     assert engine.path is not None
     view = StoreView(engine.path)
     try:
@@ -65,10 +65,10 @@ def looked_at_by_a_helper(engine: SqliteEngine) -> None:
         lambda engine: engine.evaluate([writes("UPDATE t2_1 SET balance = 1 WHERE id = 5")]),
         lambda engine: engine.read(READ, 25),
         changes,
-        looked_at_by_a_helper,
+        read_by_worker,
         lambda engine: engine.copy(),
     ],
-    ids=["evaluated", "read", "applied", "in a helper", "copied"],
+    ids=["evaluated", "read", "applied", "in a worker", "copied"],
 )
 def test_every_read_of_a_damaged_page_fails(tmp_path: Path, use: Callable[[SqliteEngine], object]) -> None:
     path = tmp_path / "s1.1.db"
@@ -99,7 +99,7 @@ def test_a_coordinators_lookups_detect_damage_too(tmp_path: Path) -> None:
     path = tmp_path / "c1.1.db"
     store = SqliteDecisions(path)
     store.begin()
-    store.put([(b"%05d" % number, MARK.encode()) for number in range(500)], [], [], store.marks())
+    store.put([(b"%05d" % number, MARK.encode()) for number in range(500)], [], [], store.watermarks())
     store.commit()
     store.close()
     store = SqliteDecisions(path)

@@ -17,7 +17,7 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.errors import Corrupt, Unavailable
 
 
-class Watch:
+class TicketWaiter:
     """Waits for tickets and keeps failures."""
 
     def __init__(self) -> None:
@@ -41,28 +41,28 @@ class Watch:
 
 
 @contextmanager
-def journal_in(directory: Path, segment_bytes: int = 1 << 20) -> Iterator[tuple[Journal, list[bytes], Watch]]:
+def journal_in(directory: Path, segment_bytes: int = 1 << 20) -> Iterator[tuple[Journal, list[bytes], TicketWaiter]]:
     """Yields an open journal, its replayed records, and its watch."""
-    watch = Watch()
+    waiter = TicketWaiter()
     journal = Journal(
         directory,
-        on_durable=watch.on_durable,
-        on_failure=watch.on_failure,
+        on_durable=waiter.on_durable,
+        on_failure=waiter.on_failure,
         segment_bytes=segment_bytes,
-        ahead_bytes=512,
+        preallocate_bytes=512,
     )
     try:
-        yield journal, list(journal.replay()), watch
+        yield journal, list(journal.replay()), waiter
     finally:
         journal.close()
-    assert watch.failures == []
+    assert waiter.failures == []
 
 
 def write_batches(directory: Path, *batches: list[bytes], segment_bytes: int = 1 << 20) -> None:
-    with journal_in(directory, segment_bytes) as (journal, _, watch):
+    with journal_in(directory, segment_bytes) as (journal, _, waiter):
         for batch in batches:
             journal.append(batch)
-            watch.wait_for(journal.submit())
+            waiter.wait_for(journal.submit())
 
 
 def read_all(directory: Path) -> list[bytes]:
@@ -91,15 +91,15 @@ def test_records_come_back_in_order_over_several_runs(tmp_path: Path) -> None:
 
 
 def test_a_ticket_covers_everything_appended_before_it(tmp_path: Path) -> None:
-    with journal_in(tmp_path) as (journal, _, watch):
+    with journal_in(tmp_path) as (journal, _, waiter):
         assert journal.submit() == 0 == journal.durable
         journal.append([b"a"])
         journal.append([b"b"])
         ticket = journal.submit()
-        watch.wait_for(ticket)
+        waiter.wait_for(ticket)
         assert journal.durable == ticket == 1
         assert journal.submit() == ticket
-    assert watch.tickets == [1]
+    assert waiter.tickets == [1]
 
 
 def test_closing_finishes_what_was_submitted_and_only_that(tmp_path: Path) -> None:
@@ -232,15 +232,15 @@ def test_a_segment_whose_header_was_torn_is_begun_again(tmp_path: Path) -> None:
 
 def test_released_segments_are_deleted_when_the_next_one_starts(tmp_path: Path) -> None:
     names = [segment(tmp_path, number).name for number in range(1, 6)]
-    with journal_in(tmp_path, 1000) as (journal, _, watch):
+    with journal_in(tmp_path, 1000) as (journal, _, waiter):
         for record in (b"a", b"b", b"c"):
             journal.append([record * 600])
-            watch.wait_for(journal.submit())
+            waiter.wait_for(journal.submit())
         assert journal.segment == 3
         journal.release(3)
         assert sorted(path.name for path in tmp_path.glob("segment-*")) == names[:3]
         journal.append([b"d" * 600])
-        watch.wait_for(journal.submit())
+        waiter.wait_for(journal.submit())
         assert sorted(path.name for path in tmp_path.glob("segment-*")) == names[2:4]
     assert read_all(tmp_path) == [b"c" * 600, b"d" * 600]
     write_batches(tmp_path, [b"e" * 600], segment_bytes=1000)
@@ -248,19 +248,19 @@ def test_released_segments_are_deleted_when_the_next_one_starts(tmp_path: Path) 
 
 
 def test_releasing_several_segments_starts_a_new_one_early(tmp_path: Path) -> None:
-    with journal_in(tmp_path, 1000) as (journal, _, watch):
+    with journal_in(tmp_path, 1000) as (journal, _, waiter):
         for record in (b"a" * 600, b"b" * 600, b"c" * 600, b"d"):
             journal.append([record])
-            watch.wait_for(journal.submit())
+            waiter.wait_for(journal.submit())
         assert journal.segment == 3
         journal.release(2)
         for record in (b"e", b"f"):  # only one segment is released, so these go into the current one
             journal.append([record])
-            watch.wait_for(journal.submit())
+            waiter.wait_for(journal.submit())
         assert journal.segment == 3
         journal.release(3)
         journal.append([b"g"])
-        watch.wait_for(journal.submit())
+        waiter.wait_for(journal.submit())
         assert journal.segment == 4
         assert sorted(path.name for path in tmp_path.glob("segment-*")) == [segment(tmp_path, n).name for n in (3, 4)]
     assert read_all(tmp_path) == [b"c" * 600, b"d", b"e", b"f", b"g"]
@@ -268,12 +268,12 @@ def test_releasing_several_segments_starts_a_new_one_early(tmp_path: Path) -> No
 
 def released(directory: Path) -> None:
     """Writes a journal of which only the segments 3 and 4 remain."""
-    with journal_in(directory, 1000) as (journal, _, watch):
+    with journal_in(directory, 1000) as (journal, _, waiter):
         for record in (b"a", b"b", b"c", b"d"):
             if record == b"d":
                 journal.release(3)
             journal.append([record * 600])
-            watch.wait_for(journal.submit())
+            waiter.wait_for(journal.submit())
 
 
 def test_the_loss_of_the_oldest_needed_segment_is_detected(tmp_path: Path) -> None:

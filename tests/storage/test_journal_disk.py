@@ -1,20 +1,22 @@
-"""Tests the journal on a fake disk: the order of its calls, I/O errors, and crashes that lose unsynced writes."""
+"""Tests the journal on a fake disk: the order of its calls, I/O errors, a full disk, and the loss of unsynced
+writes."""
 
 from __future__ import annotations
 
 import errno
+import threading
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.storage.fake_disk import Disk, Run, replay_of
+from tests.storage.fake_disk import FakeDisk, JournalRunner, replay_of
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import Corrupt
 
 
-def hold_in_sync(run: Run, *records: bytes) -> int:
+def hold_in_sync(run: JournalRunner, *records: bytes) -> int:
     """Submits a batch, and returns once its sync is blocked."""
     run.disk.gate.clear()
     while run.disk.in_sync.acquire(blocking=False):
@@ -25,7 +27,7 @@ def hold_in_sync(run: Run, *records: bytes) -> int:
 
 
 def test_records_submitted_during_a_sync_form_one_batch() -> None:
-    run = Run(Disk())
+    run = JournalRunner(FakeDisk())
     run.disk.calls.clear()
     first = hold_in_sync(run, b"a")
     later = [run.put(b"b"), run.put(b"c", b"d"), run.put(b"e")]
@@ -40,7 +42,7 @@ def test_records_submitted_during_a_sync_form_one_batch() -> None:
 
 
 def test_every_write_is_synced_before_the_next_even_across_segments() -> None:
-    run = Run(Disk())
+    run = JournalRunner(FakeDisk())
     for number in range(40):
         run.put_durably(b"%d" % number * 100)
     run.journal.close()
@@ -52,7 +54,7 @@ def test_every_write_is_synced_before_the_next_even_across_segments() -> None:
 
 
 def test_a_new_segment_syncs_itself_and_its_directory_before_its_first_batch() -> None:
-    run = Run(Disk())
+    run = JournalRunner(FakeDisk())
     for number in range(4):
         run.put_durably(b"%d" % number * 900)
     calls = run.disk.calls
@@ -71,7 +73,7 @@ def test_a_new_segment_syncs_itself_and_its_directory_before_its_first_batch() -
 @pytest.mark.parametrize(("call", "number"), [("write", errno.EIO), ("sync", errno.EIO), ("sync", errno.ENOSPC)])
 def test_after_a_failed_write_or_sync_nothing_is_ever_written(call: str, number: int) -> None:
     """Covers case P03."""
-    run = Run(Disk())
+    run = JournalRunner(FakeDisk())
     run.put_durably(b"kept")
     run.disk.fail = {call: OSError(number, "planted")}
     lost = run.put(b"lost")
@@ -87,7 +89,7 @@ def test_after_a_failed_write_or_sync_nothing_is_ever_written(call: str, number:
 
 
 def test_a_failed_new_segment_ends_all_writing() -> None:
-    run = Run(Disk(), segment_bytes=1000)
+    run = JournalRunner(FakeDisk(), segment_bytes=1000)
     run.put_durably(b"a" * 900)
     run.disk.fail = {"sync": OSError(errno.EIO, "planted")}
     run.put(b"b" * 900)
@@ -97,11 +99,11 @@ def test_a_failed_new_segment_ends_all_writing() -> None:
 
 
 def test_startup_syncs_a_batch_that_was_only_written() -> None:
-    run = Run(Disk())
+    run = JournalRunner(FakeDisk())
     run.put_durably(b"a")
     hold_in_sync(run, b"b")
     # The process is killed here: the kernel has the bytes, the disk does not.
-    killed = Disk()
+    killed = FakeDisk()
     killed.now = {name: bytearray(content) for name, content in run.disk.now.items()}
     killed.synced = {name: bytearray(content) for name, content in run.disk.synced.items()}
     killed.entries = set(run.disk.entries)
@@ -120,9 +122,9 @@ batches = st.lists(st.lists(st.binary(max_size=200), min_size=1, max_size=5), mi
 def test_a_crash_keeps_all_durable_records_and_invents_none(
     runs: list[tuple[list[list[bytes]], float]], last: list[list[bytes]]
 ) -> None:
-    disk, expected = Disk(), []
+    disk, expected = FakeDisk(), []
     for durable_batches, fraction in runs:
-        run = Run(disk)
+        run = JournalRunner(disk)
         assert run.replayed == expected
         for batch in durable_batches:
             run.put_durably(*batch)
@@ -134,7 +136,7 @@ def test_a_crash_keeps_all_durable_records_and_invents_none(
         # The whole batch survives if the crash loses only its padding.
         if len(replay_of(disk)) > len(expected):
             expected.append(b"in the air")
-    run = Run(disk)
+    run = JournalRunner(disk)
     for batch in last:
         run.put(*batch)
     run.journal.close()
@@ -142,7 +144,7 @@ def test_a_crash_keeps_all_durable_records_and_invents_none(
 
 
 def test_old_segments_are_deleted_only_after_the_new_header_is_durable() -> None:
-    run = Run(Disk(), segment_bytes=1000)
+    run = JournalRunner(FakeDisk(), segment_bytes=1000)
     for number in range(3):
         run.put_durably(b"%d" % number * 900)
     run.journal.release(3)
@@ -164,7 +166,7 @@ def test_old_segments_are_deleted_only_after_the_new_header_is_durable() -> None
 
 def test_segments_released_while_a_header_is_written_wait_for_the_next_one() -> None:
     """The header names segment 1 as needed, so it must stay even though it was released since."""
-    run = Run(Disk(), segment_bytes=1000)
+    run = JournalRunner(FakeDisk(), segment_bytes=1000)
     for number in range(3):
         run.put_durably(b"%d" % number * 900)
     sync_directory = run.disk.sync_directory
@@ -183,7 +185,7 @@ def test_segments_released_while_a_header_is_written_wait_for_the_next_one() -> 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.integers(100, 900), st.booleans()), min_size=1, max_size=25), st.floats(0, 1))
 def test_all_unreleased_records_survive_a_crash(steps: list[tuple[int, bool]], fraction: float) -> None:
-    run = Run(Disk(), segment_bytes=1000)
+    run = JournalRunner(FakeDisk(), segment_bytes=1000)
     where: list[tuple[int, bytes]] = []
     needed = 1
     for number, (size, releases) in enumerate(steps):
@@ -209,7 +211,7 @@ def test_all_unreleased_records_survive_a_crash(steps: list[tuple[int, bool]], f
 @settings(max_examples=60, deadline=None)
 @given(batches, st.data())
 def test_damage_before_the_last_batch_never_goes_unnoticed(appended: list[list[bytes]], data: st.DataObject) -> None:
-    run = Run(Disk())
+    run = JournalRunner(FakeDisk())
     for batch in appended:
         run.put_durably(*batch)
     # Only in the last batch is damage indistinguishable from a torn write.
@@ -224,3 +226,57 @@ def test_damage_before_the_last_batch_never_goes_unnoticed(appended: list[list[b
     run.disk.now[name][position] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(Corrupt):
         replay_of(run.disk)
+
+
+def fill_disk(run: JournalRunner, number: int, part: int, *records: bytes) -> None:
+    """Submits records while each write fails with errno `number` after `part` bytes. Returns after a failure."""
+    write, has_failed = run.disk.write, threading.Event()
+
+    def fail(fd: int, data: bytes, offset: int) -> None:
+        write(fd, data[:part], offset)
+        if run.journal.write_error:
+            has_failed.set()
+        raise OSError(number, "planted")
+
+    run.disk.write = fail  # type: ignore[method-assign]
+    run.put(*records)
+    assert has_failed.wait(TIMEOUT_S)
+    assert (run.journal.durable, run.failures) == (run.tickets[-1], [])
+
+
+def free_disk(run: JournalRunner) -> None:
+    del run.disk.write
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EMFILE, errno.EROFS])
+@pytest.mark.parametrize("size", [100, 900])  # the second one needs a new segment
+def test_a_write_without_space_is_repeated_until_there_is_some(number: int, size: int) -> None:
+    run = JournalRunner(FakeDisk(), segment_bytes=1000)
+    run.put_durably(b"a" * 500)
+    fill_disk(run, number, 0, b"b" * size)
+    free_disk(run)
+    run.put_durably(b"c")
+    assert run.journal.write_error == ""
+    run.journal.close()
+    assert replay_of(run.disk.after_crash(lambda _: 0)) == [b"a" * 500, b"b" * size, b"c"]
+
+
+def test_a_partly_written_batch_is_completed_in_place() -> None:
+    """A release may call for a new segment meanwhile, which would leave the partial batch behind as damage."""
+    run = JournalRunner(FakeDisk(), segment_bytes=1000)
+    for size in (900, 900, 500):
+        run.put_durably(b"a" * size)
+    fill_disk(run, errno.ENOSPC, 30, b"b" * 20)
+    run.journal.release(3)
+    free_disk(run)
+    run.put_durably(b"c")
+    run.journal.close()
+    assert replay_of(run.disk) == [b"a" * 500, b"b" * 20, b"c"]
+
+
+def test_a_journal_that_waits_for_space_can_be_closed() -> None:
+    run = JournalRunner(FakeDisk())
+    run.put_durably(b"a")
+    fill_disk(run, errno.ENOSPC, 0, b"b")
+    run.journal.close()
+    assert run.failures == []

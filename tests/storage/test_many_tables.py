@@ -1,4 +1,4 @@
-"""A table is laid out only with its first row, so a definition costs the same however many tables exist."""
+"""A table is materialized only with its first row, so a definition costs the same however many tables exist."""
 
 from __future__ import annotations
 
@@ -10,24 +10,23 @@ import apsw
 import msgspec
 import pytest
 
-from nodes.core.engine import Marks
+from nodes.core.engine import Watermarks
 from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Fragment, Image, TableDef
-from nodes.storage.sqlite import empty
-from nodes.storage.sqlite import tables as sqlite_tables
 from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.tables import DROP_BATCH_TABLES, close_empty_tables
 from nodes.storage.sqlite.view import StoreView
-from tests.storage.bank import apply, commits, define, forget, is_sound
+from tests.storage.bank import apply, collect_garbage, commits, define, is_sound
 
 FIRST = 10
 
 
 def notes(id: int, *more: ColumnDef) -> TableDef:
-    columns = (ColumnDef("id", "BIGINT", not_null=True), ColumnDef("words", "TEXT"), *more)
+    columns = (ColumnDef("id", "BIGINT", not_null=True), ColumnDef("body", "TEXT"), *more)
     return TableDef(id, f"notes{id}", id, 1, columns, (0,), (0,))
 
 
 def read(
-    engine: SqliteEngine, table: int, ts: int = 1_000, column: str = "words", budget_ms: float = 0
+    engine: SqliteEngine, table: int, ts: int = 1_000, column: str = "body", budget_ms: float = 0
 ) -> list[list[object]]:
     sql = f"SELECT id, {column} FROM t{table}_1 WHERE _ts <= ?1 UNION ALL SELECT id, {column} FROM t{table}_1__history"
     fragment = Fragment(0, "", [], [(table, table)], [], False, f"{sql} WHERE _ts <= ?1 AND ?1 < _end")
@@ -35,10 +34,10 @@ def read(
 
 
 def add(table: int, id: int) -> Fragment:
-    return Fragment(0, f"INSERT INTO t{table}_1 (id, words) VALUES (?1, 'x')", [id], [(table, table)], [], True)
+    return Fragment(0, f"INSERT INTO t{table}_1 (id, body) VALUES (?1, 'x')", [id], [(table, table)], [], True)
 
 
-def laid_out(engine: SqliteEngine) -> set[str]:
+def materialized(engine: SqliteEngine) -> set[str]:
     return {name for (name,) in engine._main.execute("SELECT name FROM sqlite_schema WHERE name GLOB 't[0-9]*_1'")}
 
 
@@ -63,10 +62,10 @@ def test_a_definition_takes_a_few_statements_however_many_tables_there_are(engin
     engine._main.db.trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: ran.append(event["sql"]))
     define(engine, CreateTable(notes(500)), 500)
     assert len(ran) == 6
-    assert laid_out(engine) == set()
+    assert materialized(engine) == set()
 
 
-def test_a_helper_follows_a_change_without_reading_the_other_definitions(tmp_path: Path) -> None:
+def test_a_worker_follows_a_change_without_reading_the_other_definitions(tmp_path: Path) -> None:
     engine, count = SqliteEngine(tmp_path / "s0.db"), 300
     for id in range(FIRST, FIRST + count):
         define(engine, CreateTable(msgspec.structs.replace(notes(id), script="x" * 2_000)), id)
@@ -82,22 +81,22 @@ def test_a_helper_follows_a_change_without_reading_the_other_definitions(tmp_pat
     engine.close()
 
 
-def test_a_table_reads_as_empty_until_its_first_row_lays_it_out(engine: SqliteEngine) -> None:
+def test_a_table_reads_as_empty_until_its_first_row_materializes_it(engine: SqliteEngine) -> None:
     assert read(engine, FIRST) == []
     commits(engine, 500, add(FIRST, 1))
     assert read(engine, FIRST) == [[1, "x"]]
     assert read(engine, FIRST, 499) == []
     assert read(engine, FIRST + 1) == []
-    assert laid_out(engine) == {f"t{FIRST}_1"}
+    assert materialized(engine) == {f"t{FIRST}_1"}
 
 
-def test_a_replica_lays_a_table_out_for_images_that_another_one_evaluated(engine: SqliteEngine) -> None:
+def test_a_replica_materializes_a_table_for_images_that_another_one_evaluated(engine: SqliteEngine) -> None:
     apply(engine, [Image(FIRST, None, 0, [1, "x"])], 500)
     assert read(engine, FIRST) == [[1, "x"]]
     engine.begin()
     engine.install([Image(FIRST + 1, None, 0, [1, "x"])], 600)
     engine.rollback()
-    assert (laid_out(engine), read(engine, FIRST + 1)) == ({f"t{FIRST}_1"}, [])
+    assert (materialized(engine), read(engine, FIRST + 1)) == ({f"t{FIRST}_1"}, [])
     apply(engine, [Image(FIRST + 1, None, 0, [2, "y"])], 600)
     assert read(engine, FIRST + 1) == [[2, "y"]]
 
@@ -108,7 +107,7 @@ def test_a_column_can_be_added_to_a_table_without_rows(engine: SqliteEngine) -> 
     ddl = AddColumns(msgspec.structs.replace(wide, version=600), 1)
     assert engine.evaluate([Fragment(0, "", [], [(FIRST, FIRST)], [], True, ddl=ddl)]).error is None
     define(engine, ddl, 600)
-    assert (laid_out(engine), read(engine, FIRST, column="n")) == (set(), [])
+    assert (materialized(engine), read(engine, FIRST, column="n")) == (set(), [])
     commits(engine, 700, add(FIRST, 1))
     assert read(engine, FIRST, column="n") == [[1, 5]]
     assert is_sound(engine)
@@ -121,7 +120,7 @@ def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_pat
 
     def look() -> None:
         seen.append(read(engine, FIRST))
-        empty.close()
+        close_empty_tables()
 
     for _ in range(2):
         engine.begin()
@@ -135,16 +134,16 @@ def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_pat
 
 
 def test_history_is_pruned_from_a_few_tables_at_a_time(engine: SqliteEngine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sqlite_tables, "PRUNED_AT_ONCE", 2)
+    monkeypatch.setattr("nodes.storage.sqlite.tables.PRUNE_BATCH_TABLES", 2)
     tables = range(FIRST, FIRST + 5)
     for table in tables:
         commits(engine, 500 + table, add(table, 1))
         commits(engine, 600 + table, Fragment(0, f"DELETE FROM t{table}_1", [], [(table, table)], [], True))
     engine.begin()
-    engine.set_marks(Marks(horizon=700))
+    engine.set_watermarks(Watermarks(horizon=700))
     engine.commit()
-    assert engine.forget(100)
-    forget(engine, 700, 100)
+    assert engine.collect_garbage(100)
+    collect_garbage(engine, 700, 100)
     left = [list(engine._main.execute(f"SELECT * FROM t{table}_1__history")) for table in tables]
     assert left == [[]] * 5
 
@@ -153,22 +152,22 @@ def test_dropped_tables_are_removed_with_or_without_rows(engine: SqliteEngine) -
     commits(engine, 500, add(FIRST, 1))
     for table in (FIRST, FIRST + 1):
         define(engine, DropTable(table, 600 + table), 600)
-    forget(engine, 700)
-    assert laid_out(engine) == set()
+    collect_garbage(engine, 700)
+    assert materialized(engine) == set()
     assert len(engine.tables()) == 98
     assert engine.table_named(f"notes{FIRST}") is None
 
 
 def test_dropped_tables_are_removed_a_few_at_a_time(engine: SqliteEngine) -> None:
-    for table in range(FIRST, FIRST + sqlite_tables.REMOVED_AT_ONCE + 1):
+    for table in range(FIRST, FIRST + DROP_BATCH_TABLES + 1):
         commits(engine, 500 + table, add(table, 1))
         define(engine, DropTable(table, 600 + table), 600 + table)
     engine.begin()
-    engine.set_marks(Marks(horizon=900))
+    engine.set_watermarks(Watermarks(horizon=900))
     engine.commit()
-    assert engine.forget(100)
+    assert engine.collect_garbage(100)
     assert len([each for each in engine.lifetimes() if each.end]) == 1
-    assert not engine.forget(100)
+    assert not engine.collect_garbage(100)
 
 
 def test_layouts_survive_a_restart(tmp_path: Path) -> None:

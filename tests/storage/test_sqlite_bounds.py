@@ -9,10 +9,10 @@ from types import ModuleType
 import msgspec
 import pytest
 
-from nodes.sql.patience import TakesLong
+import nodes.storage.sqlite.engine
 from nodes.sql.schema import CheckDef, CreateTable, Fragment, Image
+from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import connection
-from nodes.storage.sqlite import engine as sqlite
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import ACCOUNTS, apply, commits, opened, reads, rows_now, writes
 
@@ -29,7 +29,7 @@ def engine() -> Iterator[SqliteEngine]:
 def test_an_evaluation_over_its_budget_is_interrupted_and_changes_nothing() -> None:
     seconds = itertools.count()
     engine = opened(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
-    with pytest.raises(TakesLong):
+    with pytest.raises(BudgetExceeded):
         engine.evaluate([writes("UPDATE t2_1 SET balance = 1"), reads(ENDLESS)], budget_ms=1_500)
     assert rows_now(engine) == [[1, 100, None, 10]]
     assert engine.evaluate([reads(f"{ENDLESS.replace('FROM n)', 'FROM n LIMIT 50000)')}")]).error is None
@@ -41,7 +41,7 @@ def test_the_budget_is_for_all_fragments_together() -> None:
     engine = opened(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
     short = reads("SELECT id FROM t2_1")
     assert engine.evaluate([short], budget_ms=1_500).error is None
-    with pytest.raises(TakesLong):
+    with pytest.raises(BudgetExceeded):
         engine.evaluate([short] * 5, budget_ms=1_500)
     engine.close()
 
@@ -54,12 +54,12 @@ def test_the_budget_is_for_all_fragments_together() -> None:
         "UPDATE t2_1 SET note = pg_substring(note, 1, 5)",
     ],
 )
-def test_a_long_value_is_left_to_a_helper_at_once(sql: str) -> None:
+def test_a_long_value_is_left_to_a_worker_at_once(sql: str) -> None:
     """Neither a function call nor SQLite's copying of a value can be interrupted."""
     engine = opened(SqliteEngine(None, clock=lambda: 1.0), (1, 100))
     commits(engine, 20, writes("UPDATE t2_1 SET note = ?1", "x" * 100_000))
     fragment = writes(sql) if sql.startswith("UPDATE") else reads(sql)
-    with pytest.raises(TakesLong):
+    with pytest.raises(BudgetExceeded):
         engine.evaluate([fragment], budget_ms=5)
     assert engine.evaluate([fragment]).error is None
     engine.close()
@@ -101,7 +101,7 @@ def test_a_bug_in_one_of_our_functions_is_reported_and_harms_nothing(engine: Sql
             40,
             reads("SELECT 'more than twenty letters \u20ac\u20ac\u20ac\u20ac\u20ac\u20ac'"),
         ),
-        (sqlite, "MAX_IMAGES", 2, writes("UPDATE t2_1 SET note = ''")),
+        (nodes.storage.sqlite.engine, "MAX_IMAGES", 2, writes("UPDATE t2_1 SET note = ''")),
     ],
 )
 def test_results_and_changes_over_the_bounds_are_refused(

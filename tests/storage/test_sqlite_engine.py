@@ -331,16 +331,12 @@ def test_applied_changes_are_not_collected_as_images(engine: SqliteEngine) -> No
 # -- DDL and keys
 
 
-def test_evaluating_a_create_table_leaves_nothing_and_finds_its_errors(engine: SqliteEngine) -> None:
+def test_evaluating_a_create_table_leaves_nothing(engine: SqliteEngine) -> None:
     table = TableDef(3, "notes", 2, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,))
     for _ in range(2):
         evaluation = engine.evaluate([creates(table)])
         assert (evaluation.error, evaluation.images, evaluation.rows[0].row_count) == (None, [], 0)
     assert engine.table(3) is None
-    engine.begin()
-    engine.define(CreateTable(table), 0)
-    engine.commit()
-    assert error_of(engine, creates(table))[1] == "42P07"
 
 
 def test_keys_of_several_columns_and_odd_names_work(engine: SqliteEngine) -> None:

@@ -65,7 +65,7 @@ def test_a_superseded_version_goes_to_history_with_the_interval_it_was_current_i
 
 
 @pytest.mark.parametrize(
-    ("image", "words"),
+    ("image", "message"),
     [
         (Image(2, [1], 9, [1, 0, None]), "table accounts, key [1]: expected version 9, found version 10"),
         (Image(2, [1], 11, None), "table accounts, key [1]: expected version 11, found version 10"),
@@ -81,9 +81,9 @@ def test_a_superseded_version_goes_to_history_with_the_interval_it_was_current_i
     ],
 )
 def test_an_image_that_does_not_find_its_version_stops_the_replica(
-    engine: SqliteEngine, image: Image, words: str
+    engine: SqliteEngine, image: Image, message: str
 ) -> None:
-    assert words in stops(engine, Image(2, [2], 10, [2, 1, None]), image)
+    assert message in stops(engine, Image(2, [2], 10, [2, 1, None]), image)
 
 
 @pytest.mark.parametrize("at", [9, 10])
@@ -241,18 +241,18 @@ def test_a_file_that_is_not_the_engines_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StoreDamaged, match="not a database"):
         SqliteEngine(tmp_path / "text")
     opened(SqliteEngine(tmp_path / "s1.db")).close()
-    stranger = apsw.Connection(str(tmp_path / "s1.db"))
-    stranger.execute("UPDATE engine_state SET format = 99")
-    stranger.close()
+    unknown = apsw.Connection(str(tmp_path / "s1.db"))
+    unknown.execute("UPDATE engine_state SET format = 99")
+    unknown.close()
     with pytest.raises(Corrupt, match="format"):
         SqliteEngine(tmp_path / "s1.db")
 
 
 def test_a_commit_fails_if_the_files_applied_slot_has_changed(tmp_path: Path) -> None:
     engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
-    stranger = apsw.Connection(str(tmp_path / "s1.db"))
-    stranger.execute("UPDATE engine_state SET applied = 1")
-    stranger.close()
+    unknown = apsw.Connection(str(tmp_path / "s1.db"))
+    unknown.execute("UPDATE engine_state SET applied = 1")
+    unknown.close()
     engine.begin()
     engine.advance(3, 1)
     with pytest.raises(ReplicaStopped, match="not at the applied slot 2"):

@@ -1,4 +1,4 @@
-"""A helper's view of a store gives the same rows, images and errors as the store's engine, after any history."""
+"""A worker's view of a store gives the same rows, images and errors as the store's engine, after any history."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from nodes.core.engine import Evaluation
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
-from tests.sim.schemas import Author, draw_table
+from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.storage.bank import ROWS_AT, apply, opened, reads, rows_at, writes
-from tests.support.mirror import Schema
+from tests.support.embedded_postgres import Schema
 from txstore.errors import StoreError
 
 TABLES = 25
 TRANSACTIONS = 25
 
 
-class Beside:
+class EngineAndView:
     """Combines an engine, a view of its file, and a generator of statements for one random table."""
 
     def __init__(self, rng: random.Random, path: Path) -> None:
         table = draw_table(rng, "drawn", 1)
         self.schema = Schema(table.sql)
-        self.author = Author(rng, [table])
+        self.author = SqlGenerator(rng, [table])
         self.engine = self.schema.define_in(SqliteEngine(path))
         self.view = StoreView(path)
         self.ts = 1
@@ -62,31 +62,31 @@ def summary(found: Evaluation) -> str:
 )
 def test_the_view_evaluates_transactions_like_the_engine(seed: int, offset: int, tmp_path: Path) -> None:
     rng = random.Random(seed + offset)
-    beside = Beside(rng, tmp_path / "s1.db")
-    (rows,) = beside.author.rows()
-    beside.commit(beside.both(beside.fragments([rows.sql]), []).images)
+    pair = EngineAndView(rng, tmp_path / "s1.db")
+    (rows,) = pair.author.rows()
+    pair.commit(pair.both(pair.fragments([rows.sql]), []).images)
     asked: list[str] = []  # statements are repeated, as in real programs, to exercise SQLite's statement cache
     for _ in range(TRANSACTIONS):
         earlier: list[Image] = []
-        for step in beside.author.transactions(2):
+        for step in pair.author.transactions(2):
             texts = [statement.sql for statement in step]
             asked += [text for text in texts if text.startswith("SELECT")]
-            fragments = beside.fragments(texts + rng.sample(asked, min(len(asked), 2)))
-            found = beside.both(fragments, earlier)
+            fragments = pair.fragments(texts + rng.sample(asked, min(len(asked), 2)))
+            found = pair.both(fragments, earlier)
             if found.error is None:
                 earlier = found.images
             if not any(fragment.writes or fragment.rows for fragment in fragments):
-                compare_snapshots(beside, fragments)
+                compare_snapshots(pair, fragments)
         if rng.random() < 0.7:
-            beside.commit(earlier)
-    beside.close()
+            pair.commit(earlier)
+    pair.close()
 
 
-def compare_snapshots(beside: Beside, fragments: list[Fragment]) -> None:
+def compare_snapshots(pair: EngineAndView, fragments: list[Fragment]) -> None:
     for fragment in fragments:
-        for ts in (beside.ts, beside.ts - 1):
+        for ts in (pair.ts, pair.ts - 1):
             answers = []
-            for evaluator in (beside.engine, beside.view):
+            for evaluator in (pair.engine, pair.view):
                 try:
                     answers.append(repr(evaluator.read(fragment, ts)))
                 except StoreError as error:
@@ -96,14 +96,14 @@ def compare_snapshots(beside: Beside, fragments: list[Fragment]) -> None:
 
 def test_the_view_tries_a_definition_on_a_table_without_rows(tmp_path: Path) -> None:
     """The catalog's shard tries the definition and changes its own rows in one evaluation."""
-    beside = Beside(random.Random(1), tmp_path / "s0.db")
-    beside.engine.begin()
-    beside.engine.define(CreateTable(SYSTEM_TABLE), 2)
-    beside.engine.advance(2, 1)
-    beside.engine.commit()
-    found = beside.both(beside.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").commit.catalog, [])
+    pair = EngineAndView(random.Random(1), tmp_path / "s0.db")
+    pair.engine.begin()
+    pair.engine.define(CreateTable(SYSTEM_TABLE), 2)
+    pair.engine.advance(2, 1)
+    pair.engine.commit()
+    found = pair.both(pair.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").commit.catalog, [])
     assert (found.error, len(found.images)) == (None, 1)
-    beside.close()
+    pair.close()
 
 
 def test_a_cached_statement_sees_the_transactions_own_writes(tmp_path: Path) -> None:

@@ -1,24 +1,40 @@
-"""Tests which file is a group's store, and which files remain after a complete or an interrupted copy."""
+"""Tests which file is a group's store after a complete or an interrupted copy, and what happens on a full disk."""
 
 from __future__ import annotations
 
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from nodes.core.engine import StoreBlocked
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.stores import SqliteStores
-from tests.storage.small_stores import TABLE, fill, opened
+
+TABLE = "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;"
+
+
+def opened(directory: Path) -> SqliteStores:
+    return SqliteStores(directory, lambda group, path: SqliteStore(path, TABLE))
+
+
+def fill(store: SqliteStore, slot: int) -> None:
+    store.begin()
+    store.advance(slot, 1)
+    store.commit()
 
 
 def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir() if not path.name.endswith(("-wal", "-shm")))
 
 
-def receive(stores: SqliteStores, group: str, content: bytes, most: int = 1 << 30) -> None:
+def receive(stores: SqliteStores, group: str, content: bytes, limit: int = 1 << 30) -> None:
     incoming = stores.incoming(group)
-    incoming.write(0, content[:most])
-    if most >= len(content):
+    incoming.write(0, content[:limit])
+    if limit >= len(content):
         incoming.seal()
         old = stores._open[-1]
         incoming.install()
@@ -55,7 +71,7 @@ def test_an_unfinished_copy_is_discarded(tmp_path: Path, content: bytes) -> None
     stores = opened(directory)
     store = stores.open("s1")
     fill(store, 1)  # type: ignore[arg-type]
-    receive(stores, "s1", content, most=5000)
+    receive(stores, "s1", content, limit=5000)
     assert names(directory) == ["s1.1.db", "s1.incoming"]
     stores.close()
     again = opened(directory)
@@ -93,7 +109,7 @@ def test_a_damaged_store_is_kept_until_a_sound_one_arrives(tmp_path: Path, conte
     directory = tmp_path / "engines"
     stores = opened(directory)
     fill(stores.open("s1"), 1)  # type: ignore[arg-type]
-    stores.set_aside("s1")
+    stores.quarantine("s1")
     assert stores.open("s1").applied == 0
     assert names(directory) == ["s1.2.db", "s1.damaged"]
     stores.close()
@@ -103,3 +119,66 @@ def test_a_damaged_store_is_kept_until_a_sound_one_arrives(tmp_path: Path, conte
     receive(again, "s1", content)
     assert names(directory) == ["s1.3.db"]
     again.close()
+
+
+@contextmanager
+def no_file_grows_over(size: int) -> Iterator[None]:
+    """Limits this process's file sizes. The system cuts a write short at the limit."""
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+@contextmanager
+def no_more_files(spare: int) -> Iterator[None]:
+    """Lets this process open only `spare` more files."""
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    free = [os.open("/dev/null", os.O_RDONLY) for _ in range(spare)]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1, before[1]))
+    for fd in free:
+        os.close(fd)
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path) -> None:
+    store = SqliteStore(tmp_path / "s1.db", "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;")
+    fill(store, 1)
+    with no_file_grows_over((tmp_path / "s1.db-wal").stat().st_size):
+        with pytest.raises(StoreBlocked):
+            fill(store, 2)
+        store.rollback()
+        assert (store.applied, bool(store.write_error)) == (1, True)
+    fill(store, 2)
+    assert (store.applied, store.write_error) == (2, "")
+    store.close()
+
+
+def test_an_incoming_copy_fails_on_a_full_disk(tmp_path: Path) -> None:
+    incoming = opened(tmp_path).incoming("s1")
+    with no_file_grows_over(50_000), pytest.raises(OSError, match="File too large"):
+        incoming.write(0, bytes(100_000))
+    incoming.discard()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_copy_that_cannot_be_opened_for_now_leaves_the_store_as_it_is(tmp_path: Path) -> None:
+    """SQLite needs more than one descriptor, and there is just one."""
+    stores = opened(tmp_path)
+    fill(stores.open("s1"), 1)
+    incoming = stores.incoming("s1")
+    incoming.write(0, b"whatever it holds")
+    incoming.seal()
+    with no_more_files(1), pytest.raises(StoreBlocked):
+        incoming.install()
+    incoming.discard()
+    stores.close()
+    stores = opened(tmp_path)
+    assert stores.open("s1").applied == 1
+    assert {path.name for path in tmp_path.iterdir()} <= {"s1.1.db", "s1.1.db-wal", "s1.1.db-shm"}
+    stores.close()

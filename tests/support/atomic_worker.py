@@ -2,8 +2,8 @@
 
 Each move inserts its id into the databases `left` and `right`, and with `store` also into a table of txstore.
 
-The program kills itself with kill -9 at the step `die_at`, or with the probability `deaths` at any of STEPS. With the
-probability `naps` it sleeps until recovery considers its transaction abandoned. It prints one line per event:
+The program kills itself with kill -9 at the step `die_at`, or with the probability `crash_rate` at any of STEPS. With
+the probability `stall_rate` it sleeps until recovery considers its transaction abandoned. It prints one line per event:
 
     done ID            the move was committed
     refused ID WHY     the move did not happen
@@ -11,7 +11,7 @@ probability `naps` it sleeps until recovery considers its transaction abandoned.
     died STEP          the process kills itself
     slept STEP         the process was late
 
-With `crew` it forks that many workers, and replaces dead ones until `kills` have died.
+With `processes` it forks that many workers, and replaces dead ones until `kills` have died.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ DATABASES = ("left", "right")
 ACCOUNTS, BALANCE = 2000, 1000
 WITH_STORE = "store-"  # the id prefix of moves in which the store takes part
 PAUSE_S = 0.2  # after an error
-NAP_S = 3.5
+STALL_S = 3.5
 TABLES = f"""
     CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL);
     CREATE TABLE moves (id TEXT PRIMARY KEY);
@@ -82,25 +82,25 @@ def move(id: str, rng: random.Random, account: int = 0) -> None:
             chosen = account or rng.randint(1, ACCOUNTS)
             cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", [amount, chosen])
     if id.startswith(WITH_STORE):
-        from txstore.transactional import current
+        from txstore.transactions import current_transaction
 
-        current().execute("INSERT INTO moves (id) VALUES ($1)", [id])
+        current_transaction().execute("INSERT INTO moves (id) VALUES ($1)", [id])
 
 
-def say(*words: str) -> None:
+def report(*fields: str) -> None:
     """Writes a line atomically, because several processes share the pipe."""
-    os.write(sys.stdout.fileno(), f"{' '.join(words)}\n".encode())
+    os.write(sys.stdout.fileno(), f"{' '.join(fields)}\n".encode())
 
 
-def plant(dies: Callable[[str], bool]) -> None:
+def install_hooks(dies: Callable[[str], bool]) -> None:
     """Installs the crash points from outside, so that the product's code needs no hooks."""
     from django.db import connections
 
-    from txstore.atomic.coordinator import OwnTables
+    from txstore.atomic.coordinator import ClientBranch
 
     def step(name: str) -> None:
         if dies(name):
-            say("died", name)
+            report("died", name)
             os.kill(os.getpid(), signal.SIGKILL)
 
     def within(alias: str) -> Callable[..., Any]:
@@ -115,7 +115,7 @@ def plant(dies: Callable[[str], bool]) -> None:
 
         return execute
 
-    commit = OwnTables.commit
+    commit = ClientBranch.commit
 
     def decided(*args: Any) -> str:
         step("before the decision")
@@ -123,12 +123,12 @@ def plant(dies: Callable[[str], bool]) -> None:
         step("after the decision")
         return found
 
-    OwnTables.commit = decided
+    ClientBranch.commit = decided
     for alias in DATABASES:
         connections[alias].execute_wrappers.append(within(alias))
 
 
-def work(wishes: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None:
+def work(options: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None:
     """Runs one move after another, and at least one."""
     from django.db import Error, close_old_connections, transaction
 
@@ -138,31 +138,31 @@ def work(wishes: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None
     rng, faults = random.Random(seed), random.Random(seed + 1)
 
     def dies(step: str) -> bool:
-        if faults.random() < wishes.get("naps", 0.0):
-            time.sleep(NAP_S)
-            say("slept", step)
-        return step == wishes.get("die_at") or faults.random() < wishes.get("deaths", 0.0)
+        if faults.random() < options.get("stall_rate", 0.0):
+            time.sleep(STALL_S)
+            report("slept", step)
+        return step == options.get("die_at") or faults.random() < options.get("crash_rate", 0.0)
 
-    plant(dies)
+    install_hooks(dies)
     while True:
-        id = (WITH_STORE if wishes.get("store") else "") + str(uuid.UUID(int=rng.getrandbits(128)))
+        id = (WITH_STORE if options.get("store") else "") + str(uuid.UUID(int=rng.getrandbits(128)))
         try:
             with distributed_atomic(using=DATABASES):
-                move(id, rng, wishes.get("account", 0))
-                transaction.on_commit(lambda id=id: say("done", id), using="right")
+                move(id, rng, options.get("account", 0))
+                transaction.on_commit(lambda id=id: report("done", id), using="right")
         except (Error, StoreError) as error:
             is_known = isinstance(error, Error) or error.info.outcome == DID_NOT_HAPPEN
-            words = str(error).partition("\n")[0]
-            say("refused" if is_known else "unknown", id, f"{type(error).__name__}: {words}")
+            message = str(error).partition("\n")[0]
+            report("refused" if is_known else "unknown", id, f"{type(error).__name__}: {message}")
             close_old_connections()  # as at the end of a request
             time.sleep(PAUSE_S)
         if is_over():
             return
 
 
-def lead(crew: int, kills: int, wishes: dict[str, Any]) -> None:
-    """Keeps `crew` workers running, of which every second one also writes to the store. Forking saves Python's startup
-    time, and is safe because this process has neither threads nor connections."""
+def supervise(processes: int, kills: int, options: dict[str, Any]) -> None:
+    """Keeps `processes` workers running, of which every second one also writes to the store. Forking saves Python's
+    startup time, and is safe because this process has neither threads nor connections."""
     from django.db import connections
 
     connections.all()  # imports the PostgreSQL backend
@@ -175,9 +175,9 @@ def lead(crew: int, kills: int, wishes: dict[str, Any]) -> None:
         return bool(enough.value) or leader not in (os.getpid(), os.getppid())
 
     while running or not is_over():
-        while len(running) < crew and not is_over():
-            own = wishes | {"store": started % 2 == 1}
-            seed = wishes["seed"] * 10_000 + 2 * started
+        while len(running) < processes and not is_over():
+            own = options | {"store": started % 2 == 1}
+            seed = options["seed"] * 10_000 + 2 * started
             running.append(context.Process(target=work, args=(own, seed, is_over)))
             running[-1].start()
             started += 1
@@ -191,16 +191,16 @@ def lead(crew: int, kills: int, wishes: dict[str, Any]) -> None:
         enough.value = died >= kills
 
 
-def main(wishes: dict[str, Any]) -> None:
-    """Runs recovery forever (`settles`), leads a `crew`, or moves money for `seconds`. `account` 0 means any."""
-    configure(wishes["databases"], wishes["nodes"], wishes["secret"])
-    if wishes.get("settles"):
+def main(options: dict[str, Any]) -> None:
+    """Runs recovery forever (`settles`), leads a `processes`, or moves money for `seconds`. `account` 0 means any."""
+    configure(options["databases"], options["nodes"], options["secret"])
+    if options.get("settles"):
         call_command("settle_prepared", forever=True)
-    elif wishes.get("crew"):
-        lead(wishes["crew"], wishes["kills"], wishes)
+    elif options.get("processes"):
+        supervise(options["processes"], options["kills"], options)
     else:
-        until = time.monotonic() + wishes.get("seconds", 0.0)
-        work(wishes, wishes["seed"], lambda: time.monotonic() >= until)
+        until = time.monotonic() + options.get("seconds", 0.0)
+        work(options, options["seed"], lambda: time.monotonic() >= until)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from txstore.protocol.requests import Request, Statement
 ACCOUNTS, START_BALANCE, MAX_MOVED = 300, 1000, 5
 NUMBERS_PER_CLIENT = 1_000_000_000
 TABLES = (*tables(), "CREATE TABLE counters (id INT PRIMARY KEY, value BIGINT NOT NULL)")
-COUNT_UP = "UPDATE counters SET value = value + 1 WHERE id = $1 RETURNING value"
+INCREMENT = "UPDATE counters SET value = value + 1 WHERE id = $1 RETURNING value"
 READ_ACCOUNTS = "SELECT id, balance FROM accounts"
 READ_LEDGER = "SELECT id, source, target, amount FROM ledger WHERE id >= $1 AND id < $2"
 READ_ENTRY = "SELECT COUNT(*) FROM ledger WHERE id = $1"
@@ -55,7 +55,7 @@ def create(cluster: Cluster, shards: int) -> None:
     cluster.execute(f"INSERT INTO counters (id, value) VALUES {counters}")
 
 
-class Moves:
+class TransferGenerator:
     """Generates one client's transfers, with accounts on two shards and a unique ledger number on a third.
 
     A client's numbers increase within [client * NUMBERS_PER_CLIENT, (client + 1) * NUMBERS_PER_CLIENT).

@@ -67,9 +67,9 @@ class Window:
         self.page.wait_for_url("**/admin/cluster/")
 
     def open(self, path: str) -> None:
-        answer = self.page.goto(path, wait_until="load")
-        assert answer is not None
-        assert answer.status == 200, f"{path}: {answer.status}"
+        response = self.page.goto(path, wait_until="load")
+        assert response is not None
+        assert response.status == 200, f"{path}: {response.status}"
 
     def overflow(self) -> int:
         """Returns by how many pixels the page is wider than the window."""
@@ -81,7 +81,7 @@ class Window:
         found: list[str] = self.page.evaluate(script)
         return found
 
-    def torn_facts(self) -> list[str]:
+    def detached_values(self) -> list[str]:
         """Returns the facts whose value is too far from its label to read easily."""
         script = """() => [...document.querySelectorAll('.tx-facts > div')].filter(row => {
             const [name, value] = [...row.children].map(cell => {
@@ -94,7 +94,7 @@ class Window:
         found: list[str] = self.page.evaluate(script)
         return found
 
-    def cut_words(self) -> list[str]:
+    def clipped_texts(self) -> list[str]:
         """Returns the titles and list cells whose text is clipped."""
         script = """() => [...document.querySelectorAll('#result_list td, #header-inner h1 *')].filter(
             cell => cell.scrollHeight > cell.clientHeight + 1 || cell.scrollWidth > cell.clientWidth + 1
@@ -128,7 +128,7 @@ class Window:
         for self.width in widths:
             self.page.set_viewport_size({"width": self.width, "height": 900})
             for _ in self.themes():
-                assert (self.overflow(), self.empty_boxes(), self.torn_facts()) == (0, [], []), name
+                assert (self.overflow(), self.empty_boxes(), self.detached_values()) == (0, [], []), name
                 self.shoot(name)
         self.width = before
         self.page.set_viewport_size({"width": before, "height": 900})

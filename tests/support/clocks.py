@@ -20,12 +20,12 @@ def library() -> str:
     return str(found[0])
 
 
-def clocked(file: Path) -> dict[str, str]:
+def faketime_environment(file: Path) -> dict[str, str]:
     """Returns an environment in which a program reads its clock offset, such as `-1h`, from `file`."""
     if not file.exists():
         file.write_text("+0\n")
-    told = {"FAKETIME_TIMESTAMP_FILE": str(file), "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-    return {**told, "LD_PRELOAD": library()}
+    values = {"FAKETIME_TIMESTAMP_FILE": str(file), "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    return {**values, "LD_PRELOAD": library()}
 
 
 def set_clock(file: Path, hours: int) -> None:
@@ -39,22 +39,25 @@ class ClockedCluster(LocalCluster):
     """Each node of this cluster has a clock that can be set."""
 
     def wrapper_of(self, node: int) -> Sequence[str]:
-        return ["env", *(f"{name}={value}" for name, value in clocked(self.home(node) / "clock").items())]
+        return [
+            "env",
+            *(f"{name}={value}" for name, value in faketime_environment(self.data_dir(node) / "clock").items()),
+        ]
 
     def set_clocks(self, hours: int, *nodes: int) -> None:
         """Sets the clocks of these nodes, or of all, and waits until each has noticed."""
         before = {node: self._times_set(node) for node in nodes or self.numbers}
         for node in before:
-            set_clock(self.home(node) / "clock", hours)
+            set_clock(self.data_dir(node) / "clock", hours)
         eventually(
             lambda: all(self._times_set(node) > times for node, times in before.items()), "a node has not noticed"
         )
 
     def _times_set(self, node: int) -> int:
         """Counts the clock jumps in the node's log."""
-        return (self.home(node) / "log").read_text().count(f"the clock of n{node} was set")
+        return (self.data_dir(node) / "log").read_text().count(f"the clock of n{node} was set")
 
-    def set_by(self, node: int) -> list[str]:
+    def clock_jumps(self, node: int) -> list[str]:
         """Returns the clock jumps that the node reports in the status."""
         with self.client(node) as client:
             changes: list[dict[str, Any]] = client.status(wide=True)["changes"]

@@ -2,7 +2,7 @@
 
 Each node is `python -m nodes serve --config FILE`. It dies with this process and logs to `DIRECTORY/nodes/nK/log`. Like
 `up`, a thread restarts dead nodes after `restart_s`. It records exits that no test caused in `unexpected`, which must
-stay empty. After `part`, a node may exit with MUST_NOT_RUN and stays down.
+stay empty. After `mark_removed`, a node may exit with EXIT_NOT_A_MEMBER and stays down.
 
 *Invariant*: signals go only to processes that were started here, by pid.
 """
@@ -23,17 +23,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from nodes.runtime.node import MUST_NOT_RUN
+from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import logs
-from tests.support.processes import state_of, tied_to_us
+from tests.support.processes import die_with_parent, is_alive, is_stopped
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.server.config.home import Home, Shape
+from txstore.server.config.data_dir import DataDir, Topology
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
-REQUEST_S = 60.0  # nodes of the previous release allow no longer timeout
+REQUEST_S = 60.0
 STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
 _OWN_OBJECTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
     CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
@@ -71,9 +71,9 @@ def free_ports(count: int) -> list[int]:
 class LocalCluster:
     """Runs `nodes` processes with `shards` user shards and `replicas` replicas per group.
 
-    `directory` becomes a home like that of `up`, so a web server can use it. `constants` overrides nodes/constants.py.
-    `nodes/` is imported from the folder `code`. `wrapper` is a command prefix that must exec the node, so that the pid
-    stays the same. If `restart_s` is None, dead nodes stay down.
+    `directory` becomes a data directory like that of `up`, so a web server can use it. `constants` overrides
+    nodes/constants.py. `nodes/` is imported from the folder `code`. `wrapper` is a command prefix that must exec the
+    node, so that the pid stays the same. If `restart_s` is None, dead nodes stay down.
     """
 
     def __init__(
@@ -92,25 +92,25 @@ class LocalCluster:
         self.restart_s, self.code, self.wrapper = restart_s, code, tuple(wrapper)
         self.numbers = list(range(1, nodes + 1))
         self.addresses = dict(zip(self.numbers, (f"{HOST}:{port}" for port in free_ports(nodes)), strict=True))
-        home = Home(directory)
+        data_dir = DataDir(directory)
         if constants:
             directory.mkdir(parents=True, exist_ok=True)
-            home.shape_file.write_text(Shape(nodes, shards, replicas).as_toml())
-            home.constants_file.write_text("".join(f"{name} = {value}\n" for name, value in constants.items()))
-        home.create(Shape(nodes, shards, replicas), self.addresses)
-        self.secret = home.cluster_secret().encode()
-        self.operator_secret = home.operator_secret_file
+            data_dir.topology_file.write_text(Topology(nodes, shards, replicas).as_toml())
+            data_dir.constants_file.write_text("".join(f"{name} = {value}\n" for name, value in constants.items()))
+        data_dir.create(Topology(nodes, shards, replicas), self.addresses)
+        self.secret = data_dir.cluster_secret().encode()
+        self.operator_secret = data_dir.operator_secret_file
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.unexpected: list[str] = []
         self.is_disturbed = False  # a test has sent a signal, or has changed the members or the credentials
         self._expected: set[int] = set()
-        self._parting: set[int] = set()
+        self._removed: set[int] = set()
         self._lock = threading.RLock()
         self._ending, self._ended = threading.Event(), threading.Event()
         self._watcher = threading.Thread(target=self._watch, name="restarts", daemon=True)
         logs.show_on_failure(directory, lambda: not self._ended.is_set())
 
-    def home(self, node: int) -> Path:
+    def data_dir(self, node: int) -> Path:
         return self.directory / "nodes" / f"n{node}"
 
     # -- processes
@@ -121,14 +121,14 @@ class LocalCluster:
     def start(self, node: int) -> None:
         """Starts one node without waiting for it."""
         with self._lock:
-            command = [*tied_to_us(), *self.wrapper_of(node), sys.executable, "-m", "nodes"]
-            command += ["serve", "--config", str(self.home(node) / "config.toml")]
-            with (self.home(node) / "log").open("ab") as log:
+            command = [*die_with_parent(), *self.wrapper_of(node), sys.executable, "-m", "nodes"]
+            command += ["serve", "--config", str(self.data_dir(node) / "config.toml")]
+            with (self.data_dir(node) / "log").open("ab") as log:
                 environment = {**os.environ, "PYTHONPATH": str(self.code)}
                 self.processes[node] = subprocess.Popen(
                     command, cwd=self.code, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
                 )
-            (self.home(node) / "pid").write_text(f"{self.processes[node].pid}\n")
+            (self.data_dir(node) / "pid").write_text(f"{self.processes[node].pid}\n")
 
     def start_all(self) -> None:
         for node in self.numbers:
@@ -139,14 +139,14 @@ class LocalCluster:
         """Starts a new node, which asks to join."""
         self.is_disturbed = True
         address = f"{HOST}:{free_ports(1)[0]}"
-        Home(self.directory).create_joining(node, address)
+        DataDir(self.directory).create_joining(node, address)
         self.addresses[node] = address
         self.numbers.append(node)
         self.start(node)
 
-    def part(self, node: int) -> None:
+    def mark_removed(self, node: int) -> None:
         """Marks a node that is being removed, so that it may exit or stay down."""
-        self._parting.add(node)
+        self._removed.add(node)
         self.numbers.remove(node)
         self.addresses.pop(node)
 
@@ -155,7 +155,7 @@ class LocalCluster:
         try:
             return self.processes[node].wait(timeout)
         except subprocess.TimeoutExpired as error:
-            raise NotReady(f"n{node} is still running after {timeout} s; see {self.home(node)}/log") from error
+            raise NotReady(f"n{node} is still running after {timeout} s; see {self.data_dir(node)}/log") from error
 
     def kill(self, *nodes: int) -> None:
         """Sends SIGKILL to these nodes at once, and waits until they have ended."""
@@ -179,7 +179,7 @@ class LocalCluster:
         process = self.processes[node]
         process.send_signal(signal.SIGSTOP)
         self.is_disturbed = True
-        eventually(lambda: state_of(process.pid) in "TtZX")
+        eventually(lambda: is_stopped(process.pid) or not is_alive(process.pid))
 
     def resume(self, node: int) -> None:
         self.processes[node].send_signal(signal.SIGCONT)
@@ -227,14 +227,14 @@ class LocalCluster:
                 process.wait()
             if node in running and process.returncode not in self._allowed(node):
                 self.unexpected.append(
-                    f"n{node} ended with {process.returncode} after SIGTERM; see {self.home(node)}/log"
+                    f"n{node} ended with {process.returncode} after SIGTERM; see {self.data_dir(node)}/log"
                 )
         self._ended.set()
 
     def _allowed(self, node: int) -> tuple[int, ...]:
         """Returns the acceptable exit statuses after SIGTERM."""
         orderly = (0, -signal.SIGTERM, -signal.SIGKILL)
-        return (*orderly, MUST_NOT_RUN) if node in self._parting else orderly
+        return (*orderly, EXIT_NOT_A_MEMBER) if node in self._removed else orderly
 
     def _watch(self) -> None:
         """Restarts dead nodes and records unexpected exits. It ends last, because a node dies with the thread that
@@ -246,8 +246,8 @@ class LocalCluster:
                     continue
                 if process.pid not in died:
                     died[process.pid] = time.monotonic()
-                    self._judge_end(node, process)
-                elif node in self._parting or self.restart_s is None:
+                    self._check_exit(node, process)
+                elif node in self._removed or self.restart_s is None:
                     continue
                 elif time.monotonic() - died[process.pid] >= self.restart_s:
                     del died[process.pid]
@@ -259,18 +259,18 @@ class LocalCluster:
             if not self._ending.is_set():
                 self.start(node)
 
-    def _judge_end(self, node: int, process: subprocess.Popen[bytes]) -> None:
-        may_end = node in self._parting and process.returncode == MUST_NOT_RUN
+    def _check_exit(self, node: int, process: subprocess.Popen[bytes]) -> None:
+        may_end = node in self._removed and process.returncode == EXIT_NOT_A_MEMBER
         if process.pid not in self._expected and not may_end:
-            self.unexpected.append(f"n{node} ended by itself with {process.returncode}; see {self.home(node)}/log")
+            self.unexpected.append(f"n{node} ended by itself with {process.returncode}; see {self.data_dir(node)}/log")
 
     def forget_refused_starts(self, node: int) -> None:
         """Forgets the node's exits with status 74. Call it once the node runs again, because the last exit may be
         recorded after its cause is gone."""
         refused = f"n{node} ended by itself with 74"
-        self.unexpected = [words for words in self.unexpected if not words.startswith(refused)]
+        self.unexpected = [message for message in self.unexpected if not message.startswith(refused)]
 
-    # -- questions
+    # -- clients and status
     def endpoints(self) -> str:
         return ",".join(self.addresses.values())
 
@@ -308,9 +308,9 @@ class LocalCluster:
         """
         deadline = time.monotonic() + timeout
         targets: dict[str, int] = {}
-        while why := self._unready(caught_up, targets):
+        while reason := self._unready(caught_up, targets):
             if time.monotonic() > deadline:
-                raise NotReady(f"not ready after {timeout} s: {why}; logs are below {self.directory}/nodes")
+                raise NotReady(f"not ready after {timeout} s: {reason}; logs are below {self.directory}/nodes")
             time.sleep(0.05)
 
     def settle(self) -> None:
@@ -328,7 +328,7 @@ class LocalCluster:
             for each in from_all_nodes(operator.running).running:
                 operator.cancel(each.id)
             drop_everything(operator)
-        database = Home(self.directory).database_file.name
+        database = DataDir(self.directory).database_file.name
         for pattern in (f"{database}*", "logs/*", "broker/queue/*"):
             for file in self.directory.glob(pattern):
                 file.unlink()
@@ -363,7 +363,7 @@ def serving(cluster: Kind) -> Iterator[Kind]:
     shutil.rmtree(cluster.directory, ignore_errors=True)
 
 
-def served(directory: Path, **options: Any) -> contextlib.AbstractContextManager[LocalCluster]:
+def running_cluster(directory: Path, **options: Any) -> contextlib.AbstractContextManager[LocalCluster]:
     """Creates a LocalCluster with these options and runs it like `serving`."""
     return serving(LocalCluster(directory, **options))
 

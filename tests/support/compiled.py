@@ -13,7 +13,7 @@ from nodes import compiled
 
 
 def pytest_configure() -> None:
-    nodes.__path__ = [str(compiled.place())]
+    nodes.__path__ = [str(compiled.output_dir())]
 
 
 def pytest_report_header() -> str:

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-import http.client
-import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx
 import psycopg
 
-from tests.support import composition, containers, postgres
-from tests.support.waiting import TIMEOUT_S
+from tests.support import compose_file, containers, postgres
+from tests.support.rest import http_client
 from txstore.client import Cluster
 
 TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"
 
 
 @contextmanager
-def django_database(directory: Path, compose: composition.Compose, address: str) -> Iterator[None]:
+def django_database(directory: Path, compose: compose_file.Compose, address: str) -> Iterator[None]:
     """Starts PostgreSQL as its image would: on the usual port, with a database whose owner has the secret password."""
     settings = compose["services"]["postgres"]["environment"]
     password = (directory / "secrets" / Path(settings["POSTGRES_PASSWORD_FILE"]).name).read_text().strip()
@@ -36,7 +35,7 @@ def django_database(directory: Path, compose: composition.Compose, address: str)
 
 
 @contextmanager
-def composed(directory: Path, compose: composition.Compose, *left_out: str) -> Iterator[containers.Containers]:
+def composed(directory: Path, compose: compose_file.Compose, *left_out: str) -> Iterator[containers.Containers]:
     """Starts the services in order. At the end, each must stop on its own signal, with 0 and in its time."""
     containers.make_secrets(directory)
     built = os.environ.get("TXSTORE_IMAGE")
@@ -49,31 +48,28 @@ def composed(directory: Path, compose: composition.Compose, *left_out: str) -> I
             yield started
         finally:
             codes = started.stop()
-    failed = {name: (code, started[name].words()) for name, code in codes.items() if code}
+    failed = {name: (code, started[name].log_tail()) for name, code in codes.items() if code}
     assert not failed, failed
 
 
 def ask(running: containers.Containers, method: str, path: str, body: Any = None) -> tuple[int, str]:
     """Sends a request with the API token, and returns (status, text)."""
     token = (running.directory / "secrets" / "api-token").read_text().strip()
-    connection = http.client.HTTPConnection(running.address("web"), 8000, timeout=TIMEOUT_S)
-    headers = {"Host": "localhost:8000", "Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     try:
-        connection.request(method, path, json.dumps(body) if body else None, headers)
-        response = connection.getresponse()
-        return response.status, response.read().decode()
-    except OSError as error:
+        with http_client(f"{running.address('web')}:8000", token) as client:
+            headers = {"Host": "localhost:8000", "Content-Type": "application/json"}
+            response = client.request(method, path, json=body or None, headers=headers)
+    except httpx.TransportError as error:
         return 0, str(error)
-    finally:
-        connection.close()
+    return response.status_code, response.text
 
 
 def wait_ready(running: containers.Containers) -> None:
-    def why() -> str:
+    def reason() -> str:
         status, text = ask(running, "GET", "/readyz")
         return "" if status == 200 else text
 
-    containers.wait_until("the cluster is ready", why)
+    containers.wait_until("the cluster is ready", reason)
 
 
 def cluster_of(running: containers.Containers, *names: str) -> Cluster:

@@ -24,13 +24,13 @@ from pathlib import Path
 from typing import Any
 
 from nodes.workers.priority import KEEP_PRIORITY
-from tests.support import composition, image, logs
+from tests.support import compose_file, image, logs
 from tests.support.cluster import ROOT
-from tests.support.processes import tied_to_us
+from tests.support.processes import die_with_parent
 from tests.support.waiting import TIMEOUT_S, eventually
 
 SYSTEM, FRESH = ("usr", "bin", "lib", "lib64", "sbin", "etc"), {"proc", "dev", "tmp", "run"}
-SPACES = ("--unshare-pid", "--unshare-uts", "--unshare-ipc", "--new-session", "--die-with-parent")
+NAMESPACES = ("--unshare-pid", "--unshare-uts", "--unshare-ipc", "--new-session", "--die-with-parent")
 ENTRY_POINTS = {"prometheus": ["prometheus"], "alertmanager": ["prometheus-alertmanager"]}  # as Debian names them
 USER = "10001"
 
@@ -88,17 +88,17 @@ class Container:
     def start(self) -> None:
         reading, writing = os.pipe()
         options = ["--as-pid-1", "--info-fd", str(writing), "--"]
-        command = [*tied_to_us(), *self._sandbox, *options, *self._become, *self._command]
+        command = [*die_with_parent(), *self._sandbox, *options, *self._become, *self._command]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[writing]
             )
         os.close(writing)
         with os.fdopen(reading) as pipe:
-            told = pipe.read()
-        if not told:
-            raise AssertionError(f"{self.name}: no sandbox: {self.words()}")
-        self._pid = json.loads(told)["child-pid"]
+            reported = pipe.read()
+        if not reported:
+            raise AssertionError(f"{self.name}: no sandbox: {self.log_tail()}")
+        self._pid = json.loads(reported)["child-pid"]
 
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
@@ -118,7 +118,7 @@ class Container:
         full = [*self._sandbox, "--", *self._become, *command]
         return subprocess.run(full, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
-    def words(self) -> str:
+    def log_tail(self) -> str:
         """Returns the end of its log."""
         return self.log.read_text(errors="replace")[-3000:] if self.log.exists() else ""
 
@@ -126,7 +126,7 @@ class Container:
 class Containers:
     """Runs all services except those in `elsewhere`, which the caller starts on `address(name)`."""
 
-    def __init__(self, directory: Path, compose: composition.Compose, root: Image, elsewhere: Iterable[str]) -> None:
+    def __init__(self, directory: Path, compose: compose_file.Compose, root: Image, elsewhere: Iterable[str]) -> None:
         self.directory, self.compose, self.root = directory, compose, root
         self.elsewhere = set(elsewhere)
         net = f"127.{secrets.randbelow(200) + 20}.{secrets.randbelow(250) + 1}"
@@ -142,7 +142,7 @@ class Containers:
 
     def start(self) -> None:
         """Starts the services in dependency order, as Compose does."""
-        for name in composition.services_in_order(self.compose):
+        for name in compose_file.services_in_order(self.compose):
             for other, how in self.compose["services"][name].get("depends_on", {}).items():
                 if other not in self.elsewhere:
                     self._wait_for(other, how["condition"])
@@ -150,21 +150,21 @@ class Containers:
                 self.all[name].start()
 
     def _wait_for(self, name: str, condition: str) -> None:
-        if condition == composition.HEALTHY:
+        if condition == compose_file.HEALTHY:
             self.wait_healthy(name)
         elif (code := self.all[name].wait()) != 0:
-            raise AssertionError(f"{name} ended with {code}: {self.all[name].words()}")
+            raise AssertionError(f"{name} ended with {code}: {self.all[name].log_tail()}")
 
     def wait_healthy(self, name: str) -> None:
-        check = self._command(name, composition.health_command(self.compose["services"][name]))
+        check = self._command(name, compose_file.health_command(self.compose["services"][name]))
 
-        def why() -> str:
+        def reason() -> str:
             if not self.all[name].is_running():
-                return f"it has ended: {self.all[name].words()}"
+                return f"it has ended: {self.all[name].log_tail()}"
             done = self.all[name].run(check)
-            return "" if done.returncode == 0 else f"{done.stdout}{done.stderr}\n{self.all[name].words()}"
+            return "" if done.returncode == 0 else f"{done.stdout}{done.stderr}\n{self.all[name].log_tail()}"
 
-        wait_until(f"{name} is healthy", why)
+        wait_until(f"{name} is healthy", reason)
 
     def stop(self) -> dict[str, int]:
         """Stops each running service with its own signal and grace period, and returns the exit statuses."""
@@ -175,28 +175,30 @@ class Containers:
         for name, each in running.items():
             grace = self.compose["services"][name].get("stop_grace_period", "10s")
             try:
-                codes[name] = each.wait(composition.seconds(grace))
+                codes[name] = each.wait(compose_file.seconds(grace))
             except subprocess.TimeoutExpired:
                 each.signal(signal.SIGKILL)
                 each.wait()
                 codes[name] = -signal.SIGKILL
         return codes
 
-    def _command(self, name: str, words: list[str]) -> list[str]:
-        return [str(word).replace("0.0.0.0", self.address(name)) for word in words]
+    def _command(self, name: str, arguments: list[str]) -> list[str]:
+        return [str(argument).replace("0.0.0.0", self.address(name)) for argument in arguments]
 
     def _container(self, name: str) -> Container:
         service = self.compose["services"][name]
-        ours = service["image"] == composition.OURS
+        ours = service["image"] == compose_file.IMAGE
         settings = self.root.settings
         environment = dict(settings.environment) if ours else {"PATH": "/usr/bin:/bin"}
         environment |= {"HOSTNAME": name} | {key: str(value) for key, value in service.get("environment", {}).items()}
         environment[KEEP_PRIORITY] = os.environ.get(KEEP_PRIORITY, "")
-        given = [word for pair in environment.items() for word in ("--setenv", *self._command(name, list(pair)))]
+        given = [
+            argument for pair in environment.items() for argument in ("--setenv", *self._command(name, list(pair)))
+        ]
         command = ENTRY_POINTS.get(name, []) + self._command(name, service.get("command") or settings.command)
         user, become = _as_user(ours and self.root.built is not None)
         sandbox = [
-            "bwrap", *SPACES, *user, "--proc", "/proc", "--dev", "/dev",
+            "bwrap", *NAMESPACES, *user, "--proc", "/proc", "--dev", "/dev",
             *(self.root.binds if ours else _binds(Path("/"))), *self._mounts(name, service), *self._users(ours),
             "--chdir", settings.workdir if ours else "/", "--clearenv", *given,
         ]  # fmt: skip
@@ -204,12 +206,12 @@ class Containers:
 
     def _mounts(self, name: str, service: dict[str, Any]) -> list[str]:
         found = ["--hostname", name, "--ro-bind", str(self._hosts(name, service)), "/etc/hosts"]
-        found += [word for folder in ("/run", "/run/secrets") for word in ("--perms", "0755", "--dir", folder)]
+        found += [argument for folder in ("/run", "/run/secrets") for argument in ("--perms", "0755", "--dir", folder)]
         for place in service.get("tmpfs", []):
             found += ["--perms", "1777", "--tmpfs", place]
         for volume in service.get("volumes", []):
             source, target, *options = volume.split(":")
-            folder = composition.FOLDER / source if source.startswith("./") else self._volume(source, target)
+            folder = compose_file.FOLDER / source if source.startswith("./") else self._volume(source, target)
             found += ["--ro-bind" if "ro" in options else "--bind", str(folder), target]
         for secret in service.get("secrets", []):
             file = self.directory / self.compose["secrets"][secret]["file"]
@@ -247,13 +249,13 @@ def _as_user(is_real: bool) -> tuple[list[str], list[str]]:
     if not is_real:
         return ["--unshare-user", "--uid", USER, "--gid", USER, "--cap-drop", "ALL"], []
     become = [f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--bounding-set=-all", "--pdeathsig=KILL"]
-    caps = [word for name in ("SETUID", "SETGID", "SETPCAP") for word in ("--cap-add", f"CAP_{name}")]
+    caps = [argument for name in ("SETUID", "SETGID", "SETPCAP") for argument in ("--cap-add", f"CAP_{name}")]
     return caps, ["setpriv", *become, "--"]
 
 
-def wait_until(what: str, why_not: Callable[[], str]) -> None:
-    """Waits until `why_not` returns ""."""
-    eventually(lambda: not why_not(), lambda: f"{what}: {why_not()}")
+def wait_until(what: str, pending_reason: Callable[[], str]) -> None:
+    """Waits until `pending_reason` returns ""."""
+    eventually(lambda: not pending_reason(), lambda: f"{what}: {pending_reason()}")
 
 
 def make_secrets(directory: Path) -> None:

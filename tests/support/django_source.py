@@ -18,8 +18,8 @@ def fetch() -> Path:
     folder = ROOT / "build"
     archive = folder / f"{name}.tar.gz"
     if not archive.exists():
-        wish = ["--no-deps", "--no-binary", ":all:", "--dest", str(folder), f"django=={django.get_version()}"]
-        subprocess.run([sys.executable, "-m", "pip", "download", "--quiet", *wish], check=True)
+        options = ["--no-deps", "--no-binary", ":all:", "--dest", str(folder), f"django=={django.get_version()}"]
+        subprocess.run([sys.executable, "-m", "pip", "download", "--quiet", *options], check=True)
     with tarfile.open(archive) as source:
         source.extractall(folder, [member for member in source if member.name.startswith(f"{name}/tests/")])
     return folder / name / "tests"

@@ -24,7 +24,7 @@ def run_python_examples(page: Path) -> dict[str, Any]:
     """Runs the blocks in order, checks what each prints, and returns the names that they have defined."""
     names: dict[str, Any] = {"__name__": "__main__"}
     for code, shown in examples(page, "python"):
-        with contextlib.redirect_stdout(io.StringIO()) as said:
+        with contextlib.redirect_stdout(io.StringIO()) as output:
             exec(compile(code, page.name, "exec"), names)
-        assert said.getvalue() == shown, code
+        assert output.getvalue() == shown, code
     return names

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from txstore.protocol import ids
-from txstore.protocol.requests import Fate, StatementText, Step, Trace, Transaction, Transactions
+from txstore.protocol.requests import StatementText, Trace, TraceStep, TxnStatus, TxnSummary, TxnSummaryPage
 
-TXN = ids.to_text(ids.mint(7 << 16, 2, 1, 1, "c1", b"abc"))
-OTHER = ids.to_text(ids.mint(7 << 16, 1, 1, 9, "c1", b"abc"))
+TXN = ids.to_text(ids.new_txn_id(7 << 16, 2, 1, 1, "c1", b"abc"))
+OTHER = ids.to_text(ids.new_txn_id(7 << 16, 1, 1, 9, "c1", b"abc"))
 NOW_MS = 1_700_000_000_000
 
 
@@ -21,8 +21,8 @@ class FakeCluster:
         self.asked: list[tuple[str, Any]] = []
         self.answers: dict[str, Any] = {
             "status": status(),
-            "transactions": Transactions([], "", {1: 1_700_000_000_000_000}),
-            "trace": Trace(TXN, Fate(TXN, "undecided", "unknown"), None, [], {1: 1_700_000_000_000_000}),
+            "transactions": TxnSummaryPage([], "", {1: 1_700_000_000_000_000}),
+            "trace": Trace(TXN, TxnStatus(TXN, "undecided", "unknown"), None, [], {1: 1_700_000_000_000_000}),
         }
 
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
@@ -37,12 +37,12 @@ class FakeCluster:
     def trace(self, id: str) -> Any:
         return self._answer("trace", id)
 
-    def _answer(self, method: str, question: Any) -> Any:
-        self.asked.append((method, question))
-        answer = self.answers[method]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+    def _answer(self, method: str, request: Any) -> Any:
+        self.asked.append((method, request))
+        response = self.answers[method]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
 
 def status(**changes: Any) -> dict[str, Any]:
@@ -86,7 +86,7 @@ def group(name: str, leader: int | None, epoch: int, **replicas: dict[str, Any])
 BEGUN_US = 1_700_000_000_000_000
 
 
-def transaction(**changes: Any) -> Transaction:
+def transaction(**changes: Any) -> TxnSummary:
     fields: dict[str, Any] = {
         "id": TXN,
         "gateway": 2,
@@ -97,25 +97,27 @@ def transaction(**changes: Any) -> Transaction:
         "statements": [StatementText("UPDATE t SET x = $1", ["integer"]), StatementText("SELECT 1")],
         **changes,
     }
-    return Transaction(**fields)
+    return TxnSummary(**fields)
 
 
 STEPS = [
-    Step(BEGUN_US, 2, "", "begun", {"attempt": 1, "home": "c1"}),
-    Step(BEGUN_US + 50, 2, "", "sent", {"to_node": 3, "group": "s1"}),
-    Step(BEGUN_US + 90, 3, "s1", "waits for a lock", {"behind": OTHER}),
-    Step(BEGUN_US + 200, 3, "s1", "prepared", {"term": 4, "slot": 99}),
-    Step(BEGUN_US + 300, 1, "c1", "decision applied", {"ballot": "3.n1", "slot": 12, "commit": True, "reason": ""}),
-    Step(BEGUN_US + 400, 3, "s1", "ended", {"term": 4, "slot": 100, "commit": True, "commit_ts": 7}),
+    TraceStep(BEGUN_US, 2, "", "begun", {"attempt": 1, "home": "c1"}),
+    TraceStep(BEGUN_US + 50, 2, "", "sent", {"to_node": 3, "group": "s1"}),
+    TraceStep(BEGUN_US + 90, 3, "s1", "waits for a lock", {"behind": OTHER}),
+    TraceStep(BEGUN_US + 200, 3, "s1", "prepared", {"term": 4, "slot": 99}),
+    TraceStep(
+        BEGUN_US + 300, 1, "c1", "decision applied", {"ballot": "3.n1", "slot": 12, "commit": True, "reason": ""}
+    ),
+    TraceStep(BEGUN_US + 400, 3, "s1", "ended", {"term": 4, "slot": 100, "commit": True, "commit_ts": 7}),
 ]
 
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    from monitoring.checks import collect
-    from tests.support.statuses import forget
+    from monitoring import collect
+    from tests.support.statuses import reset_caches
 
     fake = FakeCluster()
     monkeypatch.setattr(collect, "cluster", lambda: fake)
-    forget(monkeypatch)
+    reset_caches(monkeypatch)
     return fake

@@ -8,26 +8,26 @@ from txstore.errors import NotFound
 from txstore.protocol import ids
 from txstore.protocol.requests import (
     COMMITTED,
-    Begun,
-    Fate,
     Leadership,
-    Nodes,
+    NodeRemovals,
+    OpenTxnInfo,
     Reply,
     Request,
     Result,
-    Shard,
+    ShardInfo,
     Statement,
-    Table,
     TableColumn,
+    TableInfo,
     Trace,
-    Transactions,
+    TxnStatus,
+    TxnSummaryPage,
 )
 from txstore.protocol.workload import Workload
 
 TOKEN = "the-token-of-this-test"
-TXN = ids.to_text(ids.mint(7 << 16, 1, 1, 1, "c1", b"abc"))
+TXN = ids.to_text(ids.new_txn_id(7 << 16, 1, 1, 1, "c1", b"abc"))
 KEY = "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
-TABLE = Table("accounts", 2, [TableColumn("id", "BIGINT", False, True, 2**60)], ["id"], ["id"], ["a_check"])
+TABLE = TableInfo("accounts", 2, [TableColumn("id", "BIGINT", False, True, 2**60)], ["id"], ["id"], ["a_check"])
 
 
 class FakeCluster:
@@ -41,7 +41,7 @@ class FakeCluster:
         self.users: list[int] = []
         self.answers: dict[str, Any] = {
             "submit": Reply(TXN, COMMITTED, 5 << 16, 1, ["s1"], []),
-            "begin": Begun(TXN, 30_000, 300_000),
+            "begin": OpenTxnInfo(TXN, 30_000, 300_000),
             "run": [Result([], [], 1)],
             "commit": Reply(TXN, COMMITTED, 5 << 16, 1, ["s1"], []),
             "rollback": None,
@@ -49,18 +49,18 @@ class FakeCluster:
             "rollback_to": None,
             "query": [],
             "running": Workload(),
-            "fate": Fate(TXN, COMMITTED, "happened", 5 << 16),
-            "fence": Fate(TXN, "aborted", "did_not_happen", 0, "fenced"),
+            "txn_status": TxnStatus(TXN, COMMITTED, "happened", 5 << 16),
+            "fence": TxnStatus(TXN, "aborted", "did_not_happen", 0, "fenced"),
             "status": status(),
-            "transactions": Transactions([]),
-            "trace": Trace(TXN, Fate(TXN, COMMITTED, "happened", 5 << 16), None, []),
+            "transactions": TxnSummaryPage([]),
+            "trace": Trace(TXN, TxnStatus(TXN, COMMITTED, "happened", 5 << 16), None, []),
             "tables": [TABLE],
             "table": TABLE,
             "transfer_leader": Leadership("s1", 2, 7),
-            "add_node": Nodes({}, []),
-            "remove_node": Nodes({2: 0}, []),
-            "replace_node": Nodes({2: 4}, []),
-            "shards": [Shard("s0", [], [1, 2], 1), Shard("s1", [(0, 1023)], [2, 1], 0)],
+            "add_node": NodeRemovals({}, []),
+            "remove_node": NodeRemovals({2: 0}, []),
+            "replace_node": NodeRemovals({2: 4}, []),
+            "shards": [ShardInfo("s0", [], [1, 2], 1), ShardInfo("s1", [(0, 1023)], [2, 1], 0)],
         }
 
     def on_behalf_of(self, user: int) -> FakeCluster:
@@ -71,10 +71,10 @@ class FakeCluster:
     def submit(self, request: Request) -> Any:
         return self._answer("submit", request)
 
-    def transaction(self, timeout: float | None = None, age: str = "") -> FakeTransaction:
-        return FakeTransaction(self, (timeout, age))
+    def transaction(self, timeout: float | None = None, priority: str = "") -> FakeTransaction:
+        return FakeTransaction(self, (timeout, priority))
 
-    def opened(self, id: str, timeout: float | None = None, fence: str = "") -> FakeTransaction:
+    def attach(self, id: str, timeout: float | None = None, fence: str = "") -> FakeTransaction:
         if ids.is_key(id):
             raise NotFound("no such transaction: that is a key")
         return FakeTransaction(self, (id, timeout))
@@ -82,8 +82,8 @@ class FakeCluster:
     def query(self, sql: str, params: list[Any], timeout: float) -> Any:
         return self._answer("query", params)
 
-    def fate(self, id: str) -> Any:
-        return self._answer("fate", id)
+    def txn_status(self, id: str) -> Any:
+        return self._answer("txn_status", id)
 
     def fence(self, id: str, timeout: float | None = None) -> Any:
         return self._answer("fence", id)
@@ -127,18 +127,18 @@ class FakeCluster:
     def replace_node(self, node: int, successor: int, timeout: float | None = None) -> Any:
         return self._answer("replace_node", (node, successor))
 
-    def _answer(self, method: str, question: Any) -> Any:
-        self.asked.append((method, question))
-        answer = self.answers[method]
-        if method == "status" and isinstance(answer, list):
-            answer = answer.pop(0) if len(answer) > 1 else answer[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+    def _answer(self, method: str, request: Any) -> Any:
+        self.asked.append((method, request))
+        response = self.answers[method]
+        if method == "status" and isinstance(response, list):
+            response = response.pop(0) if len(response) > 1 else response[0]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
 
 class FakeTransaction:
-    """Records each call with the arguments that created the transaction: (timeout, age) or (id, timeout)."""
+    """Records each call with the arguments that created the transaction: (timeout, priority) or (id, timeout)."""
 
     def __init__(self, cluster: FakeCluster, how: tuple[Any, Any]) -> None:
         self._cluster = cluster
@@ -166,7 +166,7 @@ class FakeTransaction:
 def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
     """Returns a wide status of two nodes and two groups, in which `leader` leads s0."""
     slots = {"applied_slot": 10, "chosen_slot": 10, "last_slot": 10}
-    life = {"since_ms": 1_699_999_990_000, "boot": 1}
+    uptime = {"since_ms": 1_699_999_990_000, "boot": 1}
     replicas = [{"node": 1, "role": "leader", **slots, "lag": 0, "stopped": ""}]
     members = {"epoch": 3, "members": [1, 2], "learners": [], "compared_ago_ms": 4_000, "whole_compared_ago_ms": None}
     return {
@@ -177,7 +177,7 @@ def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
         "leaving": [],
         "gone": [],
         "nodes": [
-            {"node": 1, "name": "n1", "address": "127.0.0.1:7101", "up": True, "ready": True, "error": "", **life},
+            {"node": 1, "name": "n1", "address": "127.0.0.1:7101", "up": True, "ready": True, "error": "", **uptime},
             {
                 "node": 2,
                 "name": "n2",
@@ -185,7 +185,7 @@ def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
                 "up": second_up,
                 "ready": second_up,
                 "error": "",
-                **life,
+                **uptime,
             },
         ],
         "groups": [
@@ -197,11 +197,11 @@ def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
     }
 
 
-def changing(**roster: Any) -> dict[str, Any]:
+def changing(**membership: Any) -> dict[str, Any]:
     """Returns a status in which n4 is replacing n2, n5 asks to join, and n3 has been removed."""
-    told = status(second_up=False)
-    told |= {"waiting": [[5, "127.0.0.1:7105", "aa"]], "leaving": [[2, 4]], "gone": [3], **roster}
-    told["nodes"].append(
+    values = status(second_up=False)
+    values |= {"waiting": [[5, "127.0.0.1:7105", "aa"]], "leaving": [[2, 4]], "gone": [3], **membership}
+    values["nodes"].append(
         {
             "node": 4,
             "name": "n4",
@@ -213,6 +213,6 @@ def changing(**roster: Any) -> dict[str, Any]:
             "boot": 1,
         }
     )
-    told["groups"][0] |= {"members": [1, 4]}
-    told["groups"][1] |= {"learners": [4]}
-    return told
+    values["groups"][0] |= {"members": [1, 4]}
+    values["groups"][1] |= {"learners": [4]}
+    return values

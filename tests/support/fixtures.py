@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 
 _SHARED = pytest.StashKey[tuple[LocalCluster, ExitStack]]()
 
@@ -21,7 +21,7 @@ def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
     folder, failures = request.node.parent, request.session.testsfailed
     if _SHARED not in folder.stash:
         stack = ExitStack()
-        folder.stash[_SHARED] = stack.enter_context(served(tmp_path_factory.mktemp("cluster"))), stack
+        folder.stash[_SHARED] = stack.enter_context(running_cluster(tmp_path_factory.mktemp("cluster"))), stack
         folder.addfinalizer(stack.close)
     cluster, stack = folder.stash[_SHARED]
     cluster.settle()

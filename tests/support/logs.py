@@ -18,7 +18,7 @@ def files_in(directory: Path) -> list[Path]:
 
 
 def faults(directory: Path) -> list[str]:
-    """Returns `file: line` for each sign of an unexpected error in a home's logs."""
+    """Returns `file: line` for each sign of an unexpected error in a data directory's logs."""
     logs = files_in(directory)
     assert logs, f"there are no logs in {directory}"
     return [

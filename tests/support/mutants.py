@@ -1,6 +1,6 @@
-"""Builds copies of nodes/ that each contain one known bug of mutants.toml.
+"""Builds copies of nodes/ and txstore/ that each contain one known bug of mutants.toml.
 
-A mutant names no file and no line. Each of its edits replaces a fragment that occurs exactly once under nodes/. The
+A mutant names no file and no line. Each of its edits replaces a fragment that occurs exactly once in SOURCES. The
 search runs on normalized code, which is what `ast.unparse` prints, without docstrings and blank lines. Moving code,
 reformatting it and editing comments therefore break no mutant. `python -m tests.support.mutants FILE` prints that form.
 """
@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 ROOT = Path(__file__).resolve().parents[2]
+SOURCES = ("nodes/**/*.py", "txstore/client/**/*.py", "txstore/protocol/*.py", "txstore/errors.py")
 
 
 class Edit(msgspec.Struct, forbid_unknown_fields=True):
@@ -39,8 +40,10 @@ MUTANTS = msgspec.convert(tomllib.loads(Path(__file__).with_suffix(".toml").read
 
 
 def copy_with(name: str, directory: Path) -> Path:
-    """Writes a mutated nodes/ into `directory`, and returns `directory`."""
+    """Writes the mutated packages into `directory`, and returns `directory`."""
     shutil.copytree(ROOT / "nodes", directory / "nodes")  # the cached bytecode of unchanged files stays valid
+    shutil.copytree(ROOT / "txstore", directory / "txstore", ignore=shutil.ignore_patterns("server"))
+    (directory / "txstore/server").symlink_to(ROOT / "txstore/server")
     for path, code in mutated_files(name).items():
         (directory / path).write_text(code)
     return directory
@@ -68,7 +71,7 @@ def normalize(code: str) -> str:
 
 @cache
 def _sources() -> dict[Path, str]:
-    return {path.relative_to(ROOT): normalize(path.read_text()) for path in sorted((ROOT / "nodes").rglob("*.py"))}
+    return {path.relative_to(ROOT): normalize(path.read_text()) for glob in SOURCES for path in sorted(ROOT.glob(glob))}
 
 
 def _matches(fragment: str, sources: dict[Path, str]) -> list[tuple[Path, re.Match[str]]]:

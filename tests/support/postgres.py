@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.support.cluster import free_ports
@@ -29,27 +30,27 @@ def _as_user() -> list[str]:
     return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
 
 
-class Server:
+class PostgresServer:
     """One server with data of its own; `settings` are `name=value`. `address` is its connection string."""
 
     def __init__(self, *settings: str) -> None:
-        self.home, port = Path(tempfile.mkdtemp(prefix="txstore-postgres-")), free_ports(1)[0]
+        self.directory, port = Path(tempfile.mkdtemp(prefix="txstore-postgres-")), free_ports(1)[0]
         if os.geteuid() == 0:
-            shutil.chown(self.home, "postgres", "postgres")
+            shutil.chown(self.directory, "postgres", "postgres")
         self.address = f"host=127.0.0.1 port={port} user=postgres dbname=postgres"
-        data = self.home / "data"
+        data = self.directory / "data"
         initdb = [BINARIES / "initdb", "-D", data, "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-N"]
-        options = [f"port={port}", "listen_addresses=127.0.0.1", f"unix_socket_directories={self.home}",
+        options = [f"port={port}", "listen_addresses=127.0.0.1", f"unix_socket_directories={self.directory}",
                    "log_min_messages=log", "log_checkpoints=off", *settings]  # fmt: skip
         self._command = [BINARIES / "postgres", "-D", data, *(part for option in options for part in ("-c", option))]
         self._process: subprocess.Popen[str] | None = None
-        subprocess.run([*_as_user(), *map(str, initdb)], check=True, stdout=subprocess.DEVNULL, cwd=self.home)
+        subprocess.run([*_as_user(), *map(str, initdb)], check=True, stdout=subprocess.DEVNULL, cwd=self.directory)
 
     def start(self) -> None:
         """Returns once the server accepts connections."""
         self._process = subprocess.Popen(
             [*_as_user(), *map(str, self._command)],
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=self.home,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=self.directory,
         )  # fmt: skip
         _wait(self._process)
 
@@ -57,11 +58,11 @@ class Server:
         """Sends SIGKILL to the server and all its children."""
         assert self._process is not None, "the server was not started"
         self._process.send_signal(signal.SIGSTOP)  # prevents new children while they are being listed
-        children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
+        children = psutil.Process(self._process.pid).children()
         self._process.kill()
         for child in children:
-            with suppress(ProcessLookupError):
-                os.kill(int(child), signal.SIGKILL)
+            with suppress(psutil.NoSuchProcess):
+                child.kill()
         self._process.communicate()
 
     def stop(self) -> None:
@@ -71,24 +72,24 @@ class Server:
 
     def end(self) -> None:
         self.stop()
-        shutil.rmtree(self.home, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
 
 def _wait(process: subprocess.Popen[str]) -> None:
     """Waits until the server logs that it is ready. It logs so little afterwards that the pipe needs no reader."""
     assert process.stdout is not None, "the output must be a pipe"
-    said = []
+    output = []
     for line in process.stdout:
-        said.append(line)
+        output.append(line)
         if "ready to accept connections" in line:
             return
-    raise RuntimeError("PostgreSQL did not start: " + "".join(said)[-2000:])
+    raise RuntimeError("PostgreSQL did not start: " + "".join(output)[-2000:])
 
 
 @contextmanager
 def server(*settings: str) -> Iterator[str]:
     """Starts a server and yields its connection string, then stops and deletes it."""
-    started = Server(*settings)
+    started = PostgresServer(*settings)
     try:
         started.start()
         yield started.address

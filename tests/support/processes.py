@@ -5,34 +5,39 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import psutil
 
-def memory_kb(pid: int, kind: str) -> int:
-    """Returns one figure of /proc/PID/status, such as VmRSS. Raises OSError or IndexError if the process has ended."""
-    return int(Path(f"/proc/{pid}/status").read_text().split(f"{kind}:")[1].split()[0])
+
+def peak_rss_kb(pid: int) -> int:
+    """Returns the highest resident set size so far, which psutil does not report."""
+    return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0])
 
 
 def descendants(pid: int) -> list[int]:
-    """Returns the pids of its children, recursively."""
+    """Returns the pids of its children, recursively and with parents first."""
     try:
-        children = [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except FileNotFoundError:
+        return [child.pid for child in psutil.Process(pid).children(recursive=True)]
+    except psutil.NoSuchProcess:
         return []
-    return children + [each for child in children for each in descendants(child)]
 
 
-def state_of(pid: int) -> str:
-    """Returns the process's state letter, or X if it is gone."""
+def is_stopped(pid: int) -> bool:
+    """Returns whether a signal has stopped the process or thread."""
+    return _status(pid) in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+
+
+def _status(pid: int) -> str:
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return "X"
+        return psutil.Process(pid).status()
+    except psutil.NoSuchProcess:
+        return psutil.STATUS_DEAD
 
 
-def tied_to_us() -> list[str]:
+def die_with_parent() -> list[str]:
     """Returns a command prefix with which the kernel kills the child when this process dies."""
     return ["setpriv", "--pdeathsig", "KILL", "--"] if shutil.which("setpriv") else []
 
 
 def is_alive(pid: int) -> bool:
     """A zombie does not count as alive."""
-    return state_of(pid) not in "ZX"
+    return _status(pid) not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)

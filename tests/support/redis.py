@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from tests.support.cluster import HOST, free_ports
-from tests.support.processes import tied_to_us
+from tests.support.processes import die_with_parent
 from tests.support.waiting import TIMEOUT_S, eventually
 
 
@@ -25,7 +25,7 @@ class Redis:
 
     def start(self) -> None:
         options = ["--port", str(self._port), "--bind", HOST, "--dir", self._folder, "--save", "", "--appendonly", "no"]
-        self._process = subprocess.Popen([*tied_to_us(), "redis-server", *options], stdout=subprocess.DEVNULL)
+        self._process = subprocess.Popen([*die_with_parent(), "redis-server", *options], stdout=subprocess.DEVNULL)
         eventually(self._answers, "redis-server does not answer")
 
     def kill(self) -> None:

@@ -1,4 +1,4 @@
-"""Runs the PostgreSQL that the store is compared with. It has the same programs as a node's private PostgreSQL, but
+"""Runs the PostgreSQL that the store is compared with. It has the same programs as a node's embedded PostgreSQL, but
 none of its changes."""
 
 from __future__ import annotations
@@ -9,22 +9,24 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from nodes.postgres.server import Server
+from nodes.postgres.server import PostgresServer
 
 SETTINGS = ("listen_addresses=", "fsync=off", "jit=off", "TimeZone=UTC", "log_min_messages=log", "log_checkpoints=off")
 
 
-class _Plain(Server):
+class _ReferenceServer(PostgresServer):
     """Borrows the way in which a node starts the programs, which also works under root."""
 
     @contextmanager
     def running(self) -> Iterator[subprocess.Popen[str]]:
         data, options = (
-            self.home / "data",
-            [f"--{each}" for each in (*SETTINGS, f"unix_socket_directories={self.home}")],
+            self.socket_dir / "data",
+            [f"--{each}" for each in (*SETTINGS, f"unix_socket_directories={self.socket_dir}")],
         )
-        with self._occupied():
-            self._finish("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", "--locale=C", "--encoding=UTF8")
+        with self._locked_directory():
+            self._run_to_completion(
+                "initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", "--locale=C", "--encoding=UTF8"
+            )
             with self._start("postgres", "-D", data, *options, stderr=subprocess.PIPE) as process:
                 try:
                     yield process
@@ -35,10 +37,10 @@ class _Plain(Server):
 @contextmanager
 def reference() -> Iterator[str]:
     """Yields the connection string of a new server. It logs nothing once it is ready, so its pipe needs no reader."""
-    server = _Plain()
+    server = _ReferenceServer()
     try:
         with server.running() as process:
             assert any("ready to accept connections" in line for line in process.stderr), "PostgreSQL has ended"
-            yield f"host={server.home} user=postgres dbname=postgres options='-c log_min_messages=panic'"
+            yield f"host={server.socket_dir} user=postgres dbname=postgres options='-c log_min_messages=panic'"
     finally:
-        shutil.rmtree(server.home, ignore_errors=True)
+        shutil.rmtree(server.socket_dir, ignore_errors=True)

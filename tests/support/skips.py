@@ -29,9 +29,9 @@ def is_listed(node_id: str, listed: dict[str, str]) -> bool:
 
 def _refuse(report: pytest.TestReport | pytest.CollectReport, config: pytest.Config) -> None:
     if report.skipped and not is_listed(report.nodeid, listed_skips(config)):
-        why = report.longrepr[2] if isinstance(report.longrepr, tuple) else getattr(report, "wasxfail", "")
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else getattr(report, "wasxfail", "")
         report.outcome = "failed"
-        report.longrepr = f"{report.nodeid} is skipped without a reason in tests/{FILE_NAME}: {why}"
+        report.longrepr = f"{report.nodeid} is skipped without a reason in tests/{FILE_NAME}: {reason}"
         # Otherwise pytest still counts it as an expected failure.
         vars(report).pop("wasxfail", None)
 

@@ -29,12 +29,12 @@ def filled(disk: Path, is_greedy: bool = False) -> Iterator[None]:
             while not over.is_set():
                 file.write(bytes(1 << 16))
 
-    def go_on() -> None:
+    def resume() -> None:
         while not over.wait(0.05):
             fill()
 
     fill()
-    thread = threading.Thread(target=go_on)
+    thread = threading.Thread(target=resume)
     if is_greedy:
         thread.start()
     try:

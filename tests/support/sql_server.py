@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import psycopg
 
-from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports, served
-from tests.support.processes import memory_kb, tied_to_us
+from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports, running_cluster
+from tests.support.processes import die_with_parent
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
@@ -38,7 +39,7 @@ class SqlServer:
         self.web.prepare()
         with self.log.open("ab") as log:
             command, environment = (
-                [*tied_to_us(), sys.executable, "-m", "txstore.server.pgwire"],
+                [*die_with_parent(), sys.executable, "-m", "txstore.server.pgwire"],
                 os.environ | self._variables,
             )
             self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
@@ -69,10 +70,10 @@ class SqlServer:
         return {**os.environ, **{names[name]: str(value) for name, value in self.options().items()}}
 
     def resident_mb(self) -> int:
-        return memory_kb(self.process.pid, "VmRSS") >> 10
+        return psutil.Process(self.process.pid).memory_info().rss >> 20
 
     def descriptors(self) -> int:
-        return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
+        return psutil.Process(self.process.pid).num_fds()
 
     def shell(self, code: str) -> None:
         self.web.manage("shell", "--verbosity", "0", "-c", code)
@@ -82,6 +83,6 @@ class SqlServer:
 
 
 @contextlib.contextmanager
-def site(directory: Path, **shape: Any) -> Iterator[SqlServer]:
-    with served(directory, **shape) as cluster, SqlServer(cluster) as server:
+def serve_sql(directory: Path, **shape: Any) -> Iterator[SqlServer]:
+    with running_cluster(directory, **shape) as cluster, SqlServer(cluster) as server:
         yield server

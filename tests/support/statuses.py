@@ -7,18 +7,19 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks import collect, health
-from monitoring.checks.ages import Ages
+from monitoring import collect
+from monitoring.health import overall
+from monitoring.health.overall import AgeTracker
 
 GIB = 1 << 30
 CLOCK_MS = 1_700_000_000_000
 
 
-def forget(monkeypatch: pytest.MonkeyPatch) -> None:
+def reset_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Resets what this process knows about the cluster, and disables caching."""
     monkeypatch.setattr(collect, "FRESH_S", -1.0)
     monkeypatch.setattr(collect, "_last", None)
-    monkeypatch.setattr(health, "ages", Ages())
+    monkeypatch.setattr(overall, "ages", AgeTracker())
 
 
 def node(number: int, *, up: bool = True, **facts: Any) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """This pytest plugin fixes what could differ between two runs: the seeds, and the order of the tests.
 
-The markers in pyproject.toml choose a test's tier, and docs/development.md has the rules.
+The markers in pyproject.toml choose a test's tier, and docs/how-to/development.md has the rules.
 """
 
 from __future__ import annotations

@@ -10,10 +10,10 @@ from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import HAPPENED, UNKNOWN, StoreError
 
-MOVERS = 4
+THREADS = 4
 
 
-class Movers:
+class TransferLoad:
     """Moves money until `stop`, and records the numbers of acknowledged and of unknown transfers."""
 
     def __init__(self, client: Cluster, shards: int) -> None:
@@ -21,7 +21,7 @@ class Movers:
         self.happened: set[int] = set()
         self.unknown: set[int] = set()
         self._is_over = threading.Event()
-        self._threads = [threading.Thread(target=self._work, args=(number,)) for number in range(MOVERS)]
+        self._threads = [threading.Thread(target=self._work, args=(number,)) for number in range(THREADS)]
         for thread in self._threads:
             thread.start()
 
@@ -35,7 +35,7 @@ class Movers:
         eventually(lambda: len(self.happened) >= wanted, lambda: f"{len(self.happened)} of {wanted} transfers")
 
     def _work(self, number: int) -> None:
-        moves = bank.Moves(number, self._shards, Random(number))
+        moves = bank.TransferGenerator(number, self._shards, Random(number))
         while not self._is_over.is_set():
             entry, source, target, amount, _ = moves.draw()
             try:
@@ -49,11 +49,11 @@ class Movers:
                 self.happened.add(entry)
 
 
-def judge(client: Cluster, movers: Movers) -> None:
+def verify(client: Cluster, transfer_load: TransferLoad) -> None:
     """Asserts that each acknowledged transfer happened once, no refused one happened, and the total is unchanged."""
     reply = client.submit(bank.read_request((bank.READ_ACCOUNTS, []), ("SELECT id FROM ledger", [])))
     accounts, entries = ([row[-1] for row in result.rows] for result in reply.results)
-    assert movers.happened <= set(entries) <= movers.happened | movers.unknown
+    assert transfer_load.happened <= set(entries) <= transfer_load.happened | transfer_load.unknown
     assert len(entries) == len(set(entries))
     assert (len(accounts), sum(accounts)) == (bank.ACCOUNTS, bank.ACCOUNTS * bank.START_BALANCE)
     assert min(accounts) >= 0

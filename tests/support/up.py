@@ -6,34 +6,35 @@ import os
 import signal
 import subprocess
 import sys
-from pathlib import Path
+
+import psutil
 
 from tests.support import logs
 from tests.support.cluster import ROOT, free_ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 from txstore.server.launcher.up import is_free
 
 
 class Up:
-    """Runs `manage.py up` on `home`, and writes its output to the file `said` next to the home."""
+    """Runs `manage.py up` on `data_dir`, and writes its output to the file `output` next to the data directory."""
 
-    def __init__(self, home: Home, code: Path = ROOT, **variables: str) -> None:
-        self.home = home
-        self.said_file = home.path.with_name("said")
-        environment = {**os.environ, "TXSTORE_HOME": str(home.path), **variables}
-        with self.said_file.open("wb") as said:
+    def __init__(self, data_dir: DataDir, **variables: str) -> None:
+        self.data_dir = data_dir
+        self.output_file = data_dir.path.with_name("output")
+        environment = {**os.environ, "TXSTORE_HOME": str(data_dir.path), **variables}
+        with self.output_file.open("wb") as output:
             self.process = subprocess.Popen(
-                [sys.executable, str(code / "manage.py"), "up"], env=environment, stdout=said, stderr=said
+                [sys.executable, str(ROOT / "manage.py"), "up"], env=environment, stdout=output, stderr=output
             )
-        logs.show_on_failure(home.path, lambda: self.process.poll() is None)
+        logs.show_on_failure(data_dir.path, lambda: self.process.poll() is None)
 
-    def said(self) -> str:
-        return self.said_file.read_text()
+    def output(self) -> str:
+        return self.output_file.read_text()
 
     def wait_ready(self) -> None:
-        eventually(lambda: "txstore is ready" in self.said() or self.process.poll() is not None)
-        assert self.process.poll() is None, self.said()
+        eventually(lambda: "txstore is ready" in self.output() or self.process.poll() is not None)
+        assert self.process.poll() is None, self.output()
 
     def end(self, number: signal.Signals) -> int:
         self.process.send_signal(number)
@@ -41,22 +42,13 @@ class Up:
 
     def pids(self) -> list[int]:
         """Returns the processes that `up` started, including orphans."""
-        return [pid for pid in processes_of(self.home) if pid != self.process.pid]
+        return [pid for pid in processes_of(self.data_dir) if pid != self.process.pid]
 
 
-def processes_of(home: Home) -> list[int]:
-    """Returns every process that has this home in its environment."""
-    mark = f"TXSTORE_HOME={home.path}".encode()
-    pids = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()]
-    return [pid for pid in pids if mark in _environment_of(pid)]
-
-
-def _environment_of(pid: int) -> list[bytes]:
-    """Returns nothing for a process that has exited or is a zombie."""
-    try:
-        return Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-    except OSError:
-        return []
+def processes_of(data_dir: DataDir) -> list[int]:
+    """Returns every process that has this data directory in its environment."""
+    environments = {each.pid: each.info["environ"] for each in psutil.process_iter(["environ"], ad_value={})}
+    return [pid for pid, variables in environments.items() if variables.get("TXSTORE_HOME") == str(data_dir.path)]
 
 
 def ports() -> dict[str, str]:
@@ -67,10 +59,10 @@ def ports() -> dict[str, str]:
             return {"TXSTORE_WEB_PORT": str(web), "TXSTORE_SQL_PORT": str(sql), "TXSTORE_NODE_PORT": str(first)}
 
 
-def node_pid(home: Home, node: int) -> int:
+def node_pid(data_dir: DataDir, node: int) -> int:
     """Returns the pid from the node's pid file, or 0 if there is none."""
     try:
-        return int((home.node_folder(node) / "pid").read_text())
+        return int((data_dir.node_folder(node) / "pid").read_text())
     except FileNotFoundError:
         return 0
 
@@ -84,9 +76,9 @@ def end(up: Up) -> None:
         up.process.wait()
 
 
-def refuse_bad_logs(home: Home) -> None:
+def assert_clean_logs(data_dir: DataDir) -> None:
     """Asserts that no program logged a traceback or found the database locked."""
     for program in ("web", "worker", "beat"):
-        text = home.log_file(program).read_text()
+        text = data_dir.log_file(program).read_text()
         assert "Traceback" not in text, text[-5_000:]
         assert "locked" not in text, text[-5_000:]

@@ -26,7 +26,7 @@ def eventually(condition: Callable[[], Any], describe: Description = "") -> Any:
 
 def from_all_nodes(ask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Returns the first result of `ask` that lists no node as `silent`. A report does not wait for a slow node."""
-    return eventually(lambda: not (answer := ask(*args, **kwargs)).silent and answer)
+    return eventually(lambda: not (response := ask(*args, **kwargs)).silent and response)
 
 
 async def eventually_async(condition: Callable[[], Any], describe: Description = "") -> Any:

@@ -9,33 +9,33 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from nodes.core.txn import steps
+from nodes.core.txn import trace_events
 from txstore.errors import Unavailable
-from txstore.protocol.requests import Step, Trace
-from txstore.server.tracing import fetcher
-from txstore.server.tracing.switch import is_configured
+from txstore.protocol.requests import Trace, TraceStep
+from txstore.server.tracing import transactions
+from txstore.server.tracing.middleware import is_configured
 
 ON = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318"}
 STEPS = [
-    Step(1, 1, "", steps.BEGUN),
-    Step(2, 2, "s1", steps.PREPARED),
-    Step(3, 1, "", steps.ASKED, {"group": "c1"}),
-    Step(4, 3, "c1", steps.DECISION),
-    Step(5, 1, "", steps.ANSWERED, {"answer": "committed"}),
-    Step(6, 2, "s1", steps.IN_DOUBT),
-    Step(7, 2, "s1", steps.ENDED, {"commit": True}),
+    TraceStep(1, 1, "", trace_events.BEGUN),
+    TraceStep(2, 2, "s1", trace_events.PREPARED),
+    TraceStep(3, 1, "", trace_events.DECISION_REQUESTED, {"group": "c1"}),
+    TraceStep(4, 3, "c1", trace_events.DECISION),
+    TraceStep(5, 1, "", trace_events.ANSWERED, {"answer": "committed"}),
+    TraceStep(6, 2, "s1", trace_events.IN_DOUBT),
+    TraceStep(7, 2, "s1", trace_events.ENDED, {"commit": True}),
 ]
 
 
-class Scene:
+class FetcherHarness:
     """A fetcher whose nodes give one of `answers` to each lookup, and then fail."""
 
-    def __init__(self, *answers: list[Step]) -> None:
+    def __init__(self, *answers: list[TraceStep]) -> None:
         self.now, self._answers, self._exporter = 0.0, list(answers), InMemorySpanExporter()
         provider = TracerProvider(shutdown_on_exit=False)
         provider.add_span_processor(SimpleSpanProcessor(self._exporter))
         self.parent = provider.get_tracer("test").start_span("request")
-        self.fetcher = fetcher.StepFetcher(lambda: self, provider.get_tracer("test"), lambda: self.now)
+        self.fetcher = transactions.StepFetcher(lambda: self, provider.get_tracer("test"), lambda: self.now)
 
     def trace(self, id: str, timeout: float) -> Trace:
         if not self._answers:
@@ -63,28 +63,28 @@ def test_the_standard_variables_switch_the_export_off(setting: str) -> None:
 
 
 def test_a_late_commit_joins_steps_that_the_nodes_have_dropped_meanwhile() -> None:
-    assert Scene(STEPS[:5], STEPS[5:]).exported() == ["transaction", "decision c1", "prepare s1", "commit s1"]
+    assert FetcherHarness(STEPS[:5], STEPS[5:]).exported() == ["transaction", "decision c1", "prepare s1", "commit s1"]
 
 
 def test_a_shard_that_never_hears_the_outcome_is_shown_in_doubt() -> None:
-    assert Scene(STEPS[:-1]).exported()[-1] == "in doubt s1"
+    assert FetcherHarness(STEPS[:-1]).exported()[-1] == "in doubt s1"
 
 
 def test_any_part_of_the_steps_gives_a_trace() -> None:
     for some in (some for count in range(1, len(STEPS)) for some in combinations(STEPS, count)):
-        assert Scene(list(some)).exported()[0] == "transaction"
+        assert FetcherHarness(list(some)).exported()[0] == "transaction"
 
 
 def test_an_interactive_transaction_is_exported_once_after_its_end() -> None:
-    scene = Scene(STEPS[:1], STEPS, STEPS)
-    assert [scene.exported(may_be_open=True).count("transaction") for _ in range(3)] == [0, 1, 1]
+    harness = FetcherHarness(STEPS[:1], STEPS, STEPS)
+    assert [harness.exported(may_be_open=True).count("transaction") for _ in range(3)] == [0, 1, 1]
 
 
 def test_lookups_are_limited_for_each_user_and_in_total() -> None:
-    scene = Scene()
-    admitted = [scene.admitted(user) for user in range(10)]
-    assert (admitted[:2], sum(admitted)) == ([fetcher.PER_ALLOWANCE] * 2, fetcher.PER_SECOND)
+    harness = FetcherHarness()
+    admitted = [harness.admitted(user) for user in range(10)]
+    assert (admitted[:2], sum(admitted)) == ([transactions.PER_QUOTA] * 2, transactions.PER_SECOND)
     for second in range(1, 100):
-        scene.now = second
-        admitted.append(scene.admitted("alice"))
-    assert sum(admitted) == fetcher.MAX_WAITING
+        harness.now = second
+        admitted.append(harness.admitted("alice"))
+    assert sum(admitted) == transactions.MAX_WAITING

@@ -13,19 +13,19 @@ from txstore.protocol.codec import Codec
 from txstore.protocol.frames import FrameError
 
 
-class Ask(msgspec.Struct, array_like=True, tag=1):
+class Ping(msgspec.Struct, array_like=True, tag=1):
     number: int
 
 
-class Tell(msgspec.Struct, array_like=True, tag=2):
-    words: bytes
+class Pong(msgspec.Struct, array_like=True, tag=2):
+    message: bytes
 
 
-codec: Codec[list[Ask | Tell]] = Codec(list[Ask | Tell])
+codec: Codec[list[Ping | Pong]] = Codec(list[Ping | Pong])
 
 
 def test_messages_survive_a_round_trip() -> None:
-    messages = [Ask(1), Tell(b"two")]
+    messages = [Ping(1), Pong(b"two")]
     assert codec.decode(codec.encode(messages)) == messages
 
 
@@ -44,8 +44,8 @@ def test_a_subclass_of_str_is_sent_as_a_string() -> None:
     [
         b"",
         b"\xc1",
-        codec.encode([Ask(1)])[:-1],
-        codec.encode([Ask(1)]) + b"\0",
+        codec.encode([Ping(1)])[:-1],
+        codec.encode([Ping(1)]) + b"\0",
         msgspec.msgpack.encode([[3, 1]]),
         msgspec.msgpack.encode([[1, "one"]]),
         msgspec.msgpack.encode({}),

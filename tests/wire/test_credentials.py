@@ -6,7 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from txstore.protocol.credentials import CLIENT, FILES, NODE, OPERATOR, Credential, Credentials, SecretFile, lines_of
+from txstore.protocol.credentials import (
+    CLIENT,
+    FILES,
+    NODE,
+    OPERATOR,
+    Credential,
+    NodeCredentials,
+    SecretFile,
+    parse_secrets,
+)
 
 FIRST, SECOND = "the first secret of all", "the second secret of all"
 
@@ -25,7 +34,7 @@ def test_a_new_secret_takes_effect_at_once(file: Path, in_place: bool) -> None:
     fresh = file if in_place else file.with_name("new")
     fresh.write_text(f"{SECOND}\n{FIRST}\n")
     fresh.rename(file)
-    assert lines_of(credential.read()) == [SECOND.encode(), FIRST.encode()]
+    assert parse_secrets(credential.read()) == [SECOND.encode(), FIRST.encode()]
 
 
 @pytest.mark.parametrize("broken", ["", "short", f"{SECOND}\nshort", None])
@@ -42,7 +51,7 @@ def test_the_last_good_secret_stays_in_force_while_the_file_is_unusable(file: Pa
 def test_a_node_has_a_secret_for_each_role(tmp_path: Path) -> None:
     for role, name in FILES.items():
         (tmp_path / name).write_text(f"the secret of a {role}")
-    credentials = Credentials(tmp_path)
+    credentials = NodeCredentials(tmp_path)
     assert credentials.read() == {role: f"the secret of a {role}".encode() for role in (NODE, CLIENT, OPERATOR)}
     (tmp_path / FILES[NODE]).write_text(SECOND)
     assert credentials.read()[NODE] == SECOND.encode()

@@ -13,7 +13,15 @@ from hypothesis import strategies as st
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import CLIENT, NODE, OPERATOR, Secrets
 from txstore.protocol.frames import FORMAT, FrameError
-from txstore.protocol.handshake import Greeting, Handshake, Hello, Introduction, Proof, Refused, encode_refusal
+from txstore.protocol.handshake import (
+    Greeting,
+    Handshake,
+    HandshakeRefused,
+    Introduction,
+    PeerInfo,
+    Proof,
+    encode_refusal,
+)
 
 ROLES = (NODE, CLIENT, OPERATOR)
 SECRETS = {role: f"the secret of a {role}".encode() for role in ROLES}
@@ -21,13 +29,13 @@ CLUSTER = b"cluster 1"
 encode = msgspec.msgpack.encode
 
 
-def hello(node: int, nonce: int, **changes: Any) -> Hello:
+def hello(node: int, nonce: int, **changes: Any) -> PeerInfo:
     fields = {"format": FORMAT, "role": NODE, "node": node, "cluster": CLUSTER, "incarnation": b"i%d" % node}
-    return Hello(**{**fields, "nonce": bytes([nonce]) * 32, **changes})
+    return PeerInfo(**{**fields, "nonce": bytes([nonce]) * 32, **changes})
 
 
 def dialler(role: str = NODE, secret: bytes = b"", **changes: Any) -> Handshake:
-    mine = hello(1, 1, **changes) if role == NODE else Hello(FORMAT, role, 0, b"", b"", b"\1" * 32)
+    mine = hello(1, 1, **changes) if role == NODE else PeerInfo(FORMAT, role, 0, b"", b"", b"\1" * 32)
     return Handshake(secret or SECRETS[role], mine, is_dialler=True)
 
 
@@ -37,24 +45,24 @@ def acceptor(secrets: Secrets = SECRETS, nonce: int = 2, **changes: Any) -> Hand
 
 def run(one: Handshake, other: Handshake) -> list[bytes]:
     """Passes messages between the two ends until neither sends any more, and returns all of them."""
-    said, pending = [], [(other, body) for body in one.begin()]
+    sent, pending = [], [(other, body) for body in one.begin()]
     while pending:
         to, body = pending.pop(0)
-        said.append(body)
+        sent.append(body)
         pending += [(one if to is other else other, answer) for answer in to.receive(body)]
-    return said
+    return sent
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_two_ends_with_one_credential_know_each_other_afterwards(role: str) -> None:
     one, other = dialler(role), acceptor()
-    said = run(one, other)
+    sent = run(one, other)
     assert one.is_done
     assert other.is_done
     assert one.peer == hello(2, 2)
-    assert other.peer == (hello(1, 1) if role == NODE else Hello(FORMAT, role, 0, b"", b"", b"\1" * 32))
+    assert other.peer == (hello(1, 1) if role == NODE else PeerInfo(FORMAT, role, 0, b"", b"", b"\1" * 32))
     assert one.secret == other.secret == SECRETS[role]
-    assert not [secret for secret in SECRETS.values() if secret in b"".join(said)]
+    assert not [secret for secret in SECRETS.values() if secret in b"".join(sent)]
 
 
 @pytest.mark.parametrize(("wanted", "has"), [pair for pair in product(ROLES, ROLES) if pair[0] != pair[1]])
@@ -73,7 +81,7 @@ def test_a_credential_of_another_role_is_refused_by_an_authenticated_acceptor(wa
     assert msgspec.msgpack.decode(refusal) == [3, other.wrong_role, False]
 
 
-def test_the_acceptor_sends_a_stranger_only_a_nonce() -> None:
+def test_the_acceptor_sends_an_unauthenticated_peer_only_a_nonce() -> None:
     one, other = dialler(CLIENT, b"a guess"), acceptor()
     (answer,) = other.receive(one.begin()[0])
     assert answer == encode(Greeting(NODE, b"\2" * 32))
@@ -86,9 +94,9 @@ def test_the_acceptor_sends_a_stranger_only_a_nonce() -> None:
 def test_the_dialler_refuses_an_acceptor_without_the_credential_and_reveals_nothing() -> None:
     one = dialler()
     (proof,) = one.receive(encode(Greeting(NODE, b"\2" * 32)))
-    said = one.begin()[0] + proof
-    assert CLUSTER not in said
-    assert b"i1" not in said
+    sent = one.begin()[0] + proof
+    assert CLUSTER not in sent
+    assert b"i1" not in sent
     with pytest.raises(AuthenticationFailed, match="the two ends have different ones"):
         one.receive(encode(Introduction(b"", bytes(32))))
     assert not one.is_done
@@ -146,9 +154,9 @@ def test_the_identity_of_a_node_cannot_be_changed_in_transit() -> None:
 def test_a_reflected_greeting_is_refused() -> None:
     other = acceptor()
     (own,) = other.receive(dialler().begin()[0])
-    mirror = acceptor()
+    reflector = acceptor()
     with pytest.raises(FrameError, match="nonce"):
-        mirror.receive(own)
+        reflector.receive(own)
 
 
 def test_a_reflected_proof_or_introduction_is_refused() -> None:
@@ -186,7 +194,7 @@ def test_another_cluster_is_refused() -> None:
 
 
 @pytest.mark.parametrize("side", [dialler, acceptor])
-def test_a_founder_without_a_cluster_id_is_admitted(side: Any) -> None:
+def test_a_bootstrapping_node_without_a_cluster_id_is_admitted(side: Any) -> None:
     one = dialler(cluster=b"") if side is dialler else dialler()
     other = acceptor(cluster=b"") if side is acceptor else acceptor()
     run(one, other)
@@ -230,7 +238,7 @@ def test_the_reason_for_a_refusal_is_reported(steps: int) -> None:
         one.receive(body)
     with pytest.raises(AuthenticationFailed, match="refused: n1 is not welcome"):
         one.receive(encode_refusal("n1 is not welcome"))
-    assert encode(Refused("why")) == encode_refusal("why")
+    assert encode(HandshakeRefused("reason")) == encode_refusal("reason")
 
 
 @pytest.mark.parametrize("secrets", [b"", b"\n \n", {}])

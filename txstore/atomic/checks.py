@@ -1,33 +1,83 @@
-"""Reads the condition of a PostgreSQL database, and reports problems in `manage.py check --database default`.
+"""Reads the health of a PostgreSQL database, and reports problems in `manage.py check --database default`.
 
-All problems are warnings, because `migrate` runs the same checks and an error would stop it.
+All problems are warnings, because `migrate` runs the same checks and an error would stop it. The health check
+`databases` applies the same rules to registered databases.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from django.core import checks
 from django.db import Error, connections
 
-from monitoring.checks.databases import Condition, Prepared
-from monitoring.checks.rules import Databases
-from monitoring.checks.verdicts import OK
 from txstore.atomic.databases import is_postgresql
+from txstore.atomic.decisions import GID_PREFIX
 
-SAYS = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::text,
+WARN, FAIL = "warn", "fail"  # the same states as those of health checks
+MIN_SLOTS, WARN_S, FAIL_S, WARN_XID_AGE_MILLIONS = 25, 60, 600, 10
+HEALTH_QUERY = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::text,
         extract(epoch FROM clock_timestamp() - prepared)::float8, age(transaction)
     FROM (SELECT) AS one LEFT JOIN pg_prepared_xacts ON database = current_database()
     ORDER BY prepared LIMIT 1"""
 
 
-def condition(alias: str, name: str) -> Condition:
+@dataclass(frozen=True)
+class PreparedTxn:
+    """Describes the oldest prepared transaction. Vacuum must keep the rows that the `xid_age` transactions deleted."""
+
+    name: str
+    owner: str
+    age_s: float
+    xid_age: int
+
+
+@dataclass(frozen=True)
+class DatabaseHealth:
+    """`reason` is the error if the database is unreachable. `slots` is its `max_prepared_transactions`."""
+
+    name: str
+    reason: str = ""
+    slots: int = 0
+    oldest: PreparedTxn | None = None
+
+
+def find_problems(
+    database: DatabaseHealth, slots: float, warn_s: float, fail_s: float, xid_age_millions: float
+) -> Iterator[tuple[str, str]]:
+    """Yields a state and a message for each problem. The numbers are the health check's thresholds."""
+    if database.reason:
+        yield FAIL, f"{database.name} cannot be reached: {database.reason}"
+        return
+    if database.slots < slots:
+        state, line = WARN if database.slots else FAIL, "`max_prepared_transactions = 100`"
+        message = f"{database.name} allows only {database.slots} prepared transactions"
+        yield state, f"{message}: set {line} in its postgresql.conf, and restart it"
+    oldest = database.oldest
+    if oldest is None:
+        return
+    if oldest.age_s >= warn_s:
+        message = f"{database.name} holds the prepared transaction {oldest.name!r} of {oldest.owner}"
+        yield FAIL if oldest.age_s >= fail_s else WARN, f"{message} for {oldest.age_s:.0f} s: {_advice(oldest.name)}"
+    if oldest.xid_age >= xid_age_millions * 1_000_000:
+        message = f"vacuum of {database.name} is held back by a prepared transaction (age {oldest.xid_age:,})"
+        yield WARN, message if oldest.age_s >= warn_s else f"{message}: {_advice(oldest.name)}"
+
+
+def _advice(name: str) -> str:
+    if name.startswith(GID_PREFIX):
+        return "txstore ends it as soon as a majority of its nodes answers"
+    return "its program, or you, must end it with COMMIT PREPARED or ROLLBACK PREPARED"
+
+
+def read_health(alias: str, name: str) -> DatabaseHealth:
     """Returns `max_prepared_transactions` and the oldest prepared transaction. Raises Django's database errors."""
     with connections[alias].cursor() as cursor:
-        cursor.execute(SAYS)
-        places, *oldest = cursor.fetchone()
-    return Condition(name, "", places, Prepared(*oldest) if oldest[0] else None)
+        cursor.execute(HEALTH_QUERY)
+        slots, *oldest = cursor.fetchone()
+    return DatabaseHealth(name, "", slots, PreparedTxn(*oldest) if oldest[0] else None)
 
 
 def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[checks.CheckMessage]:
@@ -36,8 +86,9 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
     for alias in databases or ():
         if is_postgresql(alias):
             try:
-                said = condition(alias, alias)
+                health = read_health(alias, alias)
             except Error as error:
-                said = Condition(alias, str(error).strip())
-            found += Databases().judge([said], {})
-    return [checks.Warning(each.words, id="txstore.W001") for each in found if each.state != OK]
+                health = DatabaseHealth(alias, str(error).strip())
+            problems = find_problems(health, MIN_SLOTS, WARN_S, FAIL_S, WARN_XID_AGE_MILLIONS)
+            found.append("; ".join(message for _, message in problems))
+    return [checks.Warning(message, id="txstore.W001") for message in found if message]

@@ -15,12 +15,12 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.sql import quote
 
 from txstore.atomic.databases import IDENTITY, sqlstate
-from txstore.atomic.snapshot import SHARED
+from txstore.atomic.snapshot import LOCK_SHARED
 
-# Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not lose
-# patience with them.
+# Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not abort
+# a transaction that waits for them.
 WRITTEN = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
-IS_GONE, IS_BUSY = "42704", "55000"
+UNDEFINED_OBJECT, OBJECT_BUSY = "42704", "55000"
 
 _identities = WeakKeyDictionary[Connection[Any], str]()
 
@@ -39,17 +39,20 @@ def identity(connection: Any) -> str:
 
 
 def prepare(connection: Any, name: str) -> None:
-    """Prepares under the role of a new session, because only that role may finish the part in recovery."""
+    """Prepares under the role of a new session, because only that role may finish the branch in recovery."""
     role = connection.settings_dict["OPTIONS"].get("assume_role")
-    _run(connection, f"SET LOCAL ROLE {quote(role) if role else 'NONE'}; SELECT {SHARED}; PREPARE TRANSACTION '{name}'")
+    _run(
+        connection,
+        f"SET LOCAL ROLE {quote(role) if role else 'NONE'}; SELECT {LOCK_SHARED}; PREPARE TRANSACTION '{name}'",
+    )
 
 
-def finish(connection: Any, verb: str, name: str) -> bool:
-    """Runs COMMIT or ROLLBACK for a prepared part. Returns False if another process was quicker."""
+def finish(connection: Any, command: str, name: str) -> bool:
+    """Runs COMMIT or ROLLBACK for a prepared branch. Returns False if another process was quicker."""
     try:
-        _run(connection, f"{verb} PREPARED '{name}'")
+        _run(connection, f"{command} PREPARED '{name}'")
     except Error as error:
-        if sqlstate(error) in (IS_GONE, IS_BUSY):
+        if sqlstate(error) in (UNDEFINED_OBJECT, OBJECT_BUSY):
             return False
         raise
     return True

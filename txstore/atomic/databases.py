@@ -7,7 +7,7 @@ from django.db import Error, connections
 # This query returns a unique id of the database, which is the same for all programs that use it.
 IDENTITY = """SELECT system_identifier || '/' || oid FROM pg_control_system(), pg_database
     WHERE datname = current_database()"""
-REGISTERED = "registered."  # the alias prefix of databases that an admin has registered (txstore/databases)
+REGISTERED = "registered."  # the alias prefix of databases that an admin has registered (txstore/server/databases)
 
 
 def name_of(alias: str) -> str:
@@ -20,8 +20,8 @@ def sqlstate(error: Error) -> str:
     return getattr(error.__cause__, "sqlstate", None) or ""
 
 
-def of_postgresql() -> list[str]:
-    """Returns the aliases of the databases that may hold parts of distributed transactions."""
+def postgresql_aliases() -> list[str]:
+    """Returns the aliases of the databases that may hold branches of distributed transactions."""
     return [alias for alias in connections if is_postgresql(alias)]
 
 
@@ -40,18 +40,19 @@ def is_within_test(alias: str) -> bool:
     return bool(blocks) and blocks[-1]._from_testcase
 
 
-def refuse(alias: str, who: str) -> None:
-    """Raises RuntimeError if the caller, named `who`, cannot begin its own transaction in this PostgreSQL database."""
+def check_can_participate(alias: str, caller: str) -> None:
+    """Raises RuntimeError if the caller, named `caller`, cannot begin its own transaction in this PostgreSQL
+    database."""
     if not is_postgresql(alias):
         raise RuntimeError(f"the database {alias} is not PostgreSQL; nothing was done")
-    refuse_transaction(alias, who)
+    check_no_transaction(alias, caller)
 
 
-def refuse_transaction(alias: str, who: str) -> None:
+def check_no_transaction(alias: str, caller: str) -> None:
     connection = connections[alias]
     if connection.in_atomic_block:
         raise RuntimeError(
-            f"the database {alias} is in a transaction already, so {who} cannot begin one; nothing was done."
+            f"the database {alias} is in a transaction already, so {caller} cannot begin one; nothing was done."
             " Leave out the outer atomic(); if that is ATOMIC_REQUESTS, decorate the view itself"
         )
     if not connection.get_autocommit():

@@ -1,8 +1,8 @@
 """Ends deadlocks that no single database can see: A waits for B in one database, and B waits for A in another.
 
-When a statement of this process takes longer than SLOW_S, a thread reads the lock waits of all databases. A cycle that
-appears in two readings is a deadlock, because a waiting transaction releases nothing in between. The process of the
-youngest transaction in the cycle cancels its own statement, which then raises PostgreSQL's usual deadlock error.
+When a statement of this process takes longer than DEADLOCK_TIMEOUT_S, a thread reads the lock waits of all databases. A
+cycle that appears in two readings is a deadlock, because a waiting transaction releases nothing in between. The process
+of the youngest transaction in the cycle cancels its own statement, which then raises PostgreSQL's usual deadlock error.
 
 *Left out*: Waits for rows of txstore's tables end by their time limit. Sessions of other database users need
 `lock_timeout`, because PostgreSQL hides their statements.
@@ -18,11 +18,11 @@ from typing import NamedTuple
 
 from django.db import Error, connections
 
-from txstore.atomic.statements import Statements, under_way
+from txstore.atomic.statements import StatementTracker, active_trackers
 
 logger = logging.getLogger(__name__)
 
-SLOW_S, LOOK_S = 1.0, 0.5
+DEADLOCK_TIMEOUT_S, CHECK_INTERVAL_S = 1.0, 0.5
 LABEL = r"substring({}.query FROM '/\*txstore:([0-9a-f]+-[0-9a-f]+)\*/')"
 WAITS = f"""SELECT waiter.pid, waiter.query_start::text, {LABEL.format("waiter")},
         blocker.pid, {LABEL.format("blocker")}
@@ -34,7 +34,7 @@ CANCEL = """SELECT pg_cancel_backend(pid) FROM pg_stat_activity
     WHERE pid = %s AND query_start::text = %s AND wait_event_type = 'Lock'"""
 
 
-class Wait(NamedTuple):
+class LockWait(NamedTuple):
     """One session waits for another. Each is named by its label, or by "ALIAS PID" outside `distributed_atomic`."""
 
     alias: str
@@ -45,9 +45,9 @@ class Wait(NamedTuple):
 
 
 def watch(aliases: Sequence[str]) -> None:
-    """Checks for deadlocks every LOOK_S, and never returns."""
+    """Checks for deadlocks every CHECK_INTERVAL_S, and never returns."""
     while True:
-        time.sleep(LOOK_S)
+        time.sleep(CHECK_INTERVAL_S)
         try:
             if slow := _slow():
                 resolve(aliases, slow)
@@ -55,35 +55,35 @@ def watch(aliases: Sequence[str]) -> None:
             logger.exception("the check for deadlocks between databases failed")
 
 
-def _slow() -> list[Statements]:
+def _slow() -> list[StatementTracker]:
     now = time.monotonic()
-    return [each for each in list(under_way) if each.since is not None and now - each.since > SLOW_S]
+    return [each for each in list(active_trackers) if each.since is not None and now - each.since > DEADLOCK_TIMEOUT_S]
 
 
-def resolve(aliases: Sequence[str], slow: Iterable[Statements]) -> None:
+def resolve(aliases: Sequence[str], slow: Iterable[StatementTracker]) -> None:
     """Cancels each transaction in `slow` that is the youngest in a deadlock."""
     try:
         waits = _waits(aliases)
-        found = [(each, circle) for each in slow if (circle := circle_of(each.label, waits))]
+        found = [(each, cycle) for each in slow if (cycle := find_cycle(each.label, waits))]
         if not found:
             return
         again = set(_waits(aliases))
-        for statements, circle in found:
-            if again.issuperset(circle):
-                _end(statements, circle[0])
+        for tracker, cycle in found:
+            if again.issuperset(cycle):
+                _cancel_victim(tracker, cycle[0])
     finally:
         for alias in aliases:
             connections[alias].close()
 
 
-def _end(statements: Statements, own: Wait) -> None:
-    statements.is_victim = True  # the flag must be set before the cancelled statement raises
+def _cancel_victim(tracker: StatementTracker, own: LockWait) -> None:
+    tracker.is_victim = True  # the flag must be set before the cancelled statement raises
     with connections[own.alias].cursor() as cursor:
         cursor.execute(CANCEL, [own.pid, own.since])
-        statements.is_victim = cursor.fetchone() is not None
+        tracker.is_victim = cursor.fetchone() is not None
 
 
-def _waits(aliases: Sequence[str]) -> list[Wait]:
+def _waits(aliases: Sequence[str]) -> list[LockWait]:
     """Returns the lock waits of all databases that answer."""
     found = []
     for alias in aliases:
@@ -95,11 +95,11 @@ def _waits(aliases: Sequence[str]) -> list[Wait]:
             logger.warning("the check for deadlocks between %s and other databases failed: %s", alias, error)
             continue
         for pid, since, waiter, blocker_pid, blocker in rows:
-            found.append(Wait(alias, pid, since, waiter or f"{alias} {pid}", blocker or f"{alias} {blocker_pid}"))
+            found.append(LockWait(alias, pid, since, waiter or f"{alias} {pid}", blocker or f"{alias} {blocker_pid}"))
     return found
 
 
-def circle_of(label: str, waits: Sequence[Wait]) -> list[Wait]:
+def find_cycle(label: str, waits: Sequence[LockWait]) -> list[LockWait]:
     """Returns the shortest cycle of waits that spans several databases and in which this transaction is the youngest,
     or [] if there is none. The cycle begins with the transaction's own wait."""
     paths = deque([[wait] for wait in waits if wait.waiter == label])

@@ -1,11 +1,12 @@
-"""A table of the store holds the decisions of distributed transactions, with one row for each prepared part.
+"""A table of the store holds the decisions of distributed transactions, with one row for each prepared branch.
 
-One transaction of the store inserts all rows of a decision. From then on, every part must be committed. A row stays
-while its database holds the part, so a database may be down for days.
+One transaction of the store inserts all rows of a decision. From then on, every branch must be committed. A row stays
+while its database holds the branch, so a database may be down for days.
 
 Recovery forbids a decision that has not arrived. It fences the key of the store's transaction, or, if that has no key,
-it inserts a veto under the primary key of the part's row. A veto stays forever. A fence lasts for an hour, so the table
-refuses a decision that arrives over EXPIRES after the first PREPARE. *Assumes*: clocks differ by less than EXPIRES.
+it inserts an abort record under the primary key of the branch's row. That record stays forever. A fence lasts for an
+hour, so the table refuses a decision that arrives over EXPIRES after the first PREPARE. *Assumes*: clocks differ by
+less than EXPIRES.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from functools import lru_cache
 from typing import NamedTuple
 from uuid import uuid4
 
-from monitoring.checks.databases import OWN
 from txstore.atomic.databases import name_of
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, NotFound, StoreError, Unavailable
 from txstore.protocol.requests import COMMITTED
-from txstore.protocol.workload import Search
+from txstore.protocol.workload import TxnSearch
 
+GID_PREFIX = "txstore:"  # begins the names of txstore's prepared transactions
 EXPIRES = timedelta(minutes=10)
 TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
@@ -34,17 +35,17 @@ TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     PRIMARY KEY (id, part), CHECK (decided < expires)
 ) SHARD BY (id)"""
 COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
-VETO = "veto"  # stands in the column `database`
+ABORT_MARKER = "veto"  # stands in the column `database`
 NEVER = datetime(9999, 1, 1, tzinfo=UTC)
-PAGE, DELETED_AT_ONCE = 500, 64
+PAGE, DELETE_BATCH_SIZE = 500, 64
 DELETE = "DELETE FROM txstore_decisions WHERE id = $1 AND part IN ({})"
 
 Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
-Row = tuple[str, int]  # the primary key
+DecisionKey = tuple[str, int]  # the primary key
 
 
-class Part(NamedTuple):
-    """One database's share of a distributed transaction.
+class Branch(NamedTuple):
+    """One database's part of a distributed transaction.
 
     `key` can fence the store's transaction; it is "" if that only inserts the decision. `database` is the same text
     for all programs that use this database. `prepared` is the time when its PREPARE began.
@@ -52,7 +53,7 @@ class Part(NamedTuple):
 
     prefix: str
     key: str
-    row: Row
+    row: DecisionKey
     alias: str
     database: str
     prepared: datetime
@@ -63,27 +64,27 @@ class Part(NamedTuple):
         return f"{self.prefix}{self.key}:{self.row[0]}:{self.row[1]}"
 
 
-class Decided(NamedTuple):
-    """The store's `transaction` has inserted a decision, after `place` other ones."""
+class DecisionRef(NamedTuple):
+    """The store's `transaction` has inserted a decision, after `position` other ones."""
 
     transaction: str
-    place: int = 0
+    position: int = 0
 
 
-def is_part(name: str, prefix: str) -> bool:
+def is_branch(name: str, prefix: str) -> bool:
     """Returns whether a prepared transaction belongs to this cluster. Such a name needs no quoting."""
     return re.fullmatch(rf"{prefix}[a-z0-9-]*:[a-z0-9-]+:[0-9]{{1,10}}", name) is not None
 
 
-def parse(name: str) -> tuple[str, Row]:
-    """Returns the key and the row in the name of a part."""
+def parse(name: str) -> tuple[str, DecisionKey]:
+    """Returns the key and the row in the name of a branch."""
     _, key, id, number = name.rsplit(":", 3)
     return key, (id, int(number))
 
 
 @lru_cache(maxsize=1)
 def prefix(cluster: Cluster) -> str:
-    """Returns the beginning of the names of this cluster's parts, and creates the table if it is missing."""
+    """Returns the beginning of the names of this cluster's branches, and creates the table if it is missing."""
     id = cluster.status(wide=False)["cluster_id"]
     if not id:
         raise Unavailable("the cluster has not begun its work yet; nothing happened")
@@ -91,10 +92,10 @@ def prefix(cluster: Cluster) -> str:
         cluster.table("txstore_decisions")
     except NotFound:  # under load, CREATE TABLE waits for seconds, even if the table exists
         cluster.execute(TABLE)
-    return f"{OWN}{id}:"
+    return f"{GID_PREFIX}{id}:"
 
 
-def new_row() -> Row:
+def new_row() -> DecisionKey:
     """Returns an unused key. The rows of a process share their id, and thus a shard, which can commit them alone."""
     id, numbers = _series(os.getpid())
     overflows, number = divmod(next(numbers), 1 << 31)
@@ -109,12 +110,12 @@ def _series(pid: int) -> tuple[str, Iterator[int]]:
 os.register_at_fork(after_in_child=_series.cache_clear)  # a descendant may get the same process id
 
 
-def insert(parts: Sequence[Part]) -> Insert:
-    """Returns the statement whose commit decides that these parts commit."""
+def insert(branches: Sequence[Branch]) -> Insert:
+    """Returns the statement whose commit decides that these branches commit."""
     values: list[str | int | datetime] = []
-    for part in parts:
-        values += [*part.row, part.database, name_of(part.alias), part.prepared, part.prepared + EXPIRES]
-    return _insert_text(len(parts)), values
+    for branch in branches:
+        values += [*branch.row, branch.database, name_of(branch.alias), branch.prepared, branch.prepared + EXPIRES]
+    return _insert_text(len(branches)), values
 
 
 @lru_cache
@@ -127,40 +128,40 @@ def _parameters(first: int, count: int) -> str:
     return ", ".join(f"${number}" for number in range(first, first + count))
 
 
-def veto(cluster: Cluster, row: Row, alias: str) -> None:
+def record_abort(cluster: Cluster, row: DecisionKey, alias: str) -> None:
     """Takes the row's place unless it is taken, so that no decision can arrive afterwards."""
     try:
-        cluster.execute_many([(_insert_text(1), [*row, VETO, name_of(alias), now(), NEVER])])
+        cluster.execute_many([(_insert_text(1), [*row, ABORT_MARKER, name_of(alias), now(), NEVER])])
     except ConstraintViolation as error:
         if error.info.sqlstate != "23505":
             raise
 
 
-def is_commit(cluster: Cluster, row: Row) -> bool:
+def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
     found = cluster.query("SELECT database FROM txstore_decisions WHERE id = $1 AND part = $2", list(row))
-    return any(database != VETO for (database,) in found)
+    return any(database != ABORT_MARKER for (database,) in found)
 
 
-def transaction_of(cluster: Cluster, row: Row) -> str:
+def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
     """Returns the transaction that inserted the row, or "" if no node remembers it."""
     with suppress(StoreError):
-        found = cluster.transactions(search=Search("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")).transactions
+        found = cluster.transactions(search=TxnSearch("INSERT", "txstore_decisions", f"{row[0]},{row[1]}")).transactions
         return next((each.id for each in found if each.state == COMMITTED), "")
     return ""
 
 
-def older_than(cluster: Cluster, age: timedelta, database: str) -> set[Row]:
+def older_than(cluster: Cluster, age: timedelta, database: str) -> set[DecisionKey]:
     """Returns up to a page of the rows of a database."""
     sql = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 LIMIT $3"
     return {(id, number) for id, number in cluster.query(sql, [database, now() - age, PAGE])}
 
 
-def delete(cluster: Cluster, rows: Collection[Row]) -> None:
-    """Deletes in small transactions, which lock single rows and never wait for a helper process."""
+def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:
+    """Deletes in small transactions, which lock single rows and never wait for a worker process."""
     for id, of_id in itertools.groupby(sorted(rows), key=lambda row: row[0]):
         numbers = [number for _, number in of_id]
-        for start in range(0, len(numbers), DELETED_AT_ONCE):
-            some = numbers[start : start + DELETED_AT_ONCE]
+        for start in range(0, len(numbers), DELETE_BATCH_SIZE):
+            some = numbers[start : start + DELETE_BATCH_SIZE]
             some += some[:1] * (-len(some) % 16)  # few lengths mean few texts to plan
             cluster.execute_many([(DELETE.format(_parameters(2, len(some))), [id, *some])])
 

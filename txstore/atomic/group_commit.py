@@ -15,66 +15,66 @@ from queue import SimpleQueue
 from typing import NamedTuple
 
 from txstore.atomic import decisions
-from txstore.atomic.decisions import Decided, Part
-from txstore.client.django_settings import cluster
+from txstore.atomic.decisions import Branch, DecisionRef
+from txstore.conf import get_cluster
 from txstore.errors import Conflict, ConstraintViolation, OutcomeUnknown, StoreError
 
-FULL_PARTS = 20  # nodes plan the INSERT of a larger group in a helper process, which is slower
-TIMEOUT_S, LEAST_TIMEOUT_S = 10.0, 1.0
+MAX_GROUP_BRANCHES = 20  # nodes plan the INSERT of a larger group in a worker process, which is slower
+TIMEOUT_S, MIN_TIMEOUT_S = 10.0, 1.0
 TOO_SLOW = "it took so long to commit that recovery has rolled it back; nothing happened"
 
 
-class _Waiting(NamedTuple):
-    parts: Sequence[Part]
+class _PendingDecision(NamedTuple):
+    branches: Sequence[Branch]
     deadline: float
-    answer: SimpleQueue[Decided | StoreError]
+    result: SimpleQueue[DecisionRef | StoreError]
 
 
-_queue = SimpleQueue[_Waiting]()
+_queue = SimpleQueue[_PendingDecision]()
 
 
-def decide(parts: Sequence[Part]) -> Decided:
-    """Inserts the decision for these parts. Raises Conflict if recovery was first, or another StoreError."""
-    waiting = _Waiting(parts, time.monotonic() + TIMEOUT_S, SimpleQueue())
-    _queue.put(waiting)
-    answer = waiting.answer.get()
-    if isinstance(answer, StoreError):
-        raise answer
-    return answer
+def decide(branches: Sequence[Branch]) -> DecisionRef:
+    """Inserts the decision for these branches. Raises Conflict if recovery was first, or another StoreError."""
+    pending = _PendingDecision(branches, time.monotonic() + TIMEOUT_S, SimpleQueue())
+    _queue.put(pending)
+    result = pending.result.get()
+    if isinstance(result, StoreError):
+        raise result
+    return result
 
 
 def write_forever() -> None:
     while True:
         group = [_queue.get()]
-        while sum(len(each.parts) for each in group) < FULL_PARTS and not _queue.empty():
+        while sum(len(each.branches) for each in group) < MAX_GROUP_BRANCHES and not _queue.empty():
             group.append(_queue.get())
         _write(group)
 
 
-def _write(group: Sequence[_Waiting]) -> None:
-    timeout = max(LEAST_TIMEOUT_S, group[0].deadline - time.monotonic())
+def _write(group: Sequence[_PendingDecision]) -> None:
+    timeout = max(MIN_TIMEOUT_S, group[0].deadline - time.monotonic())
     try:
-        insert = decisions.insert([part for each in group for part in each.parts])
-        id = cluster().execute_many([insert], timeout=timeout).id
+        insert = decisions.insert([branch for each in group for branch in each.branches])
+        id = get_cluster().execute_many([insert], timeout=timeout).id
     except ConstraintViolation:
         for each in group:  # one late decision must not fail the others
             if len(group) > 1:
                 _write([each])
             else:
-                each.answer.put(Conflict(TOO_SLOW))
+                each.result.put(Conflict(TOO_SLOW))
     except Exception as error:
         failure = error if isinstance(error, StoreError) else OutcomeUnknown(f"the decision met a fault: {error!r}")
         for each in group:
-            each.answer.put(StoreError.of(deepcopy(failure.info)))
+            each.result.put(StoreError.of(deepcopy(failure.info)))
     else:
-        for place, each in enumerate(group):
-            each.answer.put(Decided(id, place))
+        for position, each in enumerate(group):
+            each.result.put(DecisionRef(id, position))
 
 
-def _forget_parent() -> None:
+def _reset_after_fork() -> None:
     """The parent process still writes the decisions that were waiting at the fork."""
     global _queue
     _queue = SimpleQueue()
 
 
-os.register_at_fork(after_in_child=_forget_parent)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,12 +1,12 @@
-"""Commits or rolls back the parts that dead processes left prepared. Any number of processes may do so at once. Those
-of one machine take turns, so that together they check about once a second.
+"""Commits or rolls back the branches that dead processes left prepared. Any number of processes may do so at once.
+Those of one machine take turns, so that together they check about once a second.
 
-For each prepared part that is older than GRACE_S, recovery fences its key or vetoes its row. Afterwards no decision
-can arrive, so the part is committed if its decision exists, and rolled back otherwise. A coordinator that is alive
+For each prepared branch that is older than GRACE_S, recovery fences its key or records an abort. Afterwards no decision
+can arrive, so the branch is committed if its decision exists, and rolled back otherwise. A coordinator that is alive
 but slower than GRACE_S learns that its transaction did not happen.
 
-The process that commits a part also deletes its decision. If it dies first, recovery does: it reads the decisions and
-then the parts. A part is prepared before it is decided, so one that is missing by then has been committed.
+The process that commits a branch also deletes its decision. If it dies first, recovery does: it reads the decisions and
+then the branches. A branch is prepared before it is decided, so one that is missing by then has been committed.
 
 *Invariant*: recovery never touches prepared transactions of other programs or database users. It reports old ones.
 """
@@ -16,44 +16,116 @@ from __future__ import annotations
 import logging
 import os
 import random
+import tempfile
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime, timedelta
+from hashlib import sha256
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.db import Error, connections
 
-from txstore.atomic import closing, commands, deadlocks, decisions, group_commit
-from txstore.atomic.closing import Committed, committed
-from txstore.atomic.databases import IDENTITY, of_postgresql
-from txstore.atomic.turns import Turns
+from txstore.atomic import commands, deadlocks, decisions, group_commit
+from txstore.atomic.databases import IDENTITY, name_of, postgresql_aliases
 from txstore.client import Cluster
-from txstore.client.django_settings import cluster
-from txstore.client.threads import refuse_gevent
+from txstore.client.threads import check_no_gevent
+from txstore.conf import get_cluster
 from txstore.errors import StoreError
-from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_ANNOTATIONS
 
 logger = logging.getLogger(__name__)
 
+CLEANUP_INTERVAL_S = 2.0
+CLEANUP_BATCH_SIZE = MAX_ANNOTATIONS // 2  # each branch has two annotations
 GRACE_S = 2.5
 FOREIGN_S = 60.0  # older prepared transactions of other programs are reported, because they block writers and vacuum
 ROUND_S = 1.0
 ROUNDS_OF_DELETION = 15  # old decisions are deleted once in this many rounds, on average
-HERE = f"{IDENTITY} AND NOT pg_is_in_recovery()"
+PRIMARY_IDENTITY = f"{IDENTITY} AND NOT pg_is_in_recovery()"
 # PostgreSQL lets only the owner or a superuser finish a prepared transaction; `is_ours` checks that.
 PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepared)::float8,
         owner = current_user OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS is_ours
     FROM pg_prepared_xacts WHERE database = current_database() AND NOT pg_is_in_recovery()"""
-
 _threads: dict[str, threading.Thread] = {}  # by name
 _watched: list[str] = []  # the aliases that have a recovery thread
 _lock = threading.Lock()
 
 
-class Settled(NamedTuple):
+class CommittedBranch(NamedTuple):
+    """The database `alias` has committed a branch. `by` is "by recovery", or "" if the program committed it."""
+
+    row: decisions.DecisionKey
+    decided: decisions.DecisionRef
+    alias: str
+    prepared: datetime
+    at: datetime
+    by: str = ""
+
+
+cleanup_queue: deque[CommittedBranch] = deque()
+
+
+def clean_up_forever() -> None:
+    while True:
+        time.sleep(CLEANUP_INTERVAL_S)
+        try:
+            clean_up()
+        except StoreError as error:
+            logger.info("finished decisions are left to recovery: %s", error)
+        except Exception:
+            logger.exception("finished decisions cannot be deleted")
+
+
+def clean_up() -> None:
+    """Deletes the decisions of the branches committed so far, and adds their times to the traces."""
+    waiting = [cleanup_queue.popleft() for _ in range(len(cleanup_queue))]
+    for start in range(0, len(waiting), CLEANUP_BATCH_SIZE):
+        branches, notes = waiting[start : start + CLEANUP_BATCH_SIZE], []
+        decisions.delete(get_cluster(), [branch.row for branch in branches])
+        for branch in branches:
+            id, position = branch.decided
+            name = f"{name_of(branch.alias)} ({position + 1})" if position else name_of(branch.alias)
+            if id:
+                notes += [
+                    (id, _us(branch.prepared), "prepared", name, ""),
+                    (id, _us(branch.at), "committed", name, branch.by),
+                ]
+        get_cluster().annotate(notes)
+
+
+def _us(at: datetime) -> int:
+    return int(at.timestamp() * 1_000_000)
+
+
+class SharedSchedule:
+    """The `task` is due unless a process of this machine finished it in the last `every_s` seconds. A file's
+    modification time records that. If the file is unusable or belongs to another user, each process runs the task."""
+
+    def __init__(self, task: str, every_s: float) -> None:
+        name = f"txstore-{os.getuid()}-{sha256(task.encode()).hexdigest()[:16]}"
+        self._file, self._every_s = Path(tempfile.gettempdir(), name), every_s
+
+    def is_due(self) -> bool:
+        with suppress(OSError):
+            found = self._file.lstat()
+            return found.st_uid != os.getuid() or not 0 <= time.time() - found.st_mtime < self._every_s
+        return True
+
+    def done(self) -> None:
+        with suppress(OSError):
+            file = os.open(self._file, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600)
+            try:
+                os.utime(file)
+            finally:
+                os.close(file)
+
+
+class RecoveryResult(NamedTuple):
     """Counts what one round settled. `foreign` maps other programs' old transactions to when they were prepared."""
 
     committed: int
@@ -61,49 +133,51 @@ class Settled(NamedTuple):
     foreign: dict[str, datetime]
 
 
-def settle(alias: str, grace_s: float = GRACE_S) -> Settled:
-    """Commits or rolls back the parts in this database that are older than `grace_s`."""
-    store, counts, foreign = cluster(), Counter[str](), dict[str, datetime]()
+def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
+    """Commits or rolls back the branches in this database that are older than `grace_s`."""
+    store, counts, foreign = get_cluster(), Counter[str](), dict[str, datetime]()
     with connections[alias].cursor() as cursor:
         cursor.execute(PREPARED)
         found = cursor.fetchall()
         prefix = decisions.prefix(store) if found else ""
         for name, since, age_s, is_ours in found:
-            if not is_ours or not decisions.is_part(name, prefix):
+            if not is_ours or not decisions.is_branch(name, prefix):
                 if age_s > FOREIGN_S:
                     foreign[name] = since
             elif age_s > grace_s:
                 counts[_settle(store, alias, name, since)] += 1
-    return Settled(counts["COMMIT"], counts["ROLLBACK"], foreign)
+    return RecoveryResult(counts["COMMIT"], counts["ROLLBACK"], foreign)
 
 
 def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     """Returns COMMIT or ROLLBACK, or "" if the outcome is not final yet or another process was quicker."""
     key, row = decisions.parse(name)
-    fate = store.fence(key) if key else None
-    if fate is None:
-        decisions.veto(store, row, alias)
-    elif fate.state not in (COMMITTED, ABORTED, EXPIRED):  # the store no longer accepts an expired id
+    status = store.fence(key) if key else None
+    if status is None:
+        decisions.record_abort(store, row, alias)
+    elif status.state not in (COMMITTED, ABORTED, EXPIRED):  # the store no longer accepts an expired id
         return ""
-    verb = "COMMIT" if decisions.is_commit(store, row) else "ROLLBACK"
-    if not commands.finish(connections[alias], verb, name):
+    command = "COMMIT" if decisions.is_commit(store, row) else "ROLLBACK"
+    if not commands.finish(connections[alias], command, name):
         return ""
-    if verb == "COMMIT":
-        decided = decisions.Decided(fate.transaction or fate.id if fate else decisions.transaction_of(store, row))
-        committed.append(Committed(row, decided, alias, since, decisions.now(), "by recovery"))
-    return verb
+    if command == "COMMIT":
+        decided = decisions.DecisionRef(
+            status.transaction or status.id if status else decisions.transaction_of(store, row)
+        )
+        cleanup_queue.append(CommittedBranch(row, decided, alias, since, decisions.now(), "by recovery"))
+    return command
 
 
 def delete_decisions(alias: str) -> None:
-    """Deletes the decisions that dead processes left behind for this database's committed parts."""
-    store = cluster()
+    """Deletes the decisions that dead processes left behind for this database's committed branches."""
+    store = get_cluster()
     with connections[alias].cursor() as cursor:
-        cursor.execute(HERE)
+        cursor.execute(PRIMARY_IDENTITY)
         for (database,) in cursor.fetchall():
             prefix = decisions.prefix(store)
             decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
             cursor.execute(PREPARED)
-            held = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_part(name, prefix)}
+            held = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_branch(name, prefix)}
             decisions.delete(store, decided - held)
 
 
@@ -111,64 +185,64 @@ def watch(**_: Any) -> None:
     """Starts any missing background threads, also for newly added databases. A forked process must call it again."""
     with _lock:
         _start("writes decisions", group_commit.write_forever)
-        _start("deletes decisions", closing.close_forever)
+        _start("deletes decisions", clean_up_forever)
         _start("ends deadlocks", deadlocks.watch, _watched)
-        _watched[:] = of_postgresql()
+        _watched[:] = postgresql_aliases()
         for alias in _watched:
-            _start(f"settles {alias}", _watch, alias)
+            _start(f"settles {alias}", _recover_forever, alias)
 
 
 def _start(name: str, work: Callable[..., None], *args: Any) -> None:
     """Starts the thread unless it is running. After a fork or a failed start, it is not."""
     if name not in _threads or not _threads[name].is_alive():
-        refuse_gevent()
+        check_no_gevent()
         _threads[name] = threading.Thread(target=work, args=args, name=name, daemon=True)
         _threads[name].start()
 
 
-def _forget_lock() -> None:
+def _reset_after_fork() -> None:
     """Replaces the lock, because another thread may have held it during the fork."""
     global _lock
     _lock = threading.Lock()
 
 
-os.register_at_fork(after_in_child=_forget_lock)
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-def _watch(alias: str) -> None:
+def _recover_forever(alias: str) -> None:
     """Settles one database in rounds. It disconnects after each, so that it never blocks dropping a test database."""
-    told: set[str] = set()
+    logged: set[str] = set()
     while alias in connections.settings:
-        turns = _turns(alias)  # the database may be unregistered during the pause
+        schedule = _schedule(alias)  # the database may be unregistered during the pause
         time.sleep(random.uniform(0.5, 1.0) * ROUND_S)
-        if not turns.is_due():
+        if not schedule.is_due():
             continue
-        words = []
+        warnings = []
         try:
-            words = reports(alias, settle(alias))
-            turns.done()
+            warnings = foreign_warnings(alias, settle(alias))
+            schedule.done()
             if random.random() < 1 / ROUNDS_OF_DELETION:
                 delete_decisions(alias)
         except (Error, StoreError) as error:
-            words = [f"prepared transactions in {alias} cannot be settled now: {error}"]
+            warnings = [f"prepared transactions in {alias} cannot be settled now: {error}"]
         except Exception:
             logger.exception("prepared transactions in %s cannot be settled", alias)
         finally:
             connections[alias].close()
-        for each in set(words) - told:
+        for each in set(warnings) - logged:
             logger.warning(each)
-        told = set(words)
+        logged = set(warnings)
     watch()  # takes the alias off the list
 
 
-def _turns(alias: str) -> Turns:
+def _schedule(alias: str) -> SharedSchedule:
     """Returns the schedule shared by all processes that use this database and the same cluster."""
     of_database = [connections[alias].settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER")]
     of_cluster = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "STORE_CLIENT")]
-    return Turns(repr([*of_database, *of_cluster]), ROUND_S / 2)
+    return SharedSchedule(repr([*of_database, *of_cluster]), ROUND_S / 2)
 
 
-def reports(alias: str, settled: Settled) -> list[str]:
+def foreign_warnings(alias: str, settled: RecoveryResult) -> list[str]:
     """Returns a warning for each old prepared transaction of another program."""
     return [
         f"{alias} holds the prepared transaction {name!r} of another program since {since}; its locks stay until that"

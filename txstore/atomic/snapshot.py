@@ -17,30 +17,32 @@ from contextlib import ExitStack, contextmanager
 
 from django.db import Error, OperationalError, connections, transaction
 
-from txstore.atomic.databases import is_within_test, refuse, sqlstate
+from txstore.atomic.databases import check_can_participate, is_within_test, sqlstate
 
 LOCK = int.from_bytes(b"txstore")
-SHARED = f"pg_advisory_xact_lock_shared({LOCK})"
-ALONE = f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"  # one transaction, which ends at once
+LOCK_SHARED = f"pg_advisory_xact_lock_shared({LOCK})"
+LOCK_EXCLUSIVE = (
+    f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"  # one transaction, which ends at once
+)
 # The SELECT takes the snapshot.
 BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
-LET_GO = f"SELECT pg_advisory_unlock({LOCK})"
+UNLOCK = f"SELECT pg_advisory_unlock({LOCK})"
 LOCK_TIMEOUT = "55P03"
 HOLD_MS, MAX_HOLD_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
-TRIED_S = 10.0
+TIMEOUT_S = 10.0
 
 
 @contextmanager
-def one_moment(aliases: Sequence[str]) -> Iterator[None]:
+def consistent_snapshot(aliases: Sequence[str]) -> Iterator[None]:
     """Opens a read-only transaction in each database. All of them see the same moment."""
     if all(map(is_within_test, aliases)):
         yield  # the test's changes are visible only in its own open transactions
         return
     for alias in aliases:
-        refuse(alias, "distributed_snapshot")
+        check_can_participate(alias, "distributed_snapshot")
     with ExitStack() as transactions:
         with ExitStack() as locks:
-            _lock(_one_of_each(aliases), locks)
+            _lock(_distinct_databases(aliases), locks)
             for alias in aliases:
                 transactions.enter_context(transaction.atomic(alias))
                 with connections[alias].cursor() as cursor:
@@ -53,36 +55,37 @@ def one_moment(aliases: Sequence[str]) -> Iterator[None]:
         yield
 
 
-def _one_of_each(aliases: Sequence[str]) -> list[str]:
+def _distinct_databases(aliases: Sequence[str]) -> list[str]:
     """Returns one alias per database, because two aliases of the same database would wait for each other."""
-    places = {}
+    by_address: dict[tuple[str, ...], str] = {}
     for alias in sorted(aliases):
         settings = connections[alias].settings_dict
-        places.setdefault((settings["HOST"], settings["PORT"], settings["NAME"]), alias)
-    return list(places.values())
+        by_address.setdefault((settings["HOST"], settings["PORT"], settings["NAME"]), alias)
+    return list(by_address.values())
 
 
 def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
-    """Locks all databases in the same order as writers do. Raises OperationalError after TRIED_S."""
-    until, hold_ms = time.monotonic() + TRIED_S, HOLD_MS
-    while late := next((alias for alias in aliases if not _is_locked(alias, hold_ms, locks)), ""):
+    """Locks all databases in the same order as writers do. Raises OperationalError after TIMEOUT_S."""
+    until, hold_ms = time.monotonic() + TIMEOUT_S, HOLD_MS
+    while blocked := next((alias for alias in aliases if not _try_lock(alias, hold_ms, locks)), ""):
         locks.close()
         if time.monotonic() > until:
-            words = (
-                f"no snapshot of {', '.join(aliases)} could be taken within {TRIED_S:.0f} s: a distributed transaction"
+            message = f"no snapshot of {', '.join(aliases)} could be taken within {TIMEOUT_S:.0f} s"
+            raise OperationalError(
+                f"{message}: a distributed transaction is prepared in {blocked} and not settled"
+                " (see `manage.py settle_prepared`)"
             )
-            raise OperationalError(f"{words} is prepared in {late} and not settled (see `manage.py settle_prepared`)")
         time.sleep(random.uniform(0.1, 0.5) * hold_ms / 1000)
         hold_ms = min(2 * hold_ms, MAX_HOLD_MS)
 
 
-def _is_locked(alias: str, hold_ms: int, locks: ExitStack) -> bool:
+def _try_lock(alias: str, hold_ms: int, locks: ExitStack) -> bool:
     """Takes the lock, or returns False if a commit holds it for longer than `hold_ms`."""
     # The release is registered first, because a timeout or a signal may raise just as the lock is granted.
-    locks.callback(_let_go, alias)
+    locks.callback(_unlock, alias)
     try:
         with connections[alias].cursor() as cursor:
-            cursor.execute(ALONE.format(hold_ms))
+            cursor.execute(LOCK_EXCLUSIVE.format(hold_ms))
     except OperationalError as error:
         if sqlstate(error) != LOCK_TIMEOUT:
             raise
@@ -90,12 +93,12 @@ def _is_locked(alias: str, hold_ms: int, locks: ExitStack) -> bool:
     return True
 
 
-def _let_go(alias: str) -> None:
+def _unlock(alias: str) -> None:
     """Releases the lock. If that fails, it closes the session, which releases the lock too."""
     connection = connections[alias]
     try:
         with connection.cursor() as cursor:
-            cursor.execute(LET_GO)
+            cursor.execute(UNLOCK)
     except BaseException as error:
         if connection.connection is not None:
             connection.connection.close()  # Django would give it back to a pool, which keeps the session

@@ -9,7 +9,6 @@ That is detected afterwards, and the other databases are rolled back.
 
 from __future__ import annotations
 
-import re
 import secrets
 import time
 from collections.abc import Iterator, Sequence
@@ -22,17 +21,15 @@ from psycopg.errors import DeadlockDetected
 from psycopg.pq import TransactionStatus
 from psycopg.sql import Composable
 
-# Django's own savepoints go through the same cursors.
-LEADING = r"(?:[\s;]|--[^\r\n]*[\r\n]|/\*.*?\*/)*+"
-VERBS = r"COMMIT|END|ABORT|BEGIN|START\s+TRANSACTION|PREPARE\s+TRANSACTION|ROLLBACK(?!.*\bTO\b)"
-ENDS = re.compile(rf"{LEADING}(?:{VERBS})\b", re.I | re.S)
+from txstore.protocol.classifier import is_transaction_boundary
+
 DEADLOCK = (
     "deadlock detected between databases: this transaction was the youngest and was aborted; nothing happened."
     " Run it again, as the decorator does by itself"
 )
 
 
-class Statements:
+class StatementTracker:
     """Tracks the statements of one transaction. `label` names it and sorts by age. `since` is the time.monotonic() at
     which the running statement began, or None. `is_victim` is set when it is cancelled to end a deadlock."""
 
@@ -45,9 +42,9 @@ class Statements:
         """Runs a statement with its label, as an `execute_wrapper` of Django's connections."""
         if isinstance(sql, Composable):
             sql = sql.as_string(context["connection"].connection)
-        if ENDS.match(sql):
-            words = f"{sql.strip()!r} is not allowed within distributed_atomic, which commits all databases together"
-            raise transaction.TransactionManagementError(f"{words}; the statement was not executed")
+        if is_transaction_boundary(sql):  # Django's own savepoints go through the same cursors
+            message = f"{sql.strip()!r} is not allowed within distributed_atomic, which commits all databases together"
+            raise transaction.TransactionManagementError(f"{message}; the statement was not executed")
         self.since = time.monotonic()
         try:
             found = execute(f"/*txstore:{self.label}*/ {sql}", params, many, context)
@@ -59,9 +56,9 @@ class Statements:
             self.since = None
         is_idle = context["connection"].connection.info.transaction_status == TransactionStatus.IDLE
         if is_idle or _has_restarted(context["cursor"].cursor, sql):
-            words = f"a command within {sql.strip()!r} has ended the transaction of the database"
+            message = f"a command within {sql.strip()!r} has ended the transaction of the database"
             raise transaction.TransactionManagementError(
-                f"{words} {context['connection'].alias}; the other databases are rolled back"
+                f"{message} {context['connection'].alias}; the other databases are rolled back"
             )
         return found
 
@@ -75,7 +72,7 @@ def _has_restarted(cursor: Any, sql: str) -> bool:
     return bool(tags & {"COMMIT", "BEGIN", "START TRANSACTION"}) or ("ROLLBACK" in tags and "CHAIN" in sql.upper())
 
 
-under_way: set[Statements] = set()  # one entry for each open transaction of this process
+active_trackers: set[StatementTracker] = set()  # one entry for each open transaction of this process
 
 
 def new_label() -> str:
@@ -83,14 +80,14 @@ def new_label() -> str:
 
 
 @contextmanager
-def watched(aliases: Sequence[str], label: str) -> Iterator[None]:
+def track_statements(aliases: Sequence[str], label: str) -> Iterator[None]:
     """Labels and checks all statements that this thread sends to these databases."""
-    statements = Statements(label)
+    tracker = StatementTracker(label)
     with ExitStack() as wrappers:
         for alias in aliases:
-            wrappers.enter_context(connections[alias].execute_wrapper(statements.execute))
-        under_way.add(statements)
+            wrappers.enter_context(connections[alias].execute_wrapper(tracker.execute))
+        active_trackers.add(tracker)
         try:
             yield
         finally:
-            under_way.discard(statements)
+            active_trackers.discard(tracker)

@@ -1,1 +1,1 @@
-"""Lets Django's ORM use the store: `"ENGINE": "txstore.backend"` (docs/django.md). It extends PostgreSQL's backend."""
+"""Extends Django's PostgreSQL backend for the store: `"ENGINE": "txstore.backend"` (docs/how-to/django.md)."""

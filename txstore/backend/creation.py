@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import atexit
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 from django.conf import settings
 from django.db.backends.postgresql import creation
 
-from txstore.server.launcher.scratch import scratch_cluster
+from txstore.testing import temporary_cluster
 
 _CONNECTION = ("HOST", "PORT", "USER", "PASSWORD", "OPTIONS")
-_OF_DJANGO = ("server_side_binding", "pool", "cursor_factory", "prepare_threshold", "isolation_level", "options")
+_DJANGO_OPTIONS = ("server_side_binding", "pool", "cursor_factory", "prepare_threshold", "isolation_level", "options")
 
 
 class DatabaseCreation(creation.DatabaseCreation):
     """The cluster needs the server's packages. `--keepdb` keeps nothing."""
+
+    data_dir: Path  # of the running test cluster
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
@@ -28,10 +31,10 @@ class DatabaseCreation(creation.DatabaseCreation):
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         given = self.connection.settings_dict
         atexit.register(self._cleanup.close)  # Django does not destroy the database if migrating it fails
-        home, port = self._cleanup.enter_context(scratch_cluster())
+        self.data_dir, port = self._cleanup.enter_context(temporary_cluster())
         self._cleanup.callback(self._connect_to, {name: given[name] for name in _CONNECTION})
-        options = {name: value for name, value in given["OPTIONS"].items() if name in _OF_DJANGO}
-        values = ("127.0.0.1", port, "admin", home.admin_password(), options)
+        options = {name: value for name, value in given["OPTIONS"].items() if name in _DJANGO_OPTIONS}
+        values = ("127.0.0.1", port, "admin", (self.data_dir / "admin-password").read_text().strip(), options)
         self._connect_to(dict(zip(_CONNECTION, values, strict=True)))
         return self._get_test_db_name()
 

@@ -1,6 +1,6 @@
-"""Every program, including Django, reaches the store through this client (docs/client.md). `aio` is for asyncio."""
+"""Every program reaches the store through this client (docs/reference/client.md). `aio` is for asyncio."""
 
-from txstore.client.cluster import Cluster as Cluster
-from txstore.client.locks.blocking import Lock as Lock
+from txstore.client.blocking import Cluster as Cluster
+from txstore.client.blocking import Lock as Lock
+from txstore.client.blocking import Transaction as Transaction
 from txstore.client.statements import Rows as Rows
-from txstore.client.transaction import Transaction as Transaction

@@ -6,14 +6,14 @@ import math
 from datetime import datetime, timedelta
 from uuid import UUID
 
-from txstore.client.surroundings import Address
+from txstore.client.environment import Address
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol import ids
 
 NOW = "-0ms"  # as `as_of`, this gives a fresh snapshot even to a query that reads no table
 
-Past = str | int | datetime | timedelta
-Age = float | timedelta
+AsOf = str | int | datetime | timedelta
+Duration = float | timedelta
 
 
 def address(text: str) -> Address:
@@ -41,7 +41,7 @@ def key(key: str | UUID) -> str:
     return str(key)
 
 
-def past(as_of: Past) -> str:
+def as_of_text(as_of: AsOf) -> str:
     """Returns `as_of` as the text that a request carries."""
     if isinstance(as_of, timedelta):
         if as_of < timedelta(0):
@@ -65,11 +65,11 @@ def token(token: int | str) -> int:
     return number
 
 
-def staleness_ms(age: Age) -> int:
+def staleness_ms(staleness: Duration) -> int:
     """Rounds up to whole milliseconds. Raises BadRequest unless the age is finite and not negative."""
-    seconds = age.total_seconds() if isinstance(age, timedelta) else age
+    seconds = staleness.total_seconds() if isinstance(staleness, timedelta) else staleness
     if not 0 <= seconds < math.inf:
-        raise BadRequest(f"`max_staleness` must be 0 or more seconds, not {age}; nothing was asked")
+        raise BadRequest(f"`max_staleness` must be 0 or more seconds, not {staleness}; nothing was asked")
     return math.ceil(seconds * 1000)
 
 

@@ -1,8 +1,8 @@
 """Connects a client to one node, authenticates, and then sends and receives whole messages.
 
-If `open` fails, no request was sent. Later, `Ended` means that the stream ended cleanly and everything that the node
-wrote has arrived. After any other ConnectionError, such as a reset, the last messages may be missing. Silence raises
-TimeoutError. The caller decides what these errors mean for its request.
+If `open` fails, no request was sent. Later, `EndOfStream` means that the stream ended cleanly and everything that the
+node wrote has arrived. After any other ConnectionError, such as a reset, the last messages may be missing. Silence
+raises TimeoutError. The caller decides what these errors mean for its request.
 
 *Invariants*: only the handshake is sent until the node has proved the credential too. A ConnectionError closes the
 connection. After a TimeoutError from `receive` it stays usable, and the message may still arrive.
@@ -14,18 +14,18 @@ from __future__ import annotations
 import os
 from collections import deque
 
-from txstore.client.surroundings import Address, Deadline, Socket, Surroundings
+from txstore.client.environment import Address, ClientEnvironment, Deadline, Socket
 from txstore.errors import AuthenticationFailed, Unavailable
-from txstore.protocol.capabilities import Vocabulary
-from txstore.protocol.frames import FORMAT, MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameError, Splitter, encode_frame
-from txstore.protocol.handshake import CLIENT, NONCE_BYTES, Handshake, Hello
+from txstore.protocol.capabilities import Capabilities
+from txstore.protocol.frames import FORMAT, MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameDecoder, FrameError, encode_frame
+from txstore.protocol.handshake import CLIENT, NONCE_BYTES, Handshake, PeerInfo
 
 
 class Unreachable(Unavailable, ConnectionError):
     """Connecting failed: nothing listens at the address, it did not answer in time, or it is not a node."""
 
 
-class Ended(ConnectionError):
+class EndOfStream(ConnectionError):
     """The peer closed the stream after a complete frame, so everything that it wrote has arrived."""
 
 
@@ -38,38 +38,38 @@ class Connection:
         "_bodies",
         "_name",
         "_socket",
-        "_splitter",
-        "_surroundings",
+        "_decoder",
+        "_env",
         "bytes_received",
         "number",
         "secrets",
-        "vocabulary",
+        "capabilities",
     )
 
-    def __init__(self, surroundings: Surroundings, name: str, connected: Socket) -> None:
+    def __init__(self, env: ClientEnvironment, name: str, connected: Socket) -> None:
         self.bytes_received = 0
         self.number = 0
         self.secrets = b""
-        self.vocabulary: Vocabulary | None = None
-        self._surroundings = surroundings
+        self.capabilities: Capabilities | None = None
+        self._env = env
         self._name = name
         self._socket = connected
-        self._splitter = Splitter(MAX_HANDSHAKE_BYTES)
+        self._decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._bodies: deque[bytes] = deque()  # complete messages that `receive` has not returned yet
 
     @classmethod
     async def open(
-        cls, surroundings: Surroundings, address: Address, secrets: bytes, seconds: float, role: str = CLIENT
+        cls, env: ClientEnvironment, address: Address, secrets: bytes, seconds: float, role: str = CLIENT
     ) -> Connection:
         """Connects and authenticates within `seconds`. Raises Unreachable or AuthenticationFailed."""
-        deadline, name = Deadline(surroundings, seconds), "{}:{}".format(*address)
+        deadline, name = Deadline(env, seconds), "{}:{}".format(*address)
         try:
-            connected = await surroundings.dial(address, seconds)
+            connected = await env.dial(address, seconds)
         except OSError as error:
             raise Unreachable(f"{name} cannot be reached: {error}") from error
-        connection = cls(surroundings, name, connected)
+        connection = cls(env, name, connected)
         try:
-            await connection._shake_hands(secrets, role, deadline)
+            await connection._run_handshake(secrets, role, deadline)
         except OSError as error:
             connection.close()
             raise Unreachable(f"{name} did not finish the handshake: {error}") from error
@@ -83,21 +83,21 @@ class Connection:
         try:
             await self._socket.send(encode_frame(body), seconds)
         except OSError as error:
-            raise self._lost(str(error)) from error
+            raise self._fail(str(error)) from error
 
-    async def receive(self, seconds: float, least: int = 1) -> bytes:
-        """Returns the next message. Raises TimeoutError after `seconds`, and Ended at the end of the stream. The caller
-        need not be woken before `least` bytes have arrived or the time is up."""
+    async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
+        """Returns the next message. Raises TimeoutError after `seconds`, and EndOfStream at the end of the stream. The
+        caller need not be woken before `min_bytes` bytes have arrived or the time is up."""
         if not self._bodies:
-            deadline = Deadline(self._surroundings, seconds)
-            self._take(await self._receive_piece(seconds, 1 if self._splitter.is_within_frame else least))
+            deadline = Deadline(self._env, seconds)
+            self._feed(await self._receive_chunk(seconds, 1 if self._decoder.has_partial_frame else min_bytes))
             while not self._bodies:
-                self._take(await self._receive_piece(deadline.left()))
+                self._feed(await self._receive_chunk(deadline.left()))
         return self._bodies.popleft()
 
     def is_idle(self) -> bool:
         """Returns whether the connection seems reusable: no data, end of stream or reset has arrived."""
-        return not self._bodies and not self._splitter.is_within_frame and self._socket.is_quiet()
+        return not self._bodies and not self._decoder.has_partial_frame and self._socket.is_idle()
 
     def close(self) -> None:
         """Closes the socket. A second call does nothing."""
@@ -107,50 +107,50 @@ class Connection:
         """Drops the connection without notifying the node."""
         self._socket.abandon()
 
-    async def _shake_hands(self, secrets: bytes, role: str, deadline: Deadline) -> None:
-        mine = Hello(FORMAT, role, 0, b"", b"", os.urandom(NONCE_BYTES))
-        handshake = Handshake(secrets, mine, is_dialler=True)
-        answers = handshake.begin()
+    async def _run_handshake(self, secrets: bytes, role: str, deadline: Deadline) -> None:
+        local_info = PeerInfo(FORMAT, role, 0, b"", b"", os.urandom(NONCE_BYTES))
+        handshake = Handshake(secrets, local_info, is_dialler=True)
+        outgoing = handshake.begin()
         while not handshake.is_done:
-            for answer in answers:
-                await self.send(answer, deadline.left())
+            for body in outgoing:
+                await self.send(body, deadline.left())
             try:
-                answers = handshake.receive(await self.receive(deadline.left()))
+                outgoing = handshake.receive(await self.receive(deadline.left()))
             except FrameError as error:
-                raise self._lost(f"it does not speak this protocol: {error}") from error
+                raise self._fail(f"it does not speak this protocol: {error}") from error
             except AuthenticationFailed as error:
                 raise AuthenticationFailed(f"{self._name}: {error}") from error
-        self._splitter.limit = MAX_NODE_BYTES
+        self._decoder.limit = MAX_NODE_BYTES
         self.number = handshake.peer.node if handshake.peer else 0
-        self.vocabulary = handshake.peer.vocabulary if handshake.peer else None
+        self.capabilities = handshake.peer.capabilities if handshake.peer else None
         self.secrets = secrets
 
-    async def _receive_piece(self, seconds: float, least: int = 1) -> bytes:
+    async def _receive_chunk(self, seconds: float, min_bytes: int = 1) -> bytes:
         try:
             if seconds <= 0:
                 raise TimeoutError
-            piece = await self._socket.receive(seconds, least)
+            chunk = await self._socket.receive(seconds, min_bytes)
         except TimeoutError as error:
             raise TimeoutError(f"{self._name} gave no answer in time") from error
         except OSError as error:
-            raise self._lost(str(error)) from error
-        if not piece:
-            raise self._ended()
-        self.bytes_received += len(piece)
-        return piece
+            raise self._fail(str(error)) from error
+        if not chunk:
+            raise self._on_eof()
+        self.bytes_received += len(chunk)
+        return chunk
 
-    def _take(self, piece: bytes) -> None:
+    def _feed(self, chunk: bytes) -> None:
         try:
-            self._bodies.extend(self._splitter.feed(piece))
+            self._bodies.extend(self._decoder.feed(chunk))
         except FrameError as error:
-            raise self._lost(str(error)) from error
+            raise self._fail(str(error)) from error
 
-    def _ended(self) -> ConnectionError:
-        if self._splitter.is_within_frame:
-            return self._lost("closed by the other end within a message")
+    def _on_eof(self) -> ConnectionError:
+        if self._decoder.has_partial_frame:
+            return self._fail("closed by the other end within a message")
         self.close()
-        return Ended(f"the connection to {self._name} is lost: closed by the other end")
+        return EndOfStream(f"the connection to {self._name} is lost: closed by the other end")
 
-    def _lost(self, why: str) -> ConnectionError:
+    def _fail(self, reason: str) -> ConnectionError:
         self.close()
-        return ConnectionError(f"the connection to {self._name} is lost: {why}")
+        return ConnectionError(f"the connection to {self._name} is lost: {reason}")

@@ -1,28 +1,29 @@
-"""Defines the client's calls for change feeds (docs/feeds.md). `Calls` inherits them."""
+"""Defines the client's calls for change feeds (docs/how-to/feeds.md). `BaseCluster` inherits them."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
 
 from txstore.client import arguments
-from txstore.client.arguments import Past
-from txstore.client.asker import Asker
-from txstore.client.questions import ask
+from txstore.client.arguments import AsOf
+from txstore.client.pool import UserChannel
+from txstore.client.rpc import call_any_node
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES, PAGE_CHANGES, Changes
-from txstore.protocol.messages import AskChanges, ChangesAre
+from txstore.protocol.messages import ChangesRequest, ChangesResponse
 
-MOST_WAIT_S = 60.0
+MAX_WAIT_S = 60.0
 HEARTBEAT_S = 1.0  # a followed table that does not change gives an empty page this often
-GATHER_S = 0.005  # a follower that has caught up asks at most this often, so that changes come together
+MIN_POLL_S = 0.005  # a reader that has caught up asks at most this often, so that changes come together
 RETRY_S = 0.25
 
 
-class FeedCalls(ABC):
+class FeedMixin(ABC):
     """All times are in seconds."""
 
-    _asker: Asker
+    _channel: UserChannel
 
     @abstractmethod
     def _seconds(self, timeout: float | None) -> float: ...
@@ -30,8 +31,8 @@ class FeedCalls(ABC):
     async def changes(
         self,
         table: str,
-        after: Past = "",
-        until: Past = "",
+        after: AsOf = "",
+        until: AsOf = "",
         limit: int = PAGE_CHANGES,
         wait: float = 0.0,
         timeout: float | None = None,
@@ -41,48 +42,60 @@ class FeedCalls(ABC):
         to `wait`. Raises NotFound for an unknown table, and SnapshotTooOld if the history does not reach back."""
         if type(limit) is not int or not 1 <= limit <= MAX_PAGE_CHANGES:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {limit!r:.40}; nothing was asked")
-        if not 0 <= wait <= MOST_WAIT_S:
-            raise BadRequest(f"the wait for a change is 0 to {MOST_WAIT_S:.0f} seconds, not {wait}; nothing was asked")
-        first, last, seconds = arguments.past(after), arguments.past(until), self._seconds(timeout)
+        if not 0 <= wait <= MAX_WAIT_S:
+            raise BadRequest(f"the wait for a change is 0 to {MAX_WAIT_S:.0f} seconds, not {wait}; nothing was asked")
+        first, last, seconds = arguments.as_of_text(after), arguments.as_of_text(until), self._seconds(timeout)
 
-        def question(number: int, ms: int) -> AskChanges:
+        def make_request(number: int, ms: int) -> ChangesRequest:
             wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))  # the rest is for the read
-            return AskChanges(number, table, first, last, limit, wait_ms, ms)
+            return ChangesRequest(number, table, first, last, limit, wait_ms, ms)
 
-        return (await ask(self._asker, question, ChangesAre, seconds + 2 * wait)).page
+        return (await call_any_node(self._channel, make_request, ChangesResponse, seconds + 2 * wait)).page
 
     async def follow(
-        self, table: str, after: Past = "", limit: int = PAGE_CHANGES, timeout: float | None = None
+        self, table: str, after: AsOf = "", limit: int = PAGE_CHANGES, timeout: float | None = None
     ) -> AsyncIterator[Changes]:
         """Yields one page after the other for ever, and an empty one each second while nothing changes. It outlasts an
         unavailable cluster, and raises the other errors of `changes`."""
-        follower = Follower(self, self._asker, table, after, limit, timeout)
-        while True:
-            yield await follower.next()
+        async for page in FeedReader(lambda: self, table, after, limit, timeout):
+            yield page
 
 
-class Follower:
-    """Keeps the position of `follow`. Its first question does not wait, so that "now" or an age is fixed at once."""
+@dataclass
+class FeedReader:
+    """Iterates over the pages of a change feed. Its first request does not wait, so that "now" is fixed at once.
 
-    def __init__(
-        self, calls: FeedCalls, asker: Asker, table: str, after: Past, limit: int, timeout: float | None
-    ) -> None:
-        self._calls, self._surroundings = calls, asker.surroundings
-        self._table, self._after, self._limit, self._timeout = table, after, limit, timeout
+    It calls `client` for each request, because servers replace their client when nodes join. Unless it `retries`, it
+    raises retryable errors too.
+    """
+
+    client: Callable[[], FeedMixin]
+    table: str
+    position: AsOf
+    limit: int = PAGE_CHANGES
+    timeout: float | None = None
+    retries: bool = True
+    min_poll_s: float = MIN_POLL_S
+
+    def __post_init__(self) -> None:
+        self._env = self.client()._channel.env
         self._wait = self._next_at = 0.0
 
-    async def next(self) -> Changes:
+    def __aiter__(self) -> FeedReader:
+        return self
+
+    async def __anext__(self) -> Changes:
         while True:
-            if (pause := self._next_at - self._surroundings.now()) > 0:
-                await self._surroundings.sleep(pause)
-            asked_at = self._surroundings.now()
+            if (pause := self._next_at - self._env.now()) > 0:
+                await self._env.sleep(pause)
+            sent_at = self._env.now()
             try:
-                page = await self._calls.changes(self._table, self._after, "", self._limit, self._wait, self._timeout)
+                page = await self.client().changes(self.table, self.position, "", self.limit, self._wait, self.timeout)
             except StoreError as error:
-                if not error.info.retryable:
+                if not (self.retries and error.info.retryable):
                     raise
-                self._next_at = self._surroundings.now() + RETRY_S
+                self._next_at = self._env.now() + RETRY_S
                 continue
-            self._after = page.position
-            self._wait, self._next_at = (0.0, 0.0) if page.has_more else (HEARTBEAT_S, asked_at + GATHER_S)
+            self.position = page.position
+            self._wait, self._next_at = (0.0, 0.0) if page.has_more else (HEARTBEAT_S, sent_at + self.min_poll_s)
             return page

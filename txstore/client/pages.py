@@ -1,4 +1,4 @@
-"""Turns a query into requests for its pages. The cursor is all that connects them (docs/loading.md).
+"""Turns a query into requests for its pages. The cursor is all that connects them (docs/how-to/loading.md).
 
 A cursor has the snapshot's timestamp, a checksum of the query, and the node's own cursor, which the node checks.
 """
@@ -11,13 +11,13 @@ import zlib
 
 import msgspec
 
-from txstore.errors import BadRequest, not_upgraded
-from txstore.protocol.requests import MAX_PAGE_ROWS, SHARD_ENDS, Page, Reply, Request
+from txstore.errors import BadRequest
+from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, PageRequest, Reply, Request
 
 CURSOR = r"([1-9][0-9]{0,18})\.([0-9a-f]{8})\.([A-Za-z0-9_-]+)"
 
 
-def ask_for_page(request: Request, rows: int, cursor: str, shard: str = "") -> Request:
+def page_request(request: Request, rows: int, cursor: str, shard: str = "") -> Request:
     """Changes a request of one SELECT so that it reads the page at `cursor`, or the first one. Raises BadRequest."""
     if type(rows) is not int or not 1 <= rows <= MAX_PAGE_ROWS:
         raise BadRequest(f"a page has 1 to {MAX_PAGE_ROWS} rows, not {rows!r:.40}; nothing was asked")
@@ -27,10 +27,10 @@ def ask_for_page(request: Request, rows: int, cursor: str, shard: str = "") -> R
     if cursor:
         match = re.fullmatch(CURSOR, cursor)
         if match is None or match[2] != _checksum(request, shard) or len(match[3]) % 4 == 1:
-            words = "the cursor belongs to another query, shard or parameters: begin again"
-            raise BadRequest(words, sqlstate="24000")
+            message = "the cursor belongs to another query, shard or parameters: begin again"
+            raise BadRequest(message, sqlstate="24000")
         request.as_of, after = match[1], base64.urlsafe_b64decode(match[3] + "==")
-    request.read_only, request.statements[0].page = True, Page(rows, after, shard)
+    request.read_only, request.statements[0].page = True, PageRequest(rows, after, shard)
     return request
 
 
@@ -40,11 +40,9 @@ def snapshot_of(cursor: str) -> str:
 
 
 def next_cursor(request: Request, reply: Reply, shard: str = "") -> str:
-    """Returns "" after the last page. Raises NotSupported if an older node has sent the rows of all shards."""
+    """Returns "" after the last page."""
     following = reply.results[0].next
-    if shard and not following:
-        raise not_upgraded("a read of one shard")
-    after = "" if following == SHARD_ENDS else base64.urlsafe_b64encode(following).decode().rstrip("=")
+    after = "" if following == END_OF_SHARD else base64.urlsafe_b64encode(following).decode().rstrip("=")
     return after and f"{reply.ts}.{_checksum(request, shard)}.{after}"
 
 

@@ -1,4 +1,4 @@
-"""Pools a client's connections, and sends each question over one of them.
+"""Pools a client's connections, and sends each request over one of them.
 
 A call that is sent over a dead connection has an unknown outcome, so the pool checks a connection before it lends it.
 It discards the connection if the node has closed it, or if the credential file has changed since the handshake (nodes
@@ -10,6 +10,7 @@ copies of the sockets and starts with an empty pool; the parent is not affected.
 
 *Invariants*: a connection is either idle or used by one call. It is closed if it failed or may still deliver an
 unwanted answer. When it breaks, the node's idle connections are closed too. At most `connections` are open per node.
+A freed connection goes to the first waiting call that can use its node.
 """
 
 from __future__ import annotations
@@ -19,26 +20,112 @@ import os
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from typing import Any
 
-from txstore.client.admission import Admission, NodeDown
+from txstore.client.balancer import ANY, Candidates, LoadBalancer
 from txstore.client.connection import Connection
-from txstore.client.exchange import Answer, Exchange, GivesUp, Lost, NotSent
-from txstore.client.health import ANY, Candidates, Health
-from txstore.client.surroundings import Address, Deadline, Surroundings
-from txstore.errors import BadRequest, StoreError, TooLarge
-from txstore.protocol.capabilities import can_answer
+from txstore.client.environment import Address, ClientEnvironment, Deadline, Wakeup
+from txstore.client.exchange import Exchange, GiveUpPolicy, NotSent, Response, ResponseLost
+from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.capabilities import is_supported
 from txstore.protocol.credentials import Credential
 from txstore.protocol.frames import FrameError
-from txstore.protocol.messages import AskStatus, Done, Failed, FromClient, StatusIs
-from txstore.protocol.priority import Ages
+from txstore.protocol.messages import ErrorResponse, ExecuteResponse, FromClient, StatusRequest, StatusResponse
+from txstore.protocol.priority import PrioritySigner
 
 PROBE_AFTER_S = 0.5
 
 
+class NodeDown(Exception):
+    """No usable connection to the node is available now."""
+
+
+class _Waiter:
+    """Represents a call in the queue. `node` is -1 until the call is granted a connection."""
+
+    __slots__ = ("node", "nodes", "wakeup")
+
+    def __init__(self, wakeup: Wakeup, nodes: list[int]) -> None:
+        self.node = -1
+        self.nodes = nodes
+        self.wakeup = wakeup
+
+
+class ConnectionSlots:
+    """Counts connections to the nodes 0 to `count` - 1, and is thread-safe."""
+
+    def __init__(self, count: int, max_in_use: int, new_wakeup: Callable[[], Wakeup]) -> None:
+        self.is_closed = False
+        self._max_in_use = max_in_use
+        self._new_wakeup = new_wakeup
+        self._lock = threading.Lock()
+        self._in_use = [0] * count
+        self._queue: deque[_Waiter] = deque()
+
+    async def acquire(self, nodes: list[int], deadline: Deadline) -> int:
+        """Reserves a connection to the first of `nodes` that has one free, and pops that node from the list. On
+        timeout, empties the list and raises NodeDown. Raises Unavailable after `close`."""
+        with self._lock:
+            self._refuse_if_closed()
+            node = next((node for node in nodes if self._in_use[node] < self._max_in_use), -1)
+            if node >= 0:
+                self._in_use[node] += 1
+                nodes.remove(node)
+                return node
+            waiter = _Waiter(self._new_wakeup(), nodes)
+            self._queue.append(waiter)
+        return await self._wait(waiter, deadline)
+
+    def release(self, node: int) -> None:
+        """Releases a connection, or hands it to the first call that waits for this node."""
+        with self._lock:
+            successor = next((waiter for waiter in self._queue if node in waiter.nodes), None)
+            if successor is None:
+                self._in_use[node] -= 1
+                return
+            self._queue.remove(successor)
+            successor.node = node
+            successor.wakeup.set()
+
+    def close(self) -> None:
+        """Refuses all waiting and future calls."""
+        with self._lock:
+            self.is_closed = True
+            waiting, self._queue = self._queue, deque()
+        for waiter in waiting:
+            waiter.wakeup.set()
+
+    async def _wait(self, waiter: _Waiter, deadline: Deadline) -> int:
+        try:
+            await waiter.wakeup.wait(deadline.left())
+        except BaseException:
+            if self._dequeue(waiter) >= 0:
+                self.release(waiter.node)
+            raise
+        if self._dequeue(waiter) >= 0:
+            waiter.nodes.remove(waiter.node)
+            return waiter.node
+        self._refuse_if_closed()
+        waiter.nodes.clear()
+        raise NodeDown(f"all {self._max_in_use} connections that a node may have stayed in use (max_connections)")
+
+    def _dequeue(self, waiter: _Waiter) -> int:
+        """Removes the waiter from the queue. Returns the node that it was granted, or -1."""
+        with self._lock:
+            if waiter in self._queue:
+                self._queue.remove(waiter)
+            return waiter.node
+
+    def _refuse_if_closed(self) -> None:
+        if self.is_closed:
+            raise Unavailable("the client is closed; nothing happened", retryable=False)
+
+
 @dataclass(frozen=True, slots=True)
-class Limits:
+class PoolLimits:
     """Limits the `connections` per node, their idle time, and the time to connect and authenticate."""
 
     connections: int = 64
@@ -50,166 +137,166 @@ class Limits:
             raise ValueError(f"connections and times must be above 0: {self}")
 
 
-class Pool:
+class ConnectionPool:
     """Holds connections to the nodes at `addresses`. It is thread-safe, and safe to fork at any time."""
 
     def __init__(
-        self, addresses: Sequence[Address], credential: Credential, surroundings: Surroundings, limits: Limits
+        self, addresses: Sequence[Address], credential: Credential, env: ClientEnvironment, limits: PoolLimits
     ) -> None:
-        self.surroundings = surroundings
+        self.env = env
         self._addresses = list(addresses)
         self._credential = credential
         self._limits = limits
         self._numbers = itertools.count(1)
         self._node_of: dict[int, int] = {}  # node number from the handshake -> index of its address
-        self._begin()
+        self._reset()
         _pools.add(self)
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         """Resets the pool to its empty state."""
         count = len(self._addresses)
-        self._health = Health(count, self.surroundings)
-        self._admission = Admission(count, self._limits.connections, self.surroundings.turn)
+        self._balancer = LoadBalancer(count, self.env)
+        self._slots = ConnectionSlots(count, self._limits.connections, self.env.new_wakeup)
         self._lock = threading.Lock()
         self._idle: list[deque[tuple[float, Connection]]] = [deque() for _ in range(count)]
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
 
     @property
-    def ages(self) -> Ages:
-        return Ages(self._credential.read())
+    def signer(self) -> PrioritySigner:
+        return PrioritySigner(self._credential.read())
 
     def candidates(self, number: int = 0) -> Candidates:
         """Returns the nodes for one call to try, beginning with node `number` if its address is known."""
-        return self._health.candidates(self._node_of.get(number, ANY))
+        return self._balancer.candidates(self._node_of.get(number, ANY))
 
     def gateways(self) -> Candidates:
         """Returns the nodes for a transaction or read to try, beginning with the recommended gateway."""
-        return self._health.gateways()
+        return self._balancer.gateways()
 
     def in_order(self) -> Candidates:
-        return self._health.in_order()
+        return self._balancer.in_order()
 
-    async def ask(
+    async def call(
         self,
         candidates: Candidates,
-        question: Callable[[int], FromClient],
-        answer: type[Answer],
+        make_request: Callable[[int], FromClient],
+        response_type: type[Response],
         begin: Deadline,
         until: Deadline,
-        gives_up: GivesUp,
-    ) -> tuple[Answer | Failed, str]:
-        """Pops the next candidate and sends it a question. Returns the answer, and the attempt's id or "".
+        should_give_up: GiveUpPolicy,
+    ) -> tuple[Response | ErrorResponse, str]:
+        """Pops the next candidate and sends it a request. Returns the answer, and the attempt's id or "".
 
-        `question(number)` builds the message once a connection is ready. Raises NodeDown if there is none by `begin`,
-        and the errors of `Exchange.run`.
+        `make_request(number)` builds the message once a connection is ready. Raises NodeDown if there is none by
+        `begin`, and the errors of `Exchange.run`.
         """
-        if self.surroundings.is_elsewhere():
-            self.forget()
-        admission = self._admission
-        node = await admission.enter(candidates.next(), begin)
+        if self.env.has_moved():
+            self.abandon_connections()
+        slots = self._slots
+        node = await slots.acquire(candidates.next(), begin)
         try:
-            connection = await self._connected(node, begin)
-            return await self._put(node, connection, question, answer, until, gives_up)
+            connection = await self._checkout(node, begin)
+            return await self._exchange(node, connection, make_request, response_type, until, should_give_up)
         finally:
-            admission.leave(node)
+            slots.release(node)
 
     def close(self) -> None:
         """Closes the idle connections and refuses waiting calls. A busy connection closes when its call ends."""
-        if self.surroundings.is_elsewhere():
-            self.forget()
-        self._admission.close()
+        if self.env.has_moved():
+            self.abandon_connections()
+        self._slots.close()
         for node in range(len(self._addresses)):
             self._close_idle(node)
 
-    def forget(self) -> None:
+    def abandon_connections(self) -> None:
         """Abandons all connections, because they belong to another process or event loop."""
-        abandoned, is_closed = list(self._open), self._admission.is_closed
-        self._begin()
-        self._admission.is_closed = is_closed
+        abandoned, is_closed = list(self._open), self._slots.is_closed
+        self._reset()
+        self._slots.is_closed = is_closed
         for connection in abandoned:
             connection.abandon()
 
-    async def _put(
+    async def _exchange(
         self,
         node: int,
         connection: Connection,
-        question: Callable[[int], FromClient],
-        answer: type[Answer],
+        make_request: Callable[[int], FromClient],
+        response_type: type[Response],
         until: Deadline,
-        gives_up: GivesUp,
-    ) -> tuple[Answer | Failed, str]:
+        should_give_up: GiveUpPolicy,
+    ) -> tuple[Response | ErrorResponse, str]:
         """Runs one exchange, and then returns the connection to the pool or closes it."""
 
-        def silent(named: str) -> bool:
-            self._health.suspect(node)
-            return gives_up(named)
+        def timed_out(attempt_id: str) -> bool:
+            self._balancer.suspect(node)
+            return should_give_up(attempt_id)
 
         is_reusable = False
         try:
-            message = question(next(self._numbers))
-            if connection.vocabulary is not None and not can_answer(connection.vocabulary.from_clients, message):
+            message = make_request(next(self._numbers))
+            if connection.capabilities is not None and not is_supported(connection.capabilities.from_clients, message):
                 raise NodeDown(f"n{connection.number} runs a version of txstore that lacks this call; upgrade it")
             exchange = Exchange(connection, message)
-            reply = await exchange.run(answer, until, silent)
-            self._health.clear(node)
-            if isinstance(reply, Done):
-                self._health.advise(node, self._node_of.get(reply.gateway, ANY))
+            reply = await exchange.run(response_type, until, timed_out)
+            self._balancer.clear(node)
+            if isinstance(reply, ExecuteResponse):
+                self._balancer.on_gateway_hint(node, self._node_of.get(reply.gateway, ANY))
             is_reusable = exchange.is_reusable
         except (BadRequest, TooLarge, NodeDown):
             is_reusable = True
             raise
-        except (NotSent, Lost) as error:
-            self._blame(node, error)
+        except (NotSent, ResponseLost) as error:
+            self._on_failure(node, error)
             raise
         finally:  # after a cancellation the node is not suspect, but its answer may still arrive
-            self._keep(node, connection) if is_reusable else connection.close()
-        return reply, exchange.named
+            self._release(node, connection) if is_reusable else connection.close()
+        return reply, exchange.attempt_id
 
-    async def _connected(self, node: int, deadline: Deadline) -> Connection:
+    async def _checkout(self, node: int, deadline: Deadline) -> Connection:
         """Returns a checked idle connection or a new one. Raises NodeDown if neither is available in time."""
         with self._lock:
-            lent = self._idle[node].pop() if self._idle[node] else None
-        if lent is not None:
-            since, connection = lent
+            idle = self._idle[node].pop() if self._idle[node] else None
+        if idle is not None:
+            since, connection = idle
             if connection.secrets != self._credential.read():
                 connection.close()
             elif not connection.is_idle():
                 connection.close()
                 self._close_idle(node)
-            elif not self._is_doubtful(node, since) or await self._is_alive(node, connection, deadline):
+            elif not self._needs_probe(node, since) or await self._is_alive(node, connection, deadline):
                 return connection
-        return await self._dialled(node, deadline)
+        return await self._dial(node, deadline)
 
-    async def _dialled(self, node: int, deadline: Deadline) -> Connection:
+    async def _dial(self, node: int, deadline: Deadline) -> Connection:
         address, seconds = self._addresses[node], self._seconds(deadline)
         try:
             secrets, role = self._credential.read(), self._credential.role
-            connection = await Connection.open(self.surroundings, address, secrets, seconds, role)
+            connection = await Connection.open(self.env, address, secrets, seconds, role)
         except (OSError, FrameError) as error:
-            self._health.suspect(node)
+            self._balancer.suspect(node)
             raise NodeDown("{}:{}: {}".format(*address, error)) from error
         except StoreError:
-            self._health.suspect(node)
+            self._balancer.suspect(node)
             raise
         self._open.add(connection)
         self._node_of[connection.number] = node
-        self._health.clear(node)
+        self._balancer.clear(node)
         return connection
 
-    def _is_doubtful(self, node: int, since: float) -> bool:
-        return self._health.is_suspect(node) or self.surroundings.now() - since > PROBE_AFTER_S
+    def _needs_probe(self, node: int, since: float) -> bool:
+        return self._balancer.is_suspect(node) or self.env.now() - since > PROBE_AFTER_S
 
     async def _is_alive(self, node: int, connection: Connection, deadline: Deadline) -> bool:
         """Probes the node. Returns False if the connection is broken, and raises NodeDown if the node is silent."""
-        probe, is_alive = Exchange(connection, AskStatus(next(self._numbers))), False
-        until = Deadline(self.surroundings, self._seconds(deadline))
+        probe, is_alive = Exchange(connection, StatusRequest(next(self._numbers))), False
+        until = Deadline(self.env, self._seconds(deadline))
         try:
-            await probe.run(StatusIs, until, lambda named: True)
-            self._health.clear(node)
+            await probe.run(StatusResponse, until, lambda attempt_id: True)
+            self._balancer.clear(node)
             is_alive = True
-        except (NotSent, Lost) as error:
-            self._blame(node, error)
-            if isinstance(error, Lost) and error.silent:
+        except (NotSent, ResponseLost) as error:
+            self._on_failure(node, error)
+            if isinstance(error, ResponseLost) and error.timed_out:
                 raise NodeDown(str(error)) from error
         finally:
             if not is_alive:
@@ -222,22 +309,22 @@ class Pool:
             raise NodeDown("no time is left")
         return seconds
 
-    def _keep(self, node: int, connection: Connection) -> None:
+    def _release(self, node: int, connection: Connection) -> None:
         """Returns a reusable connection to the pool, and closes those that have been idle for too long."""
-        now = self.surroundings.now()
+        now = self.env.now()
         closing: list[tuple[float, Connection]] = []
         with self._lock:
             idle = self._idle[node]
-            (closing if self._admission.is_closed else idle).append((now, connection))
+            (closing if self._slots.is_closed else idle).append((now, connection))
             while idle and now - idle[0][0] > self._limits.idle_s:
                 closing.append(idle.popleft())
         for _, each in closing:
             each.close()
 
-    def _blame(self, node: int, error: NotSent | Lost) -> None:
+    def _on_failure(self, node: int, error: NotSent | ResponseLost) -> None:
         """Marks the node as suspect. If the connection broke, closes the idle ones, which probably broke too."""
-        self._health.suspect(node)
-        if isinstance(error, NotSent) or not error.silent:
+        self._balancer.suspect(node)
+        if isinstance(error, NotSent) or not error.timed_out:
             self._close_idle(node)
 
     def _close_idle(self, node: int) -> None:
@@ -247,12 +334,59 @@ class Pool:
             connection.close()
 
 
-_pools: weakref.WeakSet[Pool] = weakref.WeakSet()
+_pools: weakref.WeakSet[ConnectionPool] = weakref.WeakSet()
 
 
-def _forget_all() -> None:
+def _abandon_all_pools() -> None:
     for pool in list(_pools):
-        pool.forget()
+        pool.abandon_connections()
 
 
-os.register_at_fork(after_in_child=_forget_all)
+os.register_at_fork(after_in_child=_abandon_all_pools)
+
+
+class UserChannel:
+    """Sends requests through the pool on behalf of one user. User 0 is the program that holds the cluster secret.
+    Raises BadRequest if `user` does not fit in an id."""
+
+    __slots__ = ("_pool", "user", "env")
+
+    def __init__(self, pool: ConnectionPool, user: int) -> None:
+        if not 0 <= user <= ids.MAX_USER:
+            raise BadRequest(f"a user is a number from 0 to {ids.MAX_USER}, not {user}; nothing was asked")
+        self.env = pool.env
+        self._pool = pool
+        self.user = user
+
+    def priority_of(self, id: str) -> str:
+        """Returns the priority that retries inherit from this attempt, or "" if a faulty node sent an invalid id."""
+        try:
+            return self._pool.signer.to_text(ids.priority_of(ids.from_text(id)))
+        except ValueError:
+            return ""
+
+    def candidates(self, number: int = 0) -> Candidates:
+        return self._pool.candidates(number)
+
+    def gateways(self) -> Candidates:
+        return self._pool.gateways()
+
+    def in_order(self) -> Candidates:
+        return self._pool.in_order()
+
+    def call(
+        self,
+        candidates: Candidates,
+        make_request: Callable[[int], FromClient],
+        response_type: type[Response],
+        begin: Deadline,
+        until: Deadline,
+        should_give_up: GiveUpPolicy,
+    ) -> Coroutine[Any, Any, tuple[Response | ErrorResponse, str]]:
+
+        def with_user(number: int) -> FromClient:
+            message = make_request(number)
+            message.user = self.user
+            return message
+
+        return self._pool.call(candidates, with_user, response_type, begin, until, should_give_up)

@@ -8,12 +8,12 @@ from typing import Any, overload
 from txstore.errors import BadRequest
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import FrameError
-from txstore.protocol.requests import VALUES, Result, Statement, Value, are_values
+from txstore.protocol.requests import VALUE_TYPES, Result, Statement, Value, are_values
 
 Params = Sequence[Value] | dict[str, Value]
-Steps = Sequence[tuple[str, Params] | tuple[str, Params, int]]
+StatementTuples = Sequence[tuple[str, Params] | tuple[str, Params, int]]
 """Each step is a statement, its parameters, and optionally its expected row count."""
-FORM = "(sql, params) or (sql, params, expect_rows)"
+_TUPLE_FORM = "(sql, params) or (sql, params, expect_rows)"
 
 _codec: Codec[Any] = Codec(Any)
 
@@ -51,11 +51,11 @@ class Rows(Sequence[list[Value]]):
 def statement(sql: str, params: Params, expect_rows: int = -1) -> Statement:
     """Builds a Statement. Raises BadRequest if an argument or a parameter has the wrong type."""
     if not isinstance(sql, str):
-        raise BadRequest(f"a statement is a text, not {_kind(sql)}")
+        raise BadRequest(f"a statement is a text, not {_type_name(sql)}")
     if isinstance(params, str | bytes) or not isinstance(params, Iterable):  # a string would split into characters
-        raise BadRequest(f"parameters are a list or a dict, not {_kind(params)}: put it in a list")
+        raise BadRequest(f"parameters are a list or a dict, not {_type_name(params)}: put it in a list")
     if type(expect_rows) is not int:  # nodes reject a bool here
-        raise BadRequest(f"expect_rows is a number, not {_kind(expect_rows)}")
+        raise BadRequest(f"expect_rows is a number, not {_type_name(expect_rows)}")
     if isinstance(params, dict):
         if not all(isinstance(name, str) for name in params):
             raise BadRequest("the names of parameters are texts")
@@ -66,18 +66,18 @@ def statement(sql: str, params: Params, expect_rows: int = -1) -> Statement:
     return Statement(sql, values, expect_rows)
 
 
-def listed(steps: Steps, expect_rows: int) -> list[Statement]:
+def build_statements(steps: StatementTuples, expect_rows: int) -> list[Statement]:
     """Builds Statements, with `expect_rows` as the default for each. Raises BadRequest for malformed steps."""
     if not isinstance(steps, Iterable):
-        raise BadRequest(f"statements are a list, each of them {FORM}, not {_kind(steps)}")
-    return [_step(number, step, expect_rows) for number, step in enumerate(steps)]
+        raise BadRequest(f"statements are a list, each of them {_TUPLE_FORM}, not {_type_name(steps)}")
+    return [_from_tuple(number, step, expect_rows) for number, step in enumerate(steps)]
 
 
-def _step(number: int, step: Any, expect_rows: int) -> Statement:
+def _from_tuple(number: int, step: Any, expect_rows: int) -> Statement:
     if not isinstance(step, tuple | list):
-        raise BadRequest(f"each statement is {FORM}, not {_kind(step)}", statement=number)
+        raise BadRequest(f"each statement is {_TUPLE_FORM}, not {_type_name(step)}", statement=number)
     if len(step) not in (2, 3):
-        raise BadRequest(f"each statement is {FORM}, not a {_kind(step)} of {len(step)}", statement=number)
+        raise BadRequest(f"each statement is {_TUPLE_FORM}, not a {_type_name(step)} of {len(step)}", statement=number)
     try:
         return statement(step[0], step[1], step[2] if len(step) == 3 else expect_rows)
     except BadRequest as error:
@@ -86,12 +86,12 @@ def _step(number: int, step: Any, expect_rows: int) -> Statement:
 
 
 def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
-    if VALUES.issuperset(map(type, values)):
+    if VALUE_TYPES.issuperset(map(type, values)):
         return
     for name, value in zip(names, values, strict=True):
-        if type(value) not in VALUES and not _becomes_value(value):
+        if type(value) not in VALUE_TYPES and not _becomes_value(value):
             raise BadRequest(
-                f"parameter {name} has an unsupported type: no column holds a {_kind(value)}", sqlstate="22P02"
+                f"parameter {name} has an unsupported type: no column holds a {_type_name(value)}", sqlstate="22P02"
             )
 
 
@@ -103,5 +103,5 @@ def _becomes_value(value: object) -> bool:
         return False
 
 
-def _kind(value: object) -> str:
+def _type_name(value: object) -> str:
     return type(value).__name__

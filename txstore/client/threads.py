@@ -1,10 +1,10 @@
-"""Implements `Surroundings` for the blocking client, with the caller's thread and blocking sockets.
+"""Implements `ClientEnvironment` for the blocking client, with the caller's thread and blocking sockets.
 
 No method ever suspends, so `run` finishes a coroutine in one step, without an event loop. Every system call releases
 the GIL, so a receive makes only one: the timeout and the minimum size are socket options, which rarely change.
 
-Another thread can cancel any wait (`work.py`). It interrupts a socket by shutting it down. A pause or a dial first runs
-to its end, which takes at most a second.
+Another thread can cancel any wait (`cancellation.py`). It interrupts a socket by shutting it down. A pause or a dial
+first runs to its end, which takes at most a second.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from txstore.client.surroundings import Address, Surroundings
-from txstore.client.work import interruptible, refuse_cancelled
+from txstore.client.cancellation import interruptible, raise_if_cancelled
+from txstore.client.environment import Address, ClientEnvironment
 
 T = TypeVar("T")
 
-_PIECE_BYTES = 64 << 10
-_LOOK = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)  # combining the flags would cost as much as the system call
+_CHUNK_BYTES = 64 << 10
+_PEEK = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)  # combining the flags would cost as much as the system call
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -41,13 +41,13 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking call suspended")
 
 
-def refuse_gevent() -> None:
+def check_no_gevent() -> None:
     """Raises RuntimeError if gevent has patched this process. Its sockets ignore the options that limit our waits."""
     if socket.socket.__module__.startswith("gevent"):
         raise RuntimeError("txstore's client does not work under gevent; nothing was sent. Use threads or asyncio")
 
 
-class _Daemons:
+class _DaemonThreads:
     """Starts the client's threads. Debian's Python 3.11 can crash if one is still starting when the program ends
     (https://github.com/python/cpython/issues/108987)."""
 
@@ -72,45 +72,45 @@ class _Daemons:
             self._is_exiting = True
 
 
-_daemons = _Daemons()
+_daemons = _DaemonThreads()
 
 
-class Threads(Surroundings):
+class BlockingEnvironment(ClientEnvironment):
     async def sleep(self, seconds: float) -> None:
-        interruptible(lambda: time.sleep(seconds), _let_it_end)
+        interruptible(lambda: time.sleep(seconds), _no_interrupt)
 
     async def dial(self, address: Address, seconds: float) -> BlockingSocket:
-        return interruptible(lambda: self._dial(address, seconds), _let_it_end)
+        return interruptible(lambda: self._dial(address, seconds), _no_interrupt)
 
-    def turn(self) -> BlockingTurn:
-        return BlockingTurn()
+    def new_wakeup(self) -> BlockingWakeup:
+        return BlockingWakeup()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         if not _daemons.start("txstore client", run, work):
             work.close()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:
-        refuse_gevent()
+        check_no_gevent()
         deadline = time.monotonic() + seconds
         failure = OSError(f"{address[0]} has no address")
-        for family, kind, protocol, _, where in _look_up(address, seconds):
+        for family, kind, protocol, _, sockaddr in _resolve(address, seconds):
             try:
-                return BlockingSocket(_connected(socket.socket(family, kind, protocol), where, deadline))
+                return BlockingSocket(_connect(socket.socket(family, kind, protocol), sockaddr, deadline))
             except OSError as error:
                 failure = error
         raise failure
 
 
 class BlockingSocket:
-    __slots__ = ("_least", "_seconds", "_socket")
+    __slots__ = ("_min_bytes", "_seconds", "_socket")
 
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(True)
         self._socket = connected
-        self._seconds, self._least = 0.0, 1  # the current socket options; 0 seconds means no timeout
+        self._seconds, self._min_bytes = 0.0, 1  # the current socket options; 0 seconds means no timeout
 
     async def send(self, data: bytes, seconds: float) -> None:
-        refuse_cancelled()
+        raise_if_cancelled()
         sent = self._send_some(data)
         if sent == len(data):
             return
@@ -121,21 +121,21 @@ class BlockingSocket:
                 raise TimeoutError(f"{len(rest)} of {len(data)} bytes were not sent in time")
             rest = rest[self._send_some(rest) :]
 
-    async def receive(self, seconds: float, least: int = 1) -> bytes:
+    async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
         if seconds != self._seconds:
             self._seconds = seconds
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(seconds))
-        if least != self._least:
-            self._least = least
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least)
+        if min_bytes != self._min_bytes:
+            self._min_bytes = min_bytes
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min_bytes)
         try:
             return interruptible(self._receive_some, self._interrupt)
         except BlockingIOError:
             raise TimeoutError("nothing came in time") from None
 
-    def is_quiet(self) -> bool:
+    def is_idle(self) -> bool:
         try:
-            self._socket.recv(1, _LOOK)
+            self._socket.recv(1, _PEEK)
         except BlockingIOError:
             return True
         except OSError:
@@ -155,7 +155,7 @@ class BlockingSocket:
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def _receive_some(self) -> bytes:
-        return self._socket.recv(_PIECE_BYTES)
+        return self._socket.recv(_CHUNK_BYTES)
 
     def _send_some(self, data: bytes | memoryview) -> int:
         try:
@@ -164,25 +164,25 @@ class BlockingSocket:
             return 0
 
 
-class BlockingTurn:
-    """Blocks the waiter on a lock that `call` releases."""
+class BlockingWakeup:
+    """Blocks the waiter on a lock that `set` releases."""
 
-    __slots__ = ("_closed",)
+    __slots__ = ("_lock",)
 
     def __init__(self) -> None:
-        self._closed = threading.Lock()
-        self._closed.acquire()
+        self._lock = threading.Lock()
+        self._lock.acquire()
 
     async def wait(self, seconds: float) -> None:
-        patience = max(0.0, min(seconds, threading.TIMEOUT_MAX))
-        interruptible(lambda: self._closed.acquire(timeout=patience), self.call)
+        timeout = max(0.0, min(seconds, threading.TIMEOUT_MAX))
+        interruptible(lambda: self._lock.acquire(timeout=timeout), self.set)
 
-    def call(self) -> None:
+    def set(self) -> None:
         with suppress(RuntimeError):  # a grant and a cancellation may both release the lock
-            self._closed.release()
+            self._lock.release()
 
 
-def _let_it_end() -> None:
+def _no_interrupt() -> None:
     """Does nothing. It serves as the interrupt of waits that end soon anyway."""
 
 
@@ -197,27 +197,27 @@ def _milliseconds(seconds: float) -> float:
     return max(0.0, min(seconds, 86_400.0)) * 1000
 
 
-def _connected(sock: socket.socket, where: Any, deadline: float) -> socket.socket:
+def _connect(sock: socket.socket, sockaddr: Any, deadline: float) -> socket.socket:
     """Connects the socket, and closes it if that fails."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.settimeout(max(0.001, deadline - time.monotonic()))
-        sock.connect(where)
+        sock.connect(sockaddr)
     except BaseException:
         sock.close()
         raise
     return sock
 
 
-def _look_up(address: Address, seconds: float) -> list[Any]:
+def _resolve(address: Address, seconds: float) -> list[Any]:
     """Calls getaddrinfo. A host name is resolved in a separate thread, because the resolver has no timeout."""
     host, port = address
     try:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         answers: queue.SimpleQueue[list[Any] | OSError] = queue.SimpleQueue()
-    if not _daemons.start(f"look up {host}", _ask_resolver, address, answers):
-        _ask_resolver(address, answers)
+    if not _daemons.start(f"look up {host}", _run_resolver, address, answers):
+        _run_resolver(address, answers)
     try:
         answer = answers.get(timeout=max(0.0, seconds))
     except queue.Empty:
@@ -227,7 +227,7 @@ def _look_up(address: Address, seconds: float) -> list[Any]:
     return answer
 
 
-def _ask_resolver(address: Address, answers: queue.SimpleQueue[list[Any] | OSError]) -> None:
+def _run_resolver(address: Address, answers: queue.SimpleQueue[list[Any] | OSError]) -> None:
     try:
         answers.put(socket.getaddrinfo(*address, type=socket.SOCK_STREAM))
     except OSError as error:

@@ -1,64 +1,361 @@
-"""Provides the blocking interactive transaction, which runs the coroutines of `Interactive` in the caller's thread."""
+"""Runs an interactive transaction (docs/architecture/5-shard-transactions.md).
+
+A failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. Once a transaction has
+lost a conflict or its node, every later call raises that error. A commit whose answer was lost is fenced, so it has
+either happened or never will. As in submission.py, each call reserves the end of its timeout for that fence.
+
+The id names the node that holds the transaction. The client tries that node first; any other node forwards to it. If a
+numbered request is refused or its reply is lost, the client resends it, through any node: the gateway answers a repeat
+of the last number with the same reply. After RESEND_TIMEOUT_S the client gives up, because the transaction is probably
+gone. A rollback is always safe to repeat and has no number.
+
+*Invariants*: a number belongs to only one request. Once a request is in doubt, only a rollback may follow. A commit
+raises "did not happen" only if that is certain.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from functools import wraps
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Generic, Self, TypeVar
 
-from txstore.client.session import Interactive
-from txstore.client.threads import run
-from txstore.protocol.requests import Begun, Reply
+from txstore.client.balancer import Candidates
+from txstore.client.environment import Backoff, Deadline
+from txstore.client.exchange import NotSent, Response, ResponseLost
+from txstore.client.lock_table import Fence, conditions_of
+from txstore.client.pool import NodeDown, UserChannel
+from txstore.client.rpc import RESPONSE_MARGIN_S, RequestFactory, call_any_node, fence_attempt, milliseconds
+from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
+from txstore.client.submission import MIN_ATTEMPT_S, fence_reserve, may_retry
+from txstore.errors import (
+    DID_NOT_HAPPEN,
+    UNKNOWN,
+    BadRequest,
+    Conflict,
+    LockLost,
+    StoreError,
+    TransactionAborted,
+    Unavailable,
+)
+from txstore.protocol import ids
+from txstore.protocol.messages import (
+    COMMIT,
+    ROLLBACK,
+    ROLLBACK_TO,
+    RUN,
+    SAVEPOINT,
+    BeginRequest,
+    BeginResponse,
+    ErrorResponse,
+    ExecuteResponse,
+    FromClient,
+    TxnRequest,
+    TxnResponse,
+)
+from txstore.protocol.requests import COMMITTED, OpenTxnInfo, Reply, Result, Statement
 
-P = ParamSpec("P")
+RESEND_TIMEOUT_S = 2.0
+NOT_OPEN = "25P01"  # the node does not know the transaction, or no longer knows it
+IN_FAILED_TRANSACTION = "25P02"  # a statement failed, so a rollback must come next
+ROLLBACK_TIMEOUT_S = 0.5  # the timeout of the rollback at the end of a block; if that fails, the idle timeout applies
 T = TypeVar("T")
 
 
-def _blocking(
-    call: Callable[Concatenate[Interactive, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Transaction, P], T]:
-    @wraps(call)
-    def blocking(txn: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return run(call(txn._interactive, *args, **kwargs))
+class TxnChannel:
+    """Talks to the gateway of the transaction `id`. `was_lost` means that a reply to the last request was lost, so the
+    request may have run, whatever a later reply said."""
 
-    return blocking
+    def __init__(self, channel: UserChannel, id: str, is_numbered: bool) -> None:
+        self.was_lost = False
+        self._channel = channel
+        self._id = id
+        self._gateway = ids.node_of(ids.from_text(id))
+        self._is_numbered = is_numbered
+        self._seq = 0
+        self._is_open = False  # a request is running, or its outcome is unknown
+
+    async def call(
+        self,
+        verb: int,
+        response_type: type[Response],
+        until: Deadline,
+        statements: Sequence[Statement] = (),
+        name: str = "",
+    ) -> Response:
+        """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
+        self.was_lost = False
+        if self._is_open and verb != ROLLBACK:
+            raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
+        if until.left() <= 0:
+            raise Unavailable("nothing was asked: the transaction takes longer than its timeout", retryable=False)
+        seq = self._seq + 1 if self._is_numbered and verb != ROLLBACK else 0
+
+        def make_request(number: int, ms: int) -> TxnRequest:
+            return TxnRequest(number, self._id, verb, seq, list(statements), name, ms)
+
+        self._is_open = True
+        is_repeatable = seq > 0 or verb == ROLLBACK
+        request = _RetryingRequest(
+            self._channel, make_request, response_type, until, is_repeatable, can_fence=verb == COMMIT
+        )
+        try:
+            found = await request.run(self._gateway)
+        except StoreError:
+            self._is_open = request.is_in_doubt
+            raise
+        finally:
+            self.was_lost = request.was_lost
+        self._is_open, self._seq = request.is_in_doubt, seq or self._seq
+        if isinstance(found, ErrorResponse):
+            raise StoreError.of(found.error)
+        return found
 
 
-class Transaction:
-    """`with` begins the transaction, and commits or rolls back at the end. Use it from one thread at a time."""
+class _RetryingRequest(Generic[Response]):
+    """Retries one request until it is answered. With `can_fence`, the caller can learn the outcome without waiting for
+    a silent node. `is_in_doubt` means that the request may have run."""
 
-    def __init__(self, interactive: Interactive) -> None:
-        self._interactive = interactive
+    def __init__(
+        self,
+        channel: UserChannel,
+        make_request: RequestFactory,
+        response_type: type[Response],
+        until: Deadline,
+        is_repeatable: bool,
+        can_fence: bool,
+    ) -> None:
+        self.was_lost = self.is_in_doubt = False
+        self._channel = channel
+        self._make_request = make_request
+        self._response_type = response_type
+        self._until = until
+        self._is_repeatable = is_repeatable
+        self._should_give_up = is_repeatable or can_fence
+        self._reasons: list[str] = []
 
-    def __enter__(self) -> Transaction:
-        run(self._interactive.__aenter__())
+    async def run(self, gateway: int) -> Response | ErrorResponse:
+        backoff, is_limited = Backoff(self._channel.env), False
+        while True:
+            candidates = self._channel.candidates(gateway) if gateway else self._channel.gateways()
+            self._reasons = []
+            while candidates:
+                found = await self._try_next_node(candidates)
+                if found is not None:
+                    return found
+                if not is_limited:
+                    is_limited = True
+                    self._until = Deadline(self._channel.env, min(self._until.left(), RESEND_TIMEOUT_S))
+            if not await backoff.pause(self._until.left()):
+                raise Unavailable(f"the transaction's node cannot be reached: {'; '.join(self._reasons)}")
+
+    async def _try_next_node(self, candidates: Candidates) -> Response | ErrorResponse | None:
+        """Tries the next node. Returns None if the caller may try another."""
+        until = self._until
+
+        def make_request(number: int) -> FromClient:
+            left = until.left()
+            return self._make_request(number, milliseconds(left - min(RESPONSE_MARGIN_S, left / 5)))
+
+        try:
+            found, _ = await self._channel.call(
+                candidates, make_request, self._response_type, until, until, lambda attempt_id: self._should_give_up
+            )
+        except (NodeDown, NotSent) as error:
+            self._reasons.append(str(error))
+            return None
+        except ResponseLost as lost:
+            self.was_lost = self.is_in_doubt = True
+            self._reasons.append(str(lost))
+            if not self._is_repeatable:
+                message = "the request may or may not have run, and nothing is committed: roll it back"
+                raise Unavailable(f"the answer was lost: {lost}; {message}", retryable=False) from lost
+            return None
+        if not isinstance(found, ErrorResponse) or found.error.code != Unavailable.code or "age" in found.error.detail:
+            self.is_in_doubt = False
+            return found
+        self.is_in_doubt = True
+        self._reasons.append(found.error.message)
+        return None if self._is_repeatable else found
+
+
+class AsyncTransaction:
+    """Takes one call at a time. `left` returns the seconds that a call may take. `id` is "" before `begin`. `info` has
+    the time limits, or is None if another program began the transaction. `reply` is the result of `commit`.
+    A caller may set `timeout`, which then replaces `left`. It commits only while the locks of `fence` are held."""
+
+    def __init__(
+        self, channel: UserChannel, left: Callable[[], float], priority: str = "", id: str = "", fence: Fence = ""
+    ) -> None:
+        self.id = id
+        self.info: OpenTxnInfo | None = None
+        self.reply: Reply | None = None
+        self._channel = channel
+        self.timeout: float | None = None
+        self._default_left = left
+        self._priority = priority
+        self.fence = fence
+        self._txn_channel = TxnChannel(channel, id, is_numbered=False) if id else None
+        self._final_state = ""  # says how the transaction ended, for error messages; "" while it is open
+        self._abort_error: StoreError | None = None
+
+    async def __aenter__(self) -> Self:
+        if not self.id:
+            await self.begin()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        run(self._interactive.__aexit__(kind, error, at))
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+    ) -> None:
+        """Commits, or rolls back if the block or the commit failed. An error of the rollback is suppressed."""
+        if self._final_state:
+            return
+        try:
+            if error is None:
+                await self.commit()
+        finally:
+            if not self._final_state:  # even after the deadline, or the locks would stay until the idle timeout
+                with suppress(StoreError):
+                    await self._roll_back(ROLLBACK_TIMEOUT_S)
 
-    @property
-    def id(self) -> str:
-        """Returns the id, which is empty before `begin`."""
-        return self._interactive.id
+    async def begin(self) -> OpenTxnInfo:
+        """Opens the transaction on some node. Nothing is locked yet."""
+        if self.id:
+            raise BadRequest(f"the transaction {self.id} has already begun")
+        response = await call_any_node(
+            self._channel,
+            lambda number, ms: BeginRequest(number, self._priority),
+            BeginResponse,
+            self._deadline().left(),
+        )
+        self.info, self.id = response.info, response.info.id
+        self._txn_channel = TxnChannel(self._channel, self.id, is_numbered=True)
+        return response.info
 
-    @property
-    def begun(self) -> Begun | None:
-        """Returns the time limits, or None before `begin` and if another program began the transaction."""
-        return self._interactive.begun
+    async def execute(self, sql: str, params: Params = (), expect_rows: int = -1) -> Result:
+        """Runs one statement. It sees this transaction's writes, and locks what it reads."""
+        return (await self.submit([statement(sql, params, expect_rows)]))[0]
 
-    @property
-    def reply(self) -> Reply | None:
-        """Returns the result of `commit`, or None before it."""
-        return self._interactive.reply
+    async def execute_many(self, statements: StatementTuples, expect_rows: int = -1) -> list[Result]:
+        """Runs several statements atomically, in one round trip. `expect_rows` is the default for each."""
+        return await self.submit(build_statements(statements, expect_rows))
 
-    begin = _blocking(Interactive.begin)
-    execute = _blocking(Interactive.execute)
-    execute_many = _blocking(Interactive.execute_many)
-    query = _blocking(Interactive.query)
-    submit = _blocking(Interactive.submit)
-    savepoint = _blocking(Interactive.savepoint)
-    rollback_to = _blocking(Interactive.rollback_to)
-    commit = _blocking(Interactive.commit)
-    rollback = _blocking(Interactive.rollback)
+    async def query(self, sql: str, params: Params = ()) -> Rows:
+        """Runs one statement and returns its rows."""
+        return Rows(await self.execute(sql, params))
+
+    async def submit(self, statements: list[Statement]) -> list[Result]:
+        """Runs the statements atomically and returns their results."""
+        return await self._run(RUN, statements)
+
+    async def savepoint(self, name: str) -> None:
+        """Creates a savepoint, which hides an earlier one of the same name."""
+        await self._run(SAVEPOINT, name=name)
+
+    async def rollback_to(self, name: str) -> None:
+        """Undoes the changes since the savepoint, but keeps the locks. An unknown name raises BadRequest (3B001)."""
+        await self._run(ROLLBACK_TO, name=name)
+
+    async def commit(self) -> Reply:
+        """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
+        txn_channel, deadline = self._require_open(), Deadline(self._channel.env, self._left())
+        try:
+            until = deadline.earlier(fence_reserve(deadline.left()))
+            self.reply = (await txn_channel.call(COMMIT, ExecuteResponse, until, conditions_of(self.fence))).reply
+        except StoreError as error:
+            is_open = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
+            if not is_open:
+                if is_rolled_back(error):
+                    self._final_state = "is rolled back"
+                raise
+            self.reply = await self._resolve_commit(error, deadline.left())
+        self._final_state = "is committed"
+        return self.reply
+
+    async def _resolve_commit(self, error: StoreError, seconds: float) -> Reply:
+        """Fences the transaction after an inconclusive commit. Even NOT_OPEN does not prove that it aborted."""
+        self._final_state = "may be committed"
+        try:
+            commit_ts = await fence_attempt(self._channel, self.id, str(error), seconds)
+        except Unavailable:
+            self._final_state = "is rolled back"
+            if error.info.sqlstate == NOT_OPEN:
+                error.info.outcome = DID_NOT_HAPPEN  # the fence has made that certain
+                raise error from None
+            raise
+        return Reply(self.id, COMMITTED, commit_ts, attempts=1, shards=[], results=[])
+
+    async def rollback(self) -> None:
+        """Rolls back. Raises Unavailable if no node answers in time; the idle timeout then ends the transaction."""
+        await self._roll_back(self._left())
+
+    async def _roll_back(self, seconds: float) -> None:
+        txn_channel = self._require_open(check_aborted=False)
+        if self._abort_error is None:
+            try:
+                await txn_channel.call(ROLLBACK, TxnResponse, Deadline(self._channel.env, seconds))
+            except StoreError as error:
+                is_own = self.info is not None and error.info.sqlstate == NOT_OPEN  # so nobody has committed it
+                if not is_own and not is_rolled_back(error):
+                    raise
+        self._final_state = "is rolled back"
+
+    async def _run(self, verb: int, statements: list[Statement] | None = None, name: str = "") -> list[Result]:
+        txn_channel = self._require_open()
+        try:
+            return (await txn_channel.call(verb, TxnResponse, self._deadline(), statements or (), name)).results
+        except StoreError as error:
+            if error.info.sqlstate == NOT_OPEN or (
+                is_rolled_back(error) and error.info.sqlstate != IN_FAILED_TRANSACTION
+            ):
+                self._abort_error = error
+            if error.info.sqlstate == NOT_OPEN and self.info is not None:
+                error.info.outcome = DID_NOT_HAPPEN  # nobody else has asked to commit it
+            raise
+
+    def _require_open(self, check_aborted: bool = True) -> TxnChannel:
+        """Returns the conversation. Raises an error if the transaction has not begun or has ended."""
+        if self._txn_channel is None:
+            raise BadRequest("the transaction has not begun: use `with`, or call `begin`")
+        if self._final_state:
+            raise BadRequest(f"the transaction {self._final_state}; nothing was asked")
+        if self._abort_error is not None and check_aborted:
+            raise StoreError.of(self._abort_error.info)
+        return self._txn_channel
+
+    def _left(self) -> float:
+        return self.timeout or self._default_left()
+
+    def _deadline(self) -> Deadline:
+        """Returns the time by which the nodes must answer."""
+        left = self._left()
+        return Deadline(self._channel.env, left - fence_reserve(left))
+
+
+def is_rolled_back(error: StoreError) -> bool:
+    """Returns whether the error says that the node rolled the transaction back. Only such errors carry a priority."""
+    if isinstance(error, TransactionAborted | LockLost):
+        return error.info.sqlstate != NOT_OPEN
+    return "age" in error.info.detail or (isinstance(error, Conflict) and error.info.retryable)
+
+
+async def run_with_retries(
+    channel: UserChannel, seconds: float, work: Callable[[AsyncTransaction], Awaitable[T]], fence: Fence = ""
+) -> T:
+    """Runs `work` in a transaction, commits, and returns its result. Retries with the same priority while the last
+    attempt certainly did not happen and a retry can help."""
+    deadline, backoff, priority = Deadline(channel.env, seconds), Backoff(channel.env), ""
+    while True:
+        txn = AsyncTransaction(channel, deadline.left, priority, fence=fence)
+        try:
+            async with txn:
+                return await work(txn)
+        except StoreError as error:
+            if priority and not txn.id and isinstance(error, BadRequest):
+                priority = ""  # the nodes no longer accept a priority this old
+                continue
+            priority = priority or str(error.info.detail.get("age", "")) or channel.priority_of(txn.id)
+            is_gone = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN
+            left = deadline.left() - MIN_ATTEMPT_S  # the timeout of a shorter attempt would hide this error
+            if not (is_gone or may_retry(error, left)) or not await backoff.pause(left):
+                raise

@@ -13,15 +13,15 @@ from dataclasses import dataclass
 from typing import NoReturn
 
 from txstore.client import Lock
-from txstore.client.django_settings import cluster
-from txstore.client.feeds import HEARTBEAT_S
+from txstore.client.blocking import read_feed
+from txstore.conf import get_cluster
 from txstore.errors import UNKNOWN, LockLost, StoreError
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
 
 TTL_S = 10.0
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 30.0
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.25, 30.0
 
 _CREATE = "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, position TEXT NOT NULL)"
 
@@ -52,22 +52,22 @@ class Subscription:
         """Sets and returns the position. `after` is as in `Cluster.changes`. Raises LockNotAvailable while it runs."""
         with self._lock(blocking=False) as lock:
             self._create_table()
-            return self._save(lock, cluster().changes(self.table, after, limit=1, until=1).position)
+            return self._save(lock, get_cluster().changes(self.table, after, limit=1, until=1).position)
 
     def _lock(self, blocking: bool) -> Lock:
-        return cluster().lock(f"txstore.feed:{self.name}", TTL_S, blocking=blocking)
+        return get_cluster().lock(f"txstore.feed:{self.name}", TTL_S, blocking=blocking)
 
     def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
         position, delivered_at = self._saved_position(lock), time.monotonic()
         logger.info("The feed %s follows %s from %s.", self.name, self.table, position)
-        while not lock.is_lost:
-            page = cluster().changes(self.table, position, wait=HEARTBEAT_S)
+        for page in read_feed(get_cluster, self.table, position, retries=False):
+            if lock.is_lost:
+                return
             if page.changes or time.monotonic() > delivered_at + RESOLVED_EVERY_S:
                 if not self._deliver(lock, deliver, page):
                     return
                 self._save(lock, page.position)
                 delivered_at = time.monotonic()
-            position = page.position
 
     def _deliver(self, lock: Lock, deliver: Callable[[Changes], None], page: Changes) -> bool:
         """Returns False if the lock was lost first."""
@@ -76,27 +76,27 @@ class Subscription:
             try:
                 deliver(page)
             except Exception as error:
-                words = "The feed %s repeats its page in %.2g s: %r"
-                logger.warning(words, self.name, pause, error, exc_info=not isinstance(error, OSError))
+                message = "The feed %s repeats its page in %.2g s: %r"
+                logger.warning(message, self.name, pause, error, exc_info=not isinstance(error, OSError))
             else:
                 return True
             time.sleep(pause)
-            pause = min(2 * pause, LONGEST_PAUSE_S)
+            pause = min(2 * pause, MAX_PAUSE_S)
         return False
 
     def _saved_position(self, lock: Lock) -> str:
         self._create_table()
-        for (position,) in cluster().query("SELECT position FROM txstore_feeds WHERE name = $1", [self.name]):
+        for (position,) in get_cluster().query("SELECT position FROM txstore_feeds WHERE name = $1", [self.name]):
             return str(position)
-        return self._save(lock, cluster().changes(self.table, until=1).position)
+        return self._save(lock, get_cluster().changes(self.table, until=1).position)
 
     def _create_table(self) -> None:
-        cluster().submit(Request([Statement(_CREATE, of_program=True)]))
+        get_cluster().submit(Request([Statement(_CREATE, is_internal=True)]))
 
     def _save(self, lock: Lock, position: str) -> str:
         steps = [
-            Statement("DELETE FROM txstore_feeds WHERE name = $1", [self.name], of_program=True),
-            Statement("INSERT INTO txstore_feeds VALUES ($1, $2)", [self.name, position], of_program=True),
+            Statement("DELETE FROM txstore_feeds WHERE name = $1", [self.name], is_internal=True),
+            Statement("INSERT INTO txstore_feeds VALUES ($1, $2)", [self.name, position], is_internal=True),
         ]
-        cluster().submit(Request(steps), fence=lock)
+        get_cluster().submit(Request(steps), fence=lock)
         return position

@@ -16,15 +16,14 @@ from uuid import uuid4
 
 from django.utils.module_loading import import_string
 
-from txstore import client
 from txstore.client import Cluster
-from txstore.client.arguments import Past
+from txstore.client.arguments import AsOf
 from txstore.client.statements import Params
+from txstore.conf import get_cluster
 from txstore.errors import StoreError
 from txstore.mapreduce import table
-from txstore.mapreduce.table import TIMEOUT_S, Definition
-from txstore.mapreduce.tasks import map_shard
-from txstore.mapreduce.work import fold
+from txstore.mapreduce.table import TIMEOUT_S, JobSpec
+from txstore.mapreduce.tasks import fold, map_shard
 
 POLL_S = 0.1
 
@@ -35,7 +34,7 @@ class JobFailed(Exception):
     """A task has failed, or the tasks were not done in time."""
 
 
-class Reduced(NamedTuple):
+class JobResult(NamedTuple):
     """`values` has the result for each key. `ts` is the snapshot's timestamp."""
 
     values: dict[Any, Any]
@@ -48,36 +47,36 @@ def map_reduce(
     reduce: str,
     params: Params = (),
     *,
-    as_of: Past = "",
+    as_of: AsOf = "",
     progress: Progress | None = None,
-    at_once: int = 3,
+    concurrency: int = 3,
     ttl: float = 10.0,
     timeout: float = 600.0,
-) -> Reduced:
+) -> JobResult:
     """Calls `map` with the columns of each row of the query, and combines the values that it yields for each key.
 
     `map` and `reduce` are dotted paths. `progress` gets the number of rows so far, and the share of the shards that are
-    done. At most `at_once` tasks are under way, and a worker counts as dead after `ttl` seconds without a sign of life.
-    Raises JobFailed, ImportError for `reduce`, or a StoreError, for example if the query cannot be split.
+    done. At most `concurrency` tasks are under way, and a worker counts as dead after `ttl` seconds without a
+    heartbeat. Raises JobFailed, ImportError for `reduce`, or a StoreError, for example if the query cannot be split.
     """
-    if at_once < 1 or not 0.1 <= ttl <= timeout:
-        raise ValueError("`at_once` must be at least 1, and `ttl` must lie between 0.1 and `timeout`")
-    cluster, job, combine = client.cluster(), uuid4().hex, import_string(reduce)
+    if concurrency < 1 or not 0.1 <= ttl <= timeout:
+        raise ValueError("`concurrency` must be at least 1, and `ttl` must lie between 0.1 and `timeout`")
+    cluster, job, combine = get_cluster(), uuid4().hex, import_string(reduce)
     shards = [shard.name for shard in cluster.shards(TIMEOUT_S) if shard.slots]
     ts = cluster.page(sql, params, page_rows=1, timeout=TIMEOUT_S, as_of=as_of, shard=shards[0]).session_token
-    table.create(cluster, job, shards, Definition(sql, params, map, reduce, ts))
+    table.create(cluster, job, shards, JobSpec(sql, params, map, reduce, ts))
     try:
-        _wait(_Sender(cluster, job, ttl), at_once, progress, timeout)
+        _wait(_Dispatcher(cluster, job, ttl), concurrency, progress, timeout)
         values: dict[Any, Any] = {}
         for shard in shards:
             fold(values, table.result(cluster, job, shard), combine)
-        return Reduced(values, ts)
+        return JobResult(values, ts)
     finally:
         with suppress(StoreError):  # a later job deletes the rows
             table.delete(cluster, job)
 
 
-class _Sender:
+class _Dispatcher:
     """Sends a task again every `ttl` until a worker holds its lock, because a message may die with a worker too."""
 
     def __init__(self, cluster: Cluster, job: str, ttl: float) -> None:
@@ -92,10 +91,10 @@ class _Sender:
             self._sent_at[shard] = time.monotonic()
 
 
-def _wait(sender: _Sender, at_once: int, progress: Progress | None, timeout: float) -> None:
+def _wait(dispatcher: _Dispatcher, concurrency: int, progress: Progress | None, timeout: float) -> None:
     deadline = time.monotonic() + timeout
     while True:
-        states = table.states(sender.cluster, sender.job)
+        states = table.states(dispatcher.cluster, dispatcher.job)
         for state in states:
             if state.error is not None:
                 raise JobFailed(f"the task for {state.shard} failed: {state.error}")
@@ -106,6 +105,6 @@ def _wait(sender: _Sender, at_once: int, progress: Progress | None, timeout: flo
             return
         if time.monotonic() > deadline:
             raise JobFailed(f"{len(left)} of {len(states)} tasks are not done after {timeout:g} s; does a worker run?")
-        for shard in left[:at_once]:
-            sender.send_if_due(shard)
+        for shard in left[:concurrency]:
+            dispatcher.send_if_due(shard)
         time.sleep(POLL_S)

@@ -21,13 +21,13 @@ _CREATE = """CREATE TABLE IF NOT EXISTS txstore_map_tasks (
     job TEXT, shard TEXT, definition BYTEA NOT NULL, created_at TIMESTAMPTZ NOT NULL DEFAULT now(),
     attempts INT NOT NULL DEFAULT 0, mapped BIGINT NOT NULL DEFAULT 0, error TEXT, result BYTEA,
     PRIMARY KEY (job, shard))"""
-_FORGET = "DELETE FROM txstore_map_tasks WHERE created_at < now() - interval '1 day'"
+_DELETE_OLD = "DELETE FROM txstore_map_tasks WHERE created_at < now() - interval '1 day'"
 _INSERT = "INSERT INTO txstore_map_tasks (job, shard, definition) SELECT $1::text, unnest($2::text[]), $3::bytea"
 _STATES = "SELECT shard, mapped, result IS NOT NULL, error FROM txstore_map_tasks WHERE job = $1"
 _UNFINISHED = "job = $1 AND shard = $2 AND result IS NULL AND error IS NULL"
 
 
-class Definition(NamedTuple):
+class JobSpec(NamedTuple):
     """Describes a job. `map` and `reduce` are dotted paths, and `ts` is the snapshot's timestamp."""
 
     sql: str
@@ -37,7 +37,7 @@ class Definition(NamedTuple):
     ts: int
 
 
-class State(NamedTuple):
+class TaskState(NamedTuple):
     """Describes a task, whose current attempt has read `mapped` rows."""
 
     shard: str
@@ -50,29 +50,29 @@ def lock_name(job: str, shard: str) -> str:
     return f"txstore.map.{job}.{shard}"
 
 
-def create(cluster: Cluster, job: str, shards: list[str], definition: Definition) -> None:
+def create(cluster: Cluster, job: str, shards: list[str], definition: JobSpec) -> None:
     """Also deletes the rows that killed callers have left behind."""
     cluster.execute(_CREATE, timeout=TIMEOUT_S)
-    steps = [(_FORGET, []), (_INSERT, [job, shards, _packed(definition)])]
+    steps = [(_DELETE_OLD, []), (_INSERT, [job, shards, _pack(definition)])]
     cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
 
 
-def states(cluster: Cluster, job: str) -> list[State]:
-    return [State(*row) for row in cluster.query(_STATES, [job], timeout=TIMEOUT_S)]
+def states(cluster: Cluster, job: str) -> list[TaskState]:
+    return [TaskState(*row) for row in cluster.query(_STATES, [job], timeout=TIMEOUT_S)]
 
 
 def result(cluster: Cluster, job: str, shard: str) -> list[tuple[Any, Any]]:
     """Returns the keys and values of a task that is done."""
     sql = "SELECT result FROM txstore_map_tasks WHERE job = $1 AND shard = $2"
     ((packed,),) = cluster.query(sql, [job, shard], timeout=TIMEOUT_S)
-    return [(_hashable(key), value) for key, value in _unpacked(packed)]
+    return [(_hashable(key), value) for key, value in _unpack(packed)]
 
 
 def delete(cluster: Cluster, job: str) -> None:
     cluster.execute("DELETE FROM txstore_map_tasks WHERE job = $1", [job], timeout=TIMEOUT_S)
 
 
-class Task(NamedTuple):
+class MapTask(NamedTuple):
     """Changes the row of a task while its `lock` is held. Each method raises ExpectationFailed if the task is finished
     or its job has ended, and LockLost if another worker may have taken over."""
 
@@ -81,32 +81,32 @@ class Task(NamedTuple):
     shard: str
     lock: Lock
 
-    def begin(self) -> tuple[int, Definition]:
+    def begin(self) -> tuple[int, JobSpec]:
         """Returns the number of this attempt, which is 1 for the first, and the job."""
         ((attempt, packed),) = self._update("attempts = attempts + 1, mapped = 0", returning="attempts, definition")
-        return attempt, Definition(*_unpacked(packed))
+        return attempt, JobSpec(*_unpack(packed))
 
     def advance(self, rows: int) -> None:
         self._update("mapped = mapped + $3", rows)
 
     def finish(self, reduced: dict[Any, Any]) -> None:
-        self._update("result = $3", _packed(list(reduced.items())))
+        self._update("result = $3", _pack(list(reduced.items())))
 
-    def fail(self, words: str) -> None:
+    def fail(self, message: str) -> None:
         """Replaces the characters that a TEXT cannot hold."""
-        self._update("error = $3", words[:2_000].replace("\0", "?").encode(errors="replace").decode())
+        self._update("error = $3", message[:2_000].replace("\0", "?").encode(errors="replace").decode())
 
     def _update(self, changes: str, *values: Value, returning: str = "shard") -> list[list[Value]]:
         sql = f"UPDATE txstore_map_tasks SET {changes} WHERE {_UNFINISHED} RETURNING {returning}"
         return self.cluster.execute(sql, [self.job, self.shard, *values], 1, TIMEOUT_S, uuid4(), self.lock).rows
 
 
-def _packed(value: object) -> bytes:
+def _pack(value: object) -> bytes:
     """Celery's JSON keeps the types of Decimal, UUID, bytes, dates and times."""
     return zlib.compress(dumps(value).encode())
 
 
-def _unpacked(packed: bytes) -> Any:
+def _unpack(packed: bytes) -> Any:
     return loads(zlib.decompress(packed))
 
 

@@ -1,12 +1,79 @@
-"""Defines the Celery task that maps one shard."""
+"""Defines the Celery task that maps the rows of one shard, and reduces the values of each key.
+
+The worker holds the task's named lock meanwhile. If it dies, the lease ends, and the caller sends the task again.
+"""
 
 from __future__ import annotations
 
-from txstore import client
-from txstore.celery import app
-from txstore.mapreduce import work
+import logging
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from celery import shared_task
+from django.utils.module_loading import import_string
+
+from txstore.client import Cluster
+from txstore.conf import get_cluster
+from txstore.errors import UNKNOWN, ExpectationFailed, LockLost, LockNotAvailable, StoreError
+from txstore.mapreduce import table
+from txstore.mapreduce.table import TIMEOUT_S, JobSpec, MapTask
+
+MAX_ATTEMPTS = 5  # a task that kills its worker must not do so for ever
+
+logger = logging.getLogger(__name__)
 
 
-@app.task(name="txstore.map_shard")
+def attempt(cluster: Cluster, job: str, shard: str, ttl: float) -> None:
+    """Does nothing if another worker has the task, if it is finished, or if its job has ended."""
+    try:
+        lock = cluster.lock(table.lock_name(job, shard), ttl, blocking=False)
+        with suppress(LockNotAvailable, ExpectationFailed), lock:
+            _run(MapTask(cluster, job, shard, lock))
+    except StoreError as error:
+        logger.warning("the task for %s of the job %s was interrupted: %s", shard, job, error)
+
+
+def fold(reduced: dict[Any, Any], pairs: Iterable[tuple[Any, Any]], reduce: Callable[[Any, Any], Any]) -> None:
+    """Adds the keys and values to `reduced`."""
+    for key, value in pairs:
+        reduced[key] = reduce(reduced[key], value) if key in reduced else value
+
+
+def _run(task: MapTask) -> None:
+    number, definition = task.begin()
+    if number > MAX_ATTEMPTS:
+        task.fail(f"it was begun {MAX_ATTEMPTS} times, and each time its worker died or lost the store")
+        return
+    try:
+        task.finish(_reduced(task, definition))
+    except Exception as error:
+        if _is_interruption(error):
+            raise
+        logger.exception("the task for %s of the job %s failed", task.shard, task.job)
+        task.fail(f"{type(error).__name__}: {error}")
+
+
+def _reduced(task: MapTask, job: JobSpec) -> dict[Any, Any]:
+    map, reduce = import_string(job.map), import_string(job.reduce)
+    reduced: dict[Any, Any] = {}
+    cursor = ""
+    while True:
+        page = task.cluster.page(job.sql, job.params, cursor, timeout=TIMEOUT_S, as_of=job.ts, shard=task.shard)
+        for row in page:
+            fold(reduced, map(*row), reduce)
+        task.advance(len(page))
+        if not (cursor := page.next):
+            return reduced
+
+
+def _is_interruption(error: Exception) -> bool:
+    """Returns whether the error says nothing about the job's query and functions."""
+    if isinstance(error, LockLost | ExpectationFailed):
+        return True
+    return isinstance(error, StoreError) and (error.info.retryable or error.info.outcome == UNKNOWN)
+
+
+@shared_task(name="txstore.map_shard")
 def map_shard(job: str, shard: str, ttl: float) -> None:
-    work.attempt(client.cluster(), job, shard, ttl)
+    attempt(get_cluster(), job, shard, ttl)

@@ -20,7 +20,7 @@ from pathlib import Path
 NODE, CLIENT, OPERATOR = "node", "client", "operator"
 # The clients' file was once the only one, and has kept its name.
 FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
-SECRET_BYTES_MIN = 16
+MIN_SECRET_BYTES = 16
 
 Secrets = Mapping[str, bytes]  # role -> the contents of its file
 
@@ -38,12 +38,12 @@ class Credential:
         if isinstance(secret, Path):
             return cls(role, SecretFile(secret).read)
         text = secret.encode() if isinstance(secret, str) else secret
-        if not lines_of(text):
+        if not parse_secrets(text):
             raise ValueError("a secret must not be empty")
         return cls(role, lambda: text)
 
 
-def lines_of(text: bytes) -> list[bytes]:
+def parse_secrets(text: bytes) -> list[bytes]:
     """Returns the secrets in a file's contents, the current one first."""
     return [line.strip() for line in text.splitlines() if line.strip()]
 
@@ -53,36 +53,36 @@ class SecretFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._stamp = self._look()
-        self._text = self._usable()
+        self._last_stat = self._stat()
+        self._text = self._load()
 
     def read(self) -> bytes:
         """Returns the file's latest usable contents."""
         try:
-            if (stamp := self._look()) != self._stamp:
-                self._text, self._stamp = self._usable(), stamp
+            if (stat := self._stat()) != self._last_stat:
+                self._text, self._last_stat = self._load(), stat
         except (OSError, ValueError):  # it is being replaced, perhaps by hand
             pass
         return self._text
 
-    def _look(self) -> tuple[int, int, int]:
+    def _stat(self) -> tuple[int, int, int]:
         found = os.stat(self._path)
         return found.st_ino, found.st_mtime_ns, found.st_size
 
-    def _usable(self) -> bytes:
+    def _load(self) -> bytes:
         text = self._path.read_bytes().strip()
-        if min(map(len, lines_of(text)), default=0) < SECRET_BYTES_MIN:
-            raise ValueError(f"{self._path}: a secret must have at least {SECRET_BYTES_MIN} bytes")
+        if min(map(len, parse_secrets(text)), default=0) < MIN_SECRET_BYTES:
+            raise ValueError(f"{self._path}: a secret must have at least {MIN_SECRET_BYTES} bytes")
         return text
 
 
-class Credentials:
+class NodeCredentials:
     """Follows the files of all roles, for a node. The constructor raises ValueError or OSError if one is unusable."""
 
     def __init__(self, folder: Path) -> None:
         self._files = {role: SecretFile(folder / name) for role, name in FILES.items()}
         for one, other in combinations(self._files, 2):
-            if set(lines_of(self._files[one].read())) & set(lines_of(self._files[other].read())):
+            if set(parse_secrets(self._files[one].read())) & set(parse_secrets(self._files[other].read())):
                 raise ValueError(f"{folder}: {FILES[one]} and {FILES[other]} have a secret in common")
 
     def read(self) -> Secrets:

@@ -1,4 +1,4 @@
-"""Defines the pages of a change feed, as clients get them (docs/feeds.md)."""
+"""Defines the pages of a change feed, as clients get them (docs/how-to/feeds.md)."""
 
 from __future__ import annotations
 

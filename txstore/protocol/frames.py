@@ -2,8 +2,8 @@
 
     frame = length of the body, 4 bytes big-endian | body
 
-A `Splitter` takes pieces of any size and returns whole bodies. It refuses an excessive length before it buffers the
-body, so a stranger cannot make it use much memory.
+A `FrameDecoder` takes pieces of any size and returns whole bodies. It refuses an excessive length before it buffers the
+body, so an untrusted client cannot make it use much memory.
 
 *Invariants*: each body is returned once, in order. It holds at most one frame of `limit` bytes and the last piece.
 *Left out*: the contents of a body (`codec.py`), and authentication (`handshake.py`, which also checks FORMAT).
@@ -21,7 +21,7 @@ FORMAT = 5  # the version of frames, handshake and messages; peers and clients w
 LENGTH_BYTES = 4
 MAX_HANDSHAKE_BYTES = 1 << 10
 MAX_CLIENT_BYTES = MAX_MESSAGE_BYTES + (256 << 10)  # a request's values, its SQL and its frame
-MAX_NODE_BYTES = 4 * MAX_MESSAGE_BYTES  # between nodes, from a helper, and from a node to a client
+MAX_NODE_BYTES = 4 * MAX_MESSAGE_BYTES  # between nodes, from a worker, and from a node to a client
 
 
 class FrameError(BadRequest):
@@ -32,38 +32,38 @@ def encode_frame(body: bytes) -> bytes:
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
-class Splitter:
+class FrameDecoder:
     """Splits one stream into bodies of at most `limit` bytes. The limit may change between two bodies."""
 
-    __slots__ = ("_held", "_wanted", "limit")
+    __slots__ = ("_buffer", "_needed", "limit")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self._held = bytearray()  # the beginning of a frame
-        self._wanted = LENGTH_BYTES  # the bytes needed to go on, so that a long frame is joined only once
+        self._buffer = bytearray()  # the beginning of a frame
+        self._needed = LENGTH_BYTES  # the bytes needed to go on, so that a long frame is joined only once
 
     @property
-    def is_within_frame(self) -> bool:
-        return bool(self._held)
+    def has_partial_frame(self) -> bool:
+        return bool(self._buffer)
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yields the bodies that `data` completes, and raises FrameError for a length over the limit. Exhaust the
         iterator before the next call, or drop the stream."""
-        if self._held:
-            self._held += data
-            if len(self._held) < self._wanted:
+        if self._buffer:
+            self._buffer += data
+            if len(self._buffer) < self._needed:
                 return
-            data = bytes(self._held)
-            self._held.clear()
-        start, wanted, size = 0, LENGTH_BYTES, len(data)
+            data = bytes(self._buffer)
+            self._buffer.clear()
+        start, needed, size = 0, LENGTH_BYTES, len(data)
         while size - start >= LENGTH_BYTES:
-            wanted = LENGTH_BYTES + self._checked(int.from_bytes(data[start : start + LENGTH_BYTES], "big"))
-            if size - start < wanted:
+            needed = LENGTH_BYTES + self._checked(int.from_bytes(data[start : start + LENGTH_BYTES], "big"))
+            if size - start < needed:
                 break
-            yield data[start + LENGTH_BYTES : start + wanted]
-            start, wanted = start + wanted, LENGTH_BYTES
-        self._held += memoryview(data)[start:]
-        self._wanted = wanted
+            yield data[start + LENGTH_BYTES : start + needed]
+            start, needed = start + needed, LENGTH_BYTES
+        self._buffer += memoryview(data)[start:]
+        self._needed = needed
 
     def _checked(self, length: int) -> int:
         if length > self.limit:

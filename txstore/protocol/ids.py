@@ -1,15 +1,16 @@
 """Names nodes, groups and transactions.
 
 A node is a small positive number (`1` is shown as `n1`). A group is `c1`..`c9` (coordinator) or `s0`..`s999` (shard). A
-gateway mints a transaction id of 25 bytes for every *attempt* (docs/architecture/7-node.md):
+gateway generates a transaction id of 25 bytes for every *attempt* (docs/architecture/7-node.md):
 
-    time 8 | node 1 | boot 3 | counter 5 | owner 3 | home 2 | cluster 3        all big-endian
+    time 8 | node 1 | boot 3 | counter 5 | owner 3 | commit group 2 | cluster 3        all big-endian
 
-`time` is oracle time. `home` is the one group that can commit the attempt and keeps its outcome. `owner` is the user
-who began it, or 0 for a program with the cluster secret. A transaction's *age* is derived from the first 20 bytes of
-its first id (nodes/core/txn/ages.py), so ages are unique and compare as bytes.
+`time` is oracle time. `commit_group` is the one group that can commit the attempt and keeps its outcome. `owner` is the
+user who began it, or 0 for a program with the cluster secret. A transaction's *priority* is derived from the first 20
+bytes of its first id (nodes/core/txn/priorities.py), so priorities are unique and compare as bytes.
 
-*Invariants*: an id is never minted twice, because `boot` is durable before its first use. The id determines the home.
+*Invariants*: an id is never generated twice, because `boot` is durable before its first use. The id determines the
+commit group.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from itertools import product
 from uuid import UUID
 
 ID_BYTES = 25
-AGE_BYTES = 20
+PRIORITY_BYTES = 20
 TEXT_CHARS = 41
 _TEXT = re.compile("t[a-z2-7]{40}")
 _PAIRS = [first + second for first, second in product("abcdefghijklmnopqrstuvwxyz234567", repeat=2)]  # ten bits each
@@ -40,7 +41,7 @@ def node_name(node: int) -> str:
 
 @functools.cache
 def group_code(group: str) -> int:
-    """Encodes a home in the two bytes of an id: `c2` is 0x8002, and `s3` is 3."""
+    """Encodes a commit group in the two bytes of an id: `c2` is 0x8002, and `s3` is 3."""
     return int(group[1:]) | (0x8000 if group[0] == "c" else 0)
 
 
@@ -49,7 +50,9 @@ def group_name(code: int) -> str:
     return f"c{code & 0x7FFF}" if code & 0x8000 else f"s{code}"
 
 
-def mint(time: int, node: int, boot: int, counter: int, home: str, cluster: bytes, owner: int = 0) -> bytes:
+def new_txn_id(
+    time: int, node: int, boot: int, counter: int, commit_group: str, cluster: bytes, owner: int = 0
+) -> bytes:
     """Builds an id. It includes the first 3 bytes of the `cluster` id."""
     return (
         time.to_bytes(8, "big")
@@ -57,7 +60,7 @@ def mint(time: int, node: int, boot: int, counter: int, home: str, cluster: byte
         + boot.to_bytes(3, "big")
         + counter.to_bytes(5, "big")
         + owner.to_bytes(3, "big")
-        + group_code(home).to_bytes(2, "big")
+        + group_code(commit_group).to_bytes(2, "big")
         + cluster[:3]
     )
 
@@ -67,7 +70,7 @@ def time_of(txn: bytes) -> int:
 
 
 def node_of(txn: bytes) -> int:
-    """Returns the node whose gateway minted the id."""
+    """Returns the node whose gateway generated the id."""
     return txn[8]
 
 
@@ -75,38 +78,39 @@ def owner_of(txn: bytes) -> int:
     return int.from_bytes(txn[17:20], "big")
 
 
-def last_of(time: int) -> bytes:
+def max_id_at(time: int) -> bytes:
     """Returns an upper bound for all ids of that time or earlier."""
     return time.to_bytes(8, "big") + b"\xff" * (ID_BYTES - 8)
 
 
-def home_of(txn: bytes) -> str:
-    return _home(txn[20:22])
+def commit_group_of(txn: bytes) -> str:
+    return _commit_group(txn[20:22])
 
 
 @functools.cache
-def _home(code: bytes) -> str:
+def _commit_group(code: bytes) -> str:
     """Caches the name, because one transfer needs it nine times."""
     return group_name(int.from_bytes(code, "big"))
 
 
-def key_home(key: bytes, coordinators: int) -> str:
-    """Returns the coordinator group of a client key. Keys hash to 1,024 partitions, which are assigned round robin."""
+def commit_group_of_key(key: bytes, coordinators: int) -> str:
+    """Returns the coordinator group of an idempotency key. Keys hash to 1,024 partitions, which are assigned round
+    robin."""
     partition = int.from_bytes(hashlib.blake2b(key, digest_size=2).digest(), "big") % 1024
     return f"c{partition % coordinators + 1}"
 
 
-def age_of(txn: bytes) -> bytes:
-    return txn[:AGE_BYTES]
+def priority_of(txn: bytes) -> bytes:
+    return txn[:PRIORITY_BYTES]
 
 
 def is_key(text: str) -> bool:
-    """Returns whether the text looks like a client key rather than an id."""
+    """Returns whether the text looks like an idempotency key rather than an id."""
     return len(text) == 36 and text.count("-") == 4
 
 
 def key_of(text: str) -> bytes:
-    """Returns the 16 bytes of a client key. Raises ValueError unless it is a UUID with dashes."""
+    """Returns the 16 bytes of an idempotency key. Raises ValueError unless it is a UUID with dashes."""
     try:
         key = UUID(text)
     except ValueError:
@@ -116,9 +120,9 @@ def key_of(text: str) -> bytes:
     return key.bytes
 
 
-def kept_key(text: str, user: int) -> bytes:
-    """Returns the stored form of a client key, hashed with the user so that users do not share keys. The keys of user 0
-    are stored unchanged, so the program can reach any user's record by its stored form."""
+def stored_key(text: str, user: int) -> bytes:
+    """Returns the stored form of an idempotency key, hashed with the user so that users do not share keys. The keys of
+    user 0 are stored unchanged, so the program can reach any user's record by its stored form."""
     key = key_of(text)
     return hashlib.blake2b(key, digest_size=16, salt=user.to_bytes(3, "big")).digest() if user else key
 

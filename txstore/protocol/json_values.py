@@ -1,6 +1,6 @@
-"""Converts results and values to the JSON form of the REST API (docs/rest.md).
+"""Converts results and values to the JSON form of the REST API (docs/reference/rest.md).
 
-A helper process of a node writes a large result as JSON text. The web server passes the text on as it is, so that it
+A worker process of a node writes a large result as JSON text. The web server passes the text on as it is, so that it
 neither decodes nor encodes millions of values while its other callers wait.
 """
 
@@ -18,8 +18,8 @@ from txstore.protocol.requests import Result, Value
 
 MAX_EXACT = 2**53
 LARGE_BYTES = 32 << 10
-"""Only larger results are sent as JSON text. They are also too large to be kept under a client key, which matters
-because a repeat may come from a client that does not use JSON (nodes/gateway/keyed.py)."""
+"""Only larger results are sent as JSON text. They are also too large to be kept under an idempotency key, which matters
+because a repeat may come from a client that does not use JSON (nodes/gateway/dispatch/idempotency.py)."""
 
 
 def result_to_json(result: Result) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from txstore.errors import TooLarge
@@ -19,23 +20,28 @@ _LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz
 
 
 class Token(NamedTuple):
-    word: str  # in lower case, unless it is quoted
+    text: str  # in lower case, unless it is quoted
     start: int
     end: int
 
 
-def is_long_string(word: str) -> bool:
-    return len(word) > LONG_STRING and word.startswith(("'", "e'", "E'", "$"))
+def is_long_string(text: str) -> bool:
+    return len(text) > LONG_STRING and text.startswith(("'", "e'", "E'", "$"))
 
 
-def tokens_of(sql: str, max_length: int = 0) -> list[Token]:
+def tokenize(sql: str, max_length: int = 0) -> list[Token]:
     """Leaves out spaces and comments. Raises TooLarge if the text exceeds a `max_length` without its long strings."""
-    found, at, end = [], 0, max_length or len(sql)
+    return list(scan(sql, max_length))
+
+
+def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
+    """Yields the same tokens one by one, so that a caller can stop early in a long text."""
+    at, end = 0, max_length or len(sql)
     while match := _TOKEN.match(sql, at):
         at = match.end()
-        if word := match["token"]:
-            found.append(Token(word if word[-1] in "\"'" else word.translate(_LOWER), match.start(), at))
-            end += len(word) if max_length and is_long_string(word) else 0
+        if text := match["token"]:
+            yield Token(text if text[-1] in "\"'" else text.translate(_LOWER), match.start(), at)
+            end += len(text) if max_length and is_long_string(text) else 0
         depth = 1 if match["comment"] else 0
         while depth and at <= end and (edge := _COMMENT_EDGE.search(sql, at)):
             depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
@@ -43,18 +49,17 @@ def tokens_of(sql: str, max_length: int = 0) -> list[Token]:
             raise TooLarge(
                 f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
             )
-    return found
 
 
-def statements_of(script: str, max_length: int = 0) -> list[list[Token]]:
+def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:
     """Returns the tokens of each statement that is not empty."""
-    tokens = tokens_of(script, max_length)
-    ends = [at for at, token in enumerate(tokens) if token.word == ";"]
+    tokens = tokenize(script, max_length)
+    ends = [at for at, token in enumerate(tokens) if token.text == ";"]
     parts = [tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True)]
     return [part for part in parts if part]
 
 
-def name(word: str) -> str:
+def name(text: str) -> str:
     """Folds and shortens an identifier as PostgreSQL does."""
-    folded = word[1:-1].replace('""', '"') if word[0] == '"' else word.translate(_LOWER)
+    folded = text[1:-1].replace('""', '"') if text[0] == '"' else text.translate(_LOWER)
     return folded if len(folded) < 16 else folded.encode()[:63].decode(errors="ignore")

@@ -1,8 +1,8 @@
 """Defines the messages between a client and a node. Each frame holds one, in MessagePack.
 
-A client numbers its calls. Answers carry that number and may arrive in any order. A `named` call gets exactly one
-attempt, and `Named` leaves the gateway before that attempt's first message, so a client that loses the connection knows
-which id to look up.
+A client numbers its calls. Answers carry that number and may arrive in any order. A `single_attempt` call gets exactly
+one attempt, and `AttemptStarted` leaves the gateway before that attempt's first message, so a client that loses the
+connection knows which id to look up.
 """
 
 from __future__ import annotations
@@ -14,81 +14,85 @@ import msgspec
 from txstore.errors import ErrorInfo
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import (
-    Begun,
-    Commits,
-    Definition,
-    Fate,
+    CommitsPage,
     Leadership,
-    Nodes,
-    Note,
+    NodeRemovals,
+    OpenTxnInfo,
     Reply,
     Request,
     Result,
-    Shard,
+    SchemaObject,
+    ShardInfo,
     Statement,
-    Table,
+    TableInfo,
     Trace,
-    Transactions,
+    TraceAnnotation,
+    TxnStatus,
+    TxnSummaryPage,
 )
 from txstore.protocol.samples import Sample
-from txstore.protocol.workload import Search, Workload
+from txstore.protocol.workload import TxnSearch, Workload
 
 
-class Asked(msgspec.Struct, array_like=True, kw_only=True):
+class ClientMessage(msgspec.Struct, array_like=True, kw_only=True):
     """Every message from a client names the `user` that it acts for. User 0 is the client itself."""
 
     user: int = 0
 
 
-class Call(Asked, array_like=True, tag=1):
-    """Runs a one-shot request. The node answers with Done or Failed, after Named if `named`. A retry keeps its priority
-    by passing the first attempt's `age`, from ErrorInfo.detail["age"]."""
+class ExecuteRequest(ClientMessage, array_like=True, tag=1):
+    """Runs a one-shot request. The node answers with ExecuteResponse or ErrorResponse, after AttemptStarted if
+    `single_attempt`. A retry keeps its priority by passing the first attempt's `priority`, from
+    ErrorInfo.detail["age"]."""
 
     number: int
     request: Request
-    named: bool = False
-    age: str = ""
+    single_attempt: bool = False
+    priority: str = ""
 
 
-class Named(msgspec.Struct, array_like=True, tag=2):
+class AttemptStarted(msgspec.Struct, array_like=True, tag=2):
     number: int
     id: str
 
 
-class Done(msgspec.Struct, array_like=True, tag=3):
-    """`gateway` recommends a node for the next calls, or is 0. A commit costs least at the leader of its home."""
+class ExecuteResponse(msgspec.Struct, array_like=True, tag=3):
+    """`gateway` recommends a node for the next calls, or is 0. A commit costs least at the leader of its commit
+    group."""
 
     number: int
     reply: Reply
     gateway: int = 0
 
 
-class Failed(msgspec.Struct, array_like=True, tag=4):
+class ErrorResponse(msgspec.Struct, array_like=True, tag=4):
     number: int
     error: ErrorInfo
 
 
-class Begin(Asked, array_like=True, tag=9):
-    """Opens an interactive transaction without locking anything. The answer is Opened or Failed. See Call for `age`."""
+class BeginRequest(ClientMessage, array_like=True, tag=9):
+    """Opens an interactive transaction without locking anything. The answer is BeginResponse or ErrorResponse. See
+    ExecuteRequest for `priority`."""
 
     number: int
-    age: str = ""
+    priority: str = ""
 
 
-class Opened(msgspec.Struct, array_like=True, tag=10):
+class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     number: int
-    begun: Begun
+    info: OpenTxnInfo
 
 
-RUN, COMMIT, ROLLBACK, SAVE, BACK_TO = range(5)
+RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO = range(5)
 
 
-class Within(Asked, array_like=True, tag=11):
+class TxnRequest(ClientMessage, array_like=True, tag=11):
     """Acts in an open transaction, through any node. A call is refused while another one is running.
 
-    RUN runs the `statements` atomically, SAVE creates the savepoint `name`, and BACK_TO rolls back to it. COMMIT first
-    runs them as `Request.conditions`. The answer is Done for COMMIT, Ran for the other verbs, or Failed.
-    A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the same answer.
+    RUN runs the `statements` atomically, SAVEPOINT creates the savepoint `name`, and ROLLBACK_TO rolls back to it.
+    COMMIT first runs them as `Request.conditions`. The answer is ExecuteResponse for COMMIT, TxnResponse for the other
+    verbs, or ErrorResponse. A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the
+    same answer.
     """
 
     number: int
@@ -100,17 +104,17 @@ class Within(Asked, array_like=True, tag=11):
     timeout_ms: int = 10_000
 
 
-class Ran(msgspec.Struct, array_like=True, tag=12):
+class TxnResponse(msgspec.Struct, array_like=True, tag=12):
     """Holds one result per statement."""
 
     number: int
     results: list[Result] = []
 
 
-class AskFate(Asked, array_like=True, tag=5):
-    """Asks any node for the fate of an id or client key. The answer is FateIs or Failed. After a `fence`, the
-    transaction has committed or never will. For a key, `since` is 0 or a timestamp from before its first use; the fate
-    is then *expired* if its record may have been deleted."""
+class TxnLookupRequest(ClientMessage, array_like=True, tag=5):
+    """Asks any node for the status of an id or idempotency key. The answer is TxnLookupResponse or ErrorResponse. After
+    a `fence`, the transaction has committed or never will. For a key, `since` is 0 or a timestamp from before its first
+    use; the status is then *expired* if its record may have been deleted."""
 
     number: int
     id: str
@@ -119,39 +123,40 @@ class AskFate(Asked, array_like=True, tag=5):
     since: int = 0
 
 
-class FateIs(msgspec.Struct, array_like=True, tag=6):
+class TxnLookupResponse(msgspec.Struct, array_like=True, tag=6):
     number: int
-    fate: Fate
+    status: TxnStatus
 
 
-class AskStatus(Asked, array_like=True, tag=7):
-    """Asks for the node's status, or with `wide` for that of all nodes. The answer is StatusIs."""
+class StatusRequest(ClientMessage, array_like=True, tag=7):
+    """Asks for the node's status, or with `wide` for that of all nodes. The answer is StatusResponse."""
 
     number: int
     wide: bool = False
 
 
-class StatusIs(msgspec.Struct, array_like=True, tag=8):
+class StatusResponse(msgspec.Struct, array_like=True, tag=8):
     """`status` is a plain dictionary, see nodes/reports/status.py for its shape."""
 
     number: int
     status: dict[str, Any]
 
 
-class AskMetrics(Asked, array_like=True, tag=50):
-    """Asks for the samples of all nodes that answer. The answer is MetricsAre."""
+class MetricsRequest(ClientMessage, array_like=True, tag=50):
+    """Asks for the samples of all nodes that answer. The answer is MetricsResponse."""
 
     number: int
 
 
-class MetricsAre(msgspec.Struct, array_like=True, tag=51):
+class MetricsResponse(msgspec.Struct, array_like=True, tag=51):
     number: int
     samples: list[Sample]
 
 
-class AskTransactions(Asked, array_like=True, tag=20):
-    """Asks for a page of the transactions that all nodes remember. `filter` is one of txstore.protocol.requests.FILTERS, and
-    `after` is the `next` of the previous page. The answer is TransactionsAre or Failed."""
+class TransactionsRequest(ClientMessage, array_like=True, tag=20):
+    """Asks for a page of the transactions that all nodes remember. `filter` is one of
+    txstore.protocol.requests.FILTERS, and `after` is the `next` of the previous page. The answer is
+    TransactionsResponse or ErrorResponse."""
 
     number: int
     filter: str
@@ -159,87 +164,89 @@ class AskTransactions(Asked, array_like=True, tag=20):
     after: str = ""
 
 
-class SearchTransactions(AskTransactions, array_like=True, kw_only=True, tag=145):
+class TransactionSearchRequest(TransactionsRequest, array_like=True, kw_only=True, tag=145):
     """Asks only for the transactions that match `search`."""
 
-    search: Search
+    search: TxnSearch
 
 
-class TransactionsAre(msgspec.Struct, array_like=True, tag=21):
+class TransactionsResponse(msgspec.Struct, array_like=True, tag=21):
     number: int
-    page: Transactions
+    page: TxnSummaryPage
 
 
-class AskTrace(Asked, array_like=True, tag=22):
-    """Asks for a transaction's fate and its steps on all nodes. The answer is TraceIs or Failed."""
+class TraceRequest(ClientMessage, array_like=True, tag=22):
+    """Asks for a transaction's status and its steps on all nodes. The answer is TraceResponse or ErrorResponse."""
 
     number: int
     id: str
 
 
-class TraceIs(msgspec.Struct, array_like=True, tag=23):
+class TraceResponse(msgspec.Struct, array_like=True, tag=23):
     number: int
     trace: Trace
 
 
-class KeepNotes(Asked, array_like=True, tag=24):
-    """Adds notes to traces (nodes/reports/notes.py), and is safe to repeat. The answer is NotesKept or Failed."""
+class AnnotateRequest(ClientMessage, array_like=True, tag=24):
+    """Adds annotations to traces (nodes/reports/trace_annotations.py), and is safe to repeat. The answer is
+    AnnotateResponse or ErrorResponse."""
 
     number: int
-    notes: list[Note]
+    notes: list[TraceAnnotation]
 
 
-class NotesKept(msgspec.Struct, array_like=True, tag=25):
+class AnnotateResponse(msgspec.Struct, array_like=True, tag=25):
     number: int
 
 
-class AskCommits(Asked, array_like=True, tag=60):
-    """Asks for the commits of the group `home` with timestamps from `first_ts` to `last_ts`. `after` is the `next` of
-    the previous page. The answer is CommitsAre or Failed."""
+class CommitsRequest(ClientMessage, array_like=True, tag=60):
+    """Asks for the commits of the group `commit_group` with timestamps from `first_ts` to `last_ts`. `after` is the
+    `next` of the previous page. The answer is CommitsResponse or ErrorResponse."""
 
     number: int
-    home: str
+    commit_group: str
     first_ts: int
     last_ts: int
     after: str = ""
 
 
-class CommitsAre(msgspec.Struct, array_like=True, tag=61):
+class CommitsResponse(msgspec.Struct, array_like=True, tag=61):
     number: int
-    page: Commits
+    page: CommitsPage
 
 
-class AskTables(Asked, array_like=True, tag=30):
-    """Asks for the table `name`, or else for up to `most` tables after `after`, in bytewise order of their names. The
-    answer is Failed, or TablesAre from a catalog at least as new as the question."""
+class TablesRequest(ClientMessage, array_like=True, tag=30):
+    """Asks for the table `name`, or else for up to `limit` tables after `after`, in bytewise order of their names. The
+    answer is ErrorResponse, or TablesResponse from a catalog at least as new as the request."""
 
     number: int
     name: str = ""
     after: str = ""
-    most: int = 100
+    limit: int = 100
     timeout_ms: int = 10_000
 
 
-class TablesAre(msgspec.Struct, array_like=True, tag=31):
+class TablesResponse(msgspec.Struct, array_like=True, tag=31):
     number: int
-    tables: list[Table]
+    tables: list[TableInfo]
 
 
-class AskDefinitions(Asked, array_like=True, tag=38):
-    """Asks for the next objects of the schema whose ids are above `after`. It is answered like AskTables."""
+class DefinitionsRequest(ClientMessage, array_like=True, tag=38):
+    """Asks for the next objects of the schema whose ids are above `after`. It is answered like TablesRequest."""
 
     number: int
     after: int = 0
     timeout_ms: int = 10_000
 
 
-class DefinitionsAre(msgspec.Struct, array_like=True, tag=39):
+class DefinitionsResponse(msgspec.Struct, array_like=True, tag=39):
     number: int
-    definitions: list[Definition]
+    definitions: list[SchemaObject]
 
 
-class AskChanges(Asked, array_like=True, tag=202):
-    """Asks for a page of a table's changes (txstore/client/feeds.py). The answer is ChangesAre or Failed."""
+class ChangesRequest(ClientMessage, array_like=True, tag=202):
+    """Asks for a page of a table's changes (txstore/client/feeds.py). The answer is ChangesResponse or
+    ErrorResponse."""
 
     number: int
     table: str
@@ -250,24 +257,25 @@ class AskChanges(Asked, array_like=True, tag=202):
     timeout_ms: int
 
 
-class ChangesAre(msgspec.Struct, array_like=True, tag=203):
+class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
     number: int
     page: Changes
 
 
-class AskShards(Asked, array_like=True, tag=32):
-    """Asks for all shards, in the order of their numbers. The answer is ShardsAre or Failed."""
+class ShardsRequest(ClientMessage, array_like=True, tag=32):
+    """Asks for all shards, in the order of their numbers. The answer is ShardsResponse or ErrorResponse."""
 
     number: int
 
 
-class ShardsAre(msgspec.Struct, array_like=True, tag=33):
+class ShardsResponse(msgspec.Struct, array_like=True, tag=33):
     number: int
-    shards: list[Shard]
+    shards: list[ShardInfo]
 
 
-class TransferLeader(Asked, array_like=True, tag=34):
-    """Makes node `to` the leader, and is safe to repeat. The answer is LeadershipIs once it leads, or Failed."""
+class TransferLeaderRequest(ClientMessage, array_like=True, tag=34):
+    """Makes node `to` the leader, and is safe to repeat. The answer is TransferLeaderResponse once it leads, or
+    ErrorResponse."""
 
     number: int
     group: str
@@ -275,14 +283,14 @@ class TransferLeader(Asked, array_like=True, tag=34):
     timeout_ms: int = 10_000
 
 
-class LeadershipIs(msgspec.Struct, array_like=True, tag=35):
+class TransferLeaderResponse(msgspec.Struct, array_like=True, tag=35):
     number: int
     leadership: Leadership
 
 
-class ChangeNodes(Asked, array_like=True, tag=36):
-    """Carries an operator's order to "add" a joining `node`, "remove" one, or "replace" it with `successor`. It is safe
-    to repeat. The answer is NodesAre once the order is recorded, or Failed."""
+class ChangeNodesRequest(ClientMessage, array_like=True, tag=36):
+    """Carries an operator's command to "add" a joining `node`, "remove" one, or "replace" it with `successor`. It is
+    safe to repeat. The answer is ChangeNodesResponse once it is recorded, or ErrorResponse."""
 
     number: int
     action: str
@@ -292,47 +300,49 @@ class ChangeNodes(Asked, array_like=True, tag=36):
     timeout_ms: int = 10_000
 
 
-class NodesAre(msgspec.Struct, array_like=True, tag=37):
+class ChangeNodesResponse(msgspec.Struct, array_like=True, tag=37):
     number: int
-    nodes: Nodes
+    nodes: NodeRemovals
 
 
-class AskRunning(Asked, array_like=True, tag=140):
+class ActivityRequest(ClientMessage, array_like=True, tag=140):
     number: int
 
 
-class AskStatistics(Asked, array_like=True, tag=141):
+class StatisticsRequest(ClientMessage, array_like=True, tag=141):
     """`after` maps each node to the number of the last period that the client has."""
 
     number: int
     after: dict[int, int]
 
 
-class AskSizes(Asked, array_like=True, tag=142):
+class TableSizesRequest(ClientMessage, array_like=True, tag=142):
     number: int
 
 
-class Cancel(Asked, array_like=True, tag=143):
+class CancelRequest(ClientMessage, array_like=True, tag=143):
     """Stops the one-shot request with this id. The answer lists it if it was running. A write also needs a fence."""
 
     number: int
     id: str
 
 
-class WorkloadIs(msgspec.Struct, array_like=True, tag=144):
+class WorkloadResponse(msgspec.Struct, array_like=True, tag=144):
     number: int
     workload: Workload
 
 
-WorkloadQuestion = AskRunning | AskStatistics | AskSizes | Cancel
+WorkloadRequest = ActivityRequest | StatisticsRequest | TableSizesRequest | CancelRequest
 """A node passes these on to all other nodes, and merges their answers (nodes/reports/workload.py)."""
 
 FromClient = (
-    Call | Begin | Within | AskFate | AskStatus | AskTransactions | AskTrace | AskTables | AskShards | TransferLeader
-    | ChangeNodes | KeepNotes | AskCommits | AskMetrics | WorkloadQuestion | SearchTransactions | AskDefinitions
-    | AskChanges
+    ExecuteRequest | BeginRequest | TxnRequest | TxnLookupRequest | StatusRequest | TransactionsRequest | TraceRequest
+    | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
+    | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DefinitionsRequest | ChangesRequest
 )  # fmt: skip
 ToClient = (
-    Named | Done | Opened | Ran | Failed | FateIs | StatusIs | TransactionsAre | TraceIs | TablesAre | ShardsAre
-    | LeadershipIs | NodesAre | NotesKept | CommitsAre | MetricsAre | WorkloadIs | DefinitionsAre | ChangesAre
+    AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
+    | TransactionsResponse | TraceResponse | TablesResponse | ShardsResponse | TransferLeaderResponse
+    | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
+    | DefinitionsResponse | ChangesResponse
 )  # fmt: skip

@@ -1,7 +1,7 @@
 """Defines the requests and replies that Django, the client and the nodes share.
 
 A value is an int, float, str, bool, bytes, aware datetime or None. Arrays and JSON also use lists and dicts of values
-(docs/client.md). A row lists values in column order.
+(docs/reference/client.md). A row lists values in column order.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import msgspec
 Value = Any
 Params = list[Value] | dict[str, Value]
 
-VALUES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
+VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
 """A single value has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
 
 MAX_DEPTH = 100  # of lists and dicts in a value
@@ -33,8 +33,8 @@ def are_values(values: Collection[Any]) -> bool:
     level, so that Python's own loops see only the lists and dicts."""
     for _ in range(MAX_DEPTH + 1):
         kinds = set(map(type, values))
-        if kinds <= VALUES or not kinds <= {*VALUES, list, dict}:
-            return kinds <= VALUES
+        if kinds <= VALUE_TYPES or not kinds <= {*VALUE_TYPES, list, dict}:
+            return kinds <= VALUE_TYPES
         dicts = [each for each in values if type(each) is dict]
         if not set(map(type, chain.from_iterable(dicts))) <= {str}:
             return False
@@ -42,17 +42,17 @@ def are_values(values: Collection[Any]) -> bool:
     return False
 
 
-class Page(msgspec.Struct, array_like=True, frozen=True):
+class PageRequest(msgspec.Struct, array_like=True, frozen=True):
     """Asks for the part of a SELECT's result that about `rows` rows of its table give. `after` is the `next` of the
     previous part, which must have been read at the same timestamp. With a `shard`, only that shard's rows of the table
-    count, and the last part has SHARD_ENDS as its `next`, unlike the answer of an older node, which ignores pages."""
+    count, and the last part has END_OF_SHARD as its `next`."""
 
     rows: int
     after: bytes = b""
     shard: str = ""
 
 
-SHARD_ENDS = b"\0"
+END_OF_SHARD = b"\0"
 FIRST_TYPE_ID = 1 << 30
 
 
@@ -75,14 +75,14 @@ DEFAULT_TIMES = TimeSettings()
 class Statement(msgspec.Struct, array_like=True):
     """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
 
-    With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `of_program` marks a
+    With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `is_internal` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
     repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
     The gateway sets it for an INSERT with a long key.
 
     If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
 
-    If it `gets_time`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
+    If it `appends_timestamp`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
     The first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
 
     Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
@@ -97,13 +97,13 @@ class Statement(msgspec.Struct, array_like=True):
     params: Params = []
     expect_rows: int = -1
     from_json: bool = False
-    of_program: bool = False
+    is_internal: bool = False
     in_pages: bool = False
-    page: Page | None = None
+    page: PageRequest | None = None
     as_text: bool = False
     is_described: bool = False
     is_qualified: bool = False
-    gets_time: bool = False
+    appends_timestamp: bool = False
     times: TimeSettings = DEFAULT_TIMES
     is_restore: bool = False
     now_us: int = 0
@@ -120,13 +120,13 @@ class Request(msgspec.Struct, array_like=True):
     timeout_ms: int = 10_000
     read_only: bool | None = None  # None means read-only if all statements are SELECTs
     key: str = ""  # a UUID; a request happens at most once per key
-    as_of: str = ""  # reads the past at a timestamp, "-5s", or an ISO 8601 time (nodes/gateway/as_of.py)
+    as_of: str = ""  # reads the past at a timestamp, "-5s", or an ISO 8601 time (nodes/gateway/dispatch/as_of.py)
     max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
     session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
     conditions: list[Statement] = []
 
 
-class Begun(msgspec.Struct, array_like=True, frozen=True):
+class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):
     """Describes an open transaction. It is rolled back after `idle_ms` without a call, or `lives_ms` after it began."""
 
     id: str
@@ -135,9 +135,9 @@ class Begun(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
-    """Describes a result column. `type` is an SQL type, named as in docs/sql.md. An enum, a composite type, a row type
-    or a domain, and an array of one, also have PostgreSQL's `type_id`. That of a user's type is at least FIRST_TYPE_ID.
-    `modifier` is PostgreSQL's code for a length or a precision."""
+    """Describes a result column. `type` is an SQL type, named as in docs/reference/sql.md. An enum, a composite type, a
+    row type or a domain, and an array of one, also have PostgreSQL's `type_id`. That of a user's type is at least
+    FIRST_TYPE_ID. `modifier` is PostgreSQL's code for a length or a precision."""
 
     name: str
     type: str
@@ -156,8 +156,9 @@ class Description(msgspec.Struct, array_like=True, frozen=True):
 
 class Result(msgspec.Struct, array_like=True):
     """Holds one statement's result. `row_count` counts the rows that a SELECT returned or another statement changed.
-    For a statement `from_json`, `json` may hold the whole result instead of the other fields (txstore/protocol/json_values.py).
-    If the statement has asked for a page, `next` is the cursor of the following one, or b"" after the last."""
+    For a statement `from_json`, `json` may hold the whole result instead of the other fields
+    (txstore/protocol/json_values.py). If the statement has asked for a page, `next` is the cursor of the following one,
+    or b"" after the last."""
 
     columns: list[Column] = []
     rows: list[list[Value]] = []
@@ -168,7 +169,8 @@ class Result(msgspec.Struct, array_like=True):
 
 
 Results = Any
-"""A message accepts a list of `Result`, or the same list as a `msgspec.Raw` that a helper process has encoded."""
+"""A message accepts a list of `Result`, or the same list as a `msgspec.RawConnection` that a worker process has
+encoded."""
 
 
 class Reply(msgspec.Struct, array_like=True):
@@ -194,8 +196,8 @@ class Reply(msgspec.Struct, array_like=True):
         return max(self.commit_ts, self.ts)
 
 
-class Fate(msgspec.Struct, array_like=True):
-    """Reports the `state` (ACTIVE..EXPIRED) and `outcome` (txstore.errors) of a transaction id or client key.
+class TxnStatus(msgspec.Struct, array_like=True):
+    """Reports the `state` (ACTIVE..EXPIRED) and `outcome` (txstore.errors) of a transaction id or idempotency key.
 
     `transaction` is the id that committed under a key. A missing record is conclusive only for requests that were first
     sent after the oracle timestamp `known_since`.
@@ -210,10 +212,10 @@ class Fate(msgspec.Struct, array_like=True):
     known_since: int = 0
 
 
-class Commits(msgspec.Struct, array_like=True):
-    """Holds one page of a home's commits, as `ids` by commit timestamp. A page may be empty although more follow;
-    `next` is the cursor of the next page, or "" after the last. The home has forgotten transactions that began at or
-    before the timestamp `known_since`."""
+class CommitsPage(msgspec.Struct, array_like=True):
+    """Holds one page of a commit group's commits, as `ids` by commit timestamp. A page may be empty although more
+    follow; `next` is the cursor of the next page, or "" after the last. The commit group has forgotten transactions
+    that began at or before the timestamp `known_since`."""
 
     ids: dict[int, str]
     next: str = ""
@@ -233,7 +235,7 @@ class TableColumn(msgspec.Struct, array_like=True, frozen=True):
     default_sql: str = ""
 
 
-class Table(msgspec.Struct, array_like=True, frozen=True):
+class TableInfo(msgspec.Struct, array_like=True, frozen=True):
     """`version` grows when the definition changes. Keys list column names in order, and `checks` constraint names."""
 
     name: str
@@ -244,7 +246,7 @@ class Table(msgspec.Struct, array_like=True, frozen=True):
     checks: list[str] = []
 
 
-class Definition(msgspec.Struct, array_like=True, frozen=True):
+class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
     """Describes an object of the schema: a table, index, primary key, sequence, foreign key, view, type, domain or
     schema. The statements of `script` create it as `sql_name`, after the objects whose names it `needs`. A table's
     script lacks SHARD BY, and an index needs its table first."""
@@ -259,7 +261,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True):
     shard_by: list[str]
 
 
-class Shard(msgspec.Struct, array_like=True, frozen=True):
+class ShardInfo(msgspec.Struct, array_like=True, frozen=True):
     """`slots` are [first, last] ranges; `s0` holds the catalog and has none. `members` are the nodes with a replica.
     `leader` is the answering node's view, or 0 if it knows no leader."""
 
@@ -277,19 +279,19 @@ class Leadership(msgspec.Struct, array_like=True, frozen=True):
     epoch: int
 
 
-class Nodes(msgspec.Struct, array_like=True, frozen=True):
+class NodeRemovals(msgspec.Struct, array_like=True, frozen=True):
     """`leaving` maps each leaving node to its successor, or to 0 for any node with room. `gone` nodes have left."""
 
     leaving: dict[int, int]
     gone: list[int]
 
 
-# -- traces of transactions (nodes/reports/trace.py)
+# -- traces of transactions (nodes/recorders/trace.py)
 
 NEWEST, SLOW, IN_DOUBT = "newest", "slow", "in_doubt"  # and ABORTED
 FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)
 MAX_TRANSACTIONS = 200
-MAX_NOTES = 500  # in one message
+MAX_ANNOTATIONS = 500  # in one message
 
 
 class StatementText(msgspec.Struct, array_like=True):
@@ -299,7 +301,7 @@ class StatementText(msgspec.Struct, array_like=True):
     params: list[str] = []
 
 
-class LocksOn(msgspec.Struct, array_like=True, frozen=True):
+class TableLockCount(msgspec.Struct, array_like=True, frozen=True):
     """Counts the keys or prefixes of a table locked in one `mode` (IS, IX, S, SIX, X). 0 means the table itself."""
 
     table: str
@@ -307,23 +309,23 @@ class LocksOn(msgspec.Struct, array_like=True, frozen=True):
     keys: int
 
 
-class Doubt(msgspec.Struct, array_like=True, frozen=True):
+class InDoubtParticipant(msgspec.Struct, array_like=True, frozen=True):
     """The leader `node` of a shard has voted yes, and has waited `for_ms` for the outcome. `waiting` lists up to twenty
     of the `waiting_count` transactions that wait for the locks."""
 
     shard: str
     node: int
     for_ms: int
-    locks: list[LocksOn]
+    locks: list[TableLockCount]
     waiting: list[str]
     waiting_count: int = 0
 
 
-class Decision(msgspec.Struct, array_like=True):
+class DecisionInfo(msgspec.Struct, array_like=True):
     """A coordinator group chose this decision in `ballot` at `slot` ("" and 0 if no node remembers them). `held_by`
     lists the `members` that report having applied it."""
 
-    home: str
+    commit_group: str
     commit: bool
     commit_ts: int
     reason: str
@@ -334,13 +336,13 @@ class Decision(msgspec.Struct, array_like=True):
     participants: list[str] = []
 
 
-class Transaction(msgspec.Struct, array_like=True):
+class TxnSummary(msgspec.Struct, array_like=True):
     """Summarizes one attempt. Times are microseconds on the clock of the node `gateway`, or 0 if still to come.
 
-    `state` is ACTIVE, COMMITTED or ABORTED, or UNDECIDED if no answering node knows. `cause` and `code` (txstore.errors)
-    explain an abort, and `retried_as` is the next attempt's id. `left_out` counts the statements that were not kept.
-    `in_doubt` maps each shard that awaits the outcome to the milliseconds since it prepared. The filter in_doubt fills
-    only the id, gateway, times, known `shards`, `in_doubt`, `doubts` and the home's `decision`.
+    `state` is ACTIVE, COMMITTED or ABORTED, or UNDECIDED if no answering node knows. `cause` and `code`
+    (txstore.errors) explain an abort, and `retried_as` is the next attempt's id. `left_out` counts the statements that
+    were not kept. `in_doubt` maps each shard that awaits the outcome to the milliseconds since it prepared. The filter
+    in_doubt fills only the id, gateway, times, known `shards`, `in_doubt`, `doubts` and the commit group's `decision`.
     """
 
     id: str
@@ -357,8 +359,8 @@ class Transaction(msgspec.Struct, array_like=True):
     cause: str = ""
     retried_as: str = ""
     in_doubt: dict[str, int] = {}
-    doubts: list[Doubt] = []
-    decision: Decision | None = None
+    doubts: list[InDoubtParticipant] = []
+    decision: DecisionInfo | None = None
 
     @property
     def duration_us(self) -> int:
@@ -366,19 +368,19 @@ class Transaction(msgspec.Struct, array_like=True):
         return max(0, self.ended_us - self.begun_us) if self.ended_us else 0
 
 
-class Transactions(msgspec.Struct, array_like=True):
+class TxnSummaryPage(msgspec.Struct, array_like=True):
     """Holds one page. Pass `next` as `after` for the next page; it is "" on the last. `since_us` maps each node to the
     time since which its records are complete. `silent` lists the nodes that did not answer."""
 
-    transactions: list[Transaction]
+    transactions: list[TxnSummary]
     next: str = ""
     since_us: dict[int, int] = {}
     silent: list[int] = []
 
 
-class Step(msgspec.Struct, array_like=True):
-    """Records one step of a transaction (nodes/core/txn/steps.py), timed by the clock of `node`. `group` is "" for the
-    gateway. `node` is 0 for a program's note, which uses the program's clock."""
+class TraceStep(msgspec.Struct, array_like=True):
+    """Records one step of a transaction (nodes/core/txn/trace_events.py), timed by the clock of `node`. `group` is ""
+    for the gateway. `node` is 0 for a program's annotation, which uses the program's clock."""
 
     at_us: int
     node: int
@@ -387,7 +389,7 @@ class Step(msgspec.Struct, array_like=True):
     detail: dict[str, Any] = {}
 
 
-class Note(msgspec.Struct, array_like=True, frozen=True):
+class TraceAnnotation(msgspec.Struct, array_like=True, frozen=True):
     """A program reports that `group`, such as a database, took a `step` at `at_us` (microseconds since 1970)."""
 
     id: str
@@ -398,12 +400,12 @@ class Note(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Trace(msgspec.Struct, array_like=True):
-    """Collects all records of an id. `fate` is None if its home did not answer. An id without steps may be older than
-    `since_us`, or known only to a `silent` node (see Transactions)."""
+    """Collects all records of an id. `status` is None if its commit group did not answer. An id without steps may be
+    older than `since_us`, or known only to a `silent` node (see TxnSummaryPage)."""
 
     id: str
-    fate: Fate | None
-    transaction: Transaction | None
-    steps: list[Step]
+    status: TxnStatus | None
+    transaction: TxnSummary | None
+    steps: list[TraceStep]
     since_us: dict[int, int] = {}
     silent: list[int] = []

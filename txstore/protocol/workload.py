@@ -9,12 +9,12 @@ from txstore.protocol import ids
 COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
 """Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
 CANARY_TABLE = "txstore_canary"
-MAKE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
+CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"
 PLANNING, READING, EXECUTING, COMMITTING, IDLE = "planning", "reading", "executing", "committing", "idle in transaction"
 
 
-class Running(msgspec.Struct, array_like=True):
+class ActiveRequest(msgspec.Struct, array_like=True):
     """A request or an open transaction at the gateway `node`. `statements` are its current or last ones, shortened.
 
     `id` is a transaction id. A request without one, such as a read, has an id of the same form that begins with "r".
@@ -28,7 +28,7 @@ class Running(msgspec.Struct, array_like=True):
     statements: list[str]
 
 
-class Locks(msgspec.Struct, array_like=True):
+class TxnLocks(msgspec.Struct, array_like=True):
     """The transaction `id` holds `count` locks on `shard`, and `held` describes the first few.
 
     If it has a `blocker`, it has waited `waited_ms` for that transaction to release `wanted`.
@@ -72,7 +72,7 @@ class KeyCounts(msgspec.Struct, array_like=True):
     calls: int
 
 
-class Period(msgspec.Struct, array_like=True):
+class StatisticsPeriod(msgspec.Struct, array_like=True):
     """The statistics of the gateway `node` for about ten seconds. `number` grows, also across restarts."""
 
     node: int
@@ -94,17 +94,17 @@ class TableSize(msgspec.Struct, array_like=True):
 
 
 class Workload(msgspec.Struct, array_like=True):
-    """The answers of all nodes to one question. `left_out` counts younger requests that `running` does not list."""
+    """The answers of all nodes to one request. `left_out` counts younger requests that `running` does not list."""
 
-    running: list[Running] = []
-    locks: list[Locks] = []
-    periods: list[Period] = []
+    running: list[ActiveRequest] = []
+    locks: list[TxnLocks] = []
+    periods: list[StatisticsPeriod] = []
     sizes: list[TableSize] = []
     left_out: int = 0
     silent: list[int] = []
 
 
-class Search(msgspec.Struct, array_like=True, frozen=True):
+class TxnSearch(msgspec.Struct, array_like=True, frozen=True):
     """Selects transactions whose statements contain `statement`, in any case, and that used `table`.
 
     `key` needs a table. It has the values of the primary key, or of its first columns, as one line of CSV.
@@ -120,5 +120,5 @@ def is_transaction(id: str) -> bool:
 
 
 def owner_of(id: str) -> int:
-    """Returns the user in the id of a `Running`. Raises ValueError for a malformed id."""
+    """Returns the user in the id of a `ActiveRequest`. Raises ValueError for a malformed id."""
     return ids.owner_of(ids.from_text(id if is_transaction(id) else f"t{id[1:]}"))

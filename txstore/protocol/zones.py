@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from txstore.errors import BadRequest, NotSupported
 
-MOST_HOURS = 15
+MAX_OFFSET_HOURS = 15
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 (it also stands for local times)
 _MICROSECOND = timedelta(microseconds=1)
@@ -56,15 +56,15 @@ def rules_of(zone: str) -> tzinfo:
     """Raises BadRequest for an unknown zone."""
     if (named := _named(zone)) is not None:
         return named
-    if (found := _POSIX.fullmatch(zone)) is None or int(found[2]) > MOST_HOURS:
+    if (found := _POSIX.fullmatch(zone)) is None or int(found[2]) > MAX_OFFSET_HOURS:
         raise BadRequest(f'invalid value for parameter "TimeZone": "{zone:.80}"', sqlstate="22023")
     west = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
     return timezone(west if found[1] == "-" else -west)
 
 
-def offset_at(moment: int, zone: str) -> int:
+def offset_at(instant: int, zone: str) -> int:
     """Returns how many microseconds the zone is ahead of UTC at this moment."""
-    return _offset(_as_datetime(moment).replace(tzinfo=UTC).astimezone(rules_of(zone)))
+    return _offset(_as_datetime(instant).replace(tzinfo=UTC).astimezone(rules_of(zone)))
 
 
 def offset_of_local(local: int, zone: str) -> int:
@@ -85,5 +85,5 @@ def _as_datetime(micros: int) -> datetime:
     return _EPOCH + min(max(micros, _FIRST), _LAST) * _MICROSECOND
 
 
-def _offset(moment: datetime) -> int:
-    return (moment.utcoffset() or timedelta()) // _MICROSECOND
+def _offset(instant: datetime) -> int:
+    return (instant.utcoffset() or timedelta()) // _MICROSECOND

@@ -8,8 +8,8 @@ from django.contrib.auth.models import Group, User
 from unfold.decorators import display
 from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
-from monitoring.admin import ReadOnlyAdmin, moment
-from monitoring.guarded_admin import GuardedAdmin
+from monitoring.admin import ReadOnlyAdmin, time_column
+from monitoring.pages.guarded_admin import GuardedAdmin
 from txstore.server.accounts import token_admin as token_admin
 from txstore.server.models import Operation
 
@@ -35,10 +35,10 @@ class Groups(GroupAdmin, GuardedAdmin):
 class Operations(ReadOnlyAdmin):
     """Lists the actions of operators, newest first."""
 
-    list_display = (moment("at"), "by", "via", "what", "told", "words")
+    list_display = (time_column("at"), "by", "via", "what", "outcome_label", "message")
     list_filter = ("via", "outcome")
     search_fields = ("by", "what")
 
     @display(description="outcome", ordering="outcome", label=OUTCOMES)
-    def told(self, row: Operation) -> str:
+    def outcome_label(self, row: Operation) -> str:
         return row.outcome

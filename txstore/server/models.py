@@ -1,4 +1,4 @@
-"""Defines the store's permissions, the log of operations, the worker's orders, SQL passwords, and services."""
+"""Defines the store's permissions, the log of operations, the worker's commands, SQL passwords, and services."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Operation(models.Model):
     via = models.CharField(max_length=8, choices=VIA)
     what = models.CharField(max_length=200)
     outcome = models.CharField(max_length=16, default="asked", help_text="asked: nothing was heard of it since")
-    words = models.TextField(blank=True, help_text="what the cluster answered")
+    message = models.TextField(blank=True, db_column="words", help_text="what the cluster answered")
 
     class Meta:
         default_permissions = ("view",)
@@ -42,21 +42,22 @@ class Operation(models.Model):
         return f"{self.what} by {self.by}: {self.outcome}"
 
 
-class Order(models.Model):
-    """The web server hands an order to the worker in this row (txstore/server/operations/orders.py)."""
+class QueuedCommand(models.Model):
+    """The web server hands a command to the worker in this row (txstore/server/operations/tasks.py)."""
 
-    WAITS, BEGUN, DONE, FAILED = "waits", "begun", "done", "failed"
+    PENDING, BEGUN, DONE, FAILED = "waits", "begun", "done", "failed"
 
     at = models.DateTimeField(auto_now_add=True)
-    what = models.TextField(help_text="the order and its arguments, in JSON")
-    state = models.CharField(max_length=8, default=WAITS)
+    what = models.TextField(help_text="the command and its arguments, in JSON")
+    state = models.CharField(max_length=8, default=PENDING)
     answer = models.TextField(blank=True, help_text="what the cluster answered, in JSON")
 
     class Meta:
+        db_table = "txstore_order"
         default_permissions = ()
 
     def __str__(self) -> str:
-        return f"order {self.pk}"
+        return f"command {self.pk}"
 
 
 class SqlPassword(models.Model):

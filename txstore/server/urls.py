@@ -12,10 +12,9 @@ from txstore.server.api.endpoints import (
     alerts,
     changes,
     cluster,
-    fates,
     health,
+    interactive,
     locks,
-    open_transactions,
     rows,
     schema,
     services,
@@ -23,10 +22,11 @@ from txstore.server.api.endpoints import (
     tokens,
     traces,
     transactions,
+    txn_status,
 )
 from txstore.server.api.endpoints import nodes as members
 from txstore.server.api.endpoints.running import RunningView
-from txstore.server.pages import docs, doubts, group, nodes, running
+from txstore.server.pages import docs, group, in_doubt, nodes, running
 from txstore.server.web.metrics import metrics
 
 admin.autodiscover()
@@ -38,27 +38,27 @@ NODE_PAGES = [
     path("<int:node>/leave/", nodes.leave, name="node-leave"),
 ]
 DOUBT_PAGES = [
-    path("", doubts.doubts, name="doubts"),
-    path("live/", doubts.doubts_live, name="doubts-live"),
-    path("databases/", doubts.databases_live, name="doubts-databases"),
-    path("<str:id>/resolve/", doubts.resolve, name="doubt-resolve"),
+    path("", in_doubt.index, name="doubts"),
+    path("live/", in_doubt.index_live, name="doubts-live"),
+    path("databases/", in_doubt.databases_live, name="doubts-databases"),
+    path("<str:id>/resolve/", in_doubt.resolve, name="doubt-resolve"),
 ]
 PASSWORD_PAGES = [path("login/", logins.login), path("password_change/", logins.change_password)]
 DOCS_PAGES = [
-    path("", docs.index, name="docs"),
+    path("", docs.page, name="docs"),
     path("<path:name>", docs.page, name="docs-page"),
 ]
 urlpatterns = [
     path("", RedirectView.as_view(url="/admin/")),
     path("api/v1/transactions", transactions.TransactionsView.as_view()),
-    path("api/v1/transactions/<str:id>", fates.FateView.as_view(), name="transaction"),
-    path("api/v1/transactions/<str:id>/fence", fates.FenceView.as_view()),
+    path("api/v1/transactions/<str:id>", txn_status.TxnStatusView.as_view(), name="transaction"),
+    path("api/v1/transactions/<str:id>/fence", txn_status.FenceView.as_view()),
     path("api/v1/transactions/<str:id>/trace", traces.TraceView.as_view()),
-    path("api/v1/transactions/<str:id>/statements", open_transactions.StatementsView.as_view()),
-    path("api/v1/transactions/<str:id>/commit", open_transactions.CommitView.as_view()),
-    path("api/v1/transactions/<str:id>/rollback", open_transactions.RollbackView.as_view()),
-    path("api/v1/transactions/<str:id>/savepoints", open_transactions.SavepointsView.as_view()),
-    path("api/v1/transactions/<str:id>/savepoints/<str:name>/rollback", open_transactions.RollbackToView.as_view()),
+    path("api/v1/transactions/<str:id>/statements", interactive.StatementsView.as_view()),
+    path("api/v1/transactions/<str:id>/commit", interactive.CommitView.as_view()),
+    path("api/v1/transactions/<str:id>/rollback", interactive.RollbackView.as_view()),
+    path("api/v1/transactions/<str:id>/savepoints", interactive.SavepointsView.as_view()),
+    path("api/v1/transactions/<str:id>/savepoints/<str:name>/rollback", interactive.RollbackToView.as_view()),
     path("api/v1/queries", rows.QueriesView.as_view()),
     path("api/v1/rows/<path:name>", rows.RowsView.as_view()),
     path("api/v1/changes/<path:name>", changes.ChangesView.as_view()),
@@ -80,7 +80,7 @@ urlpatterns = [
     path("api/v1/tokens", tokens.TokensView.as_view()),
     path("api/v1/tokens/<str:id>", tokens.TokenView.as_view()),
     path("api/v1/health", health.HealthView.as_view()),
-    path("api/v1/health/flips", health.FlipsView.as_view()),
+    path("api/v1/health/flips", health.HealthEventsView.as_view()),
     path("api/v1/alerts", alerts.AlertsView.as_view()),
     path("api/schema/", schema.DocumentView.as_view(), name="schema"),
     path("api/docs/", schema.DocumentPage.as_view()),

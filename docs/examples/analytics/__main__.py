@@ -10,11 +10,11 @@ from tempfile import TemporaryDirectory
 
 from docs.examples.analytics import payments, with_arrow, with_celery
 from docs.examples.analytics.payments import TIMEOUT_S, Revenue
-from docs.examples.home import addresses_and_secret
-from txstore.client import Cluster
+from docs.examples.local_cluster import addresses_and_secret
+from txstore import Cluster
 
 
-def ways(cluster: Cluster, ts: int, folder: Path, has_spark: bool) -> Iterator[tuple[str, Revenue]]:
+def methods(cluster: Cluster, ts: int, folder: Path, has_spark: bool) -> Iterator[tuple[str, Revenue]]:
     files = with_arrow.export(cluster, ts, folder)
     yield f"Arrow, {len(files)} Parquet files", with_arrow.revenue(files)
     yield f"MapReduce, {len(files)} tasks", with_celery.revenue(ts)
@@ -32,7 +32,7 @@ def compare(cluster: Cluster, count: int, folder: Path, has_spark: bool) -> bool
     print(f"the snapshot has {count:,} payments of {snapshot[0][0]} in all")
     payments.transfer(cluster, count)  # so even the first way reads rows that have changed since
     found = []
-    for name, revenue in ways(cluster, snapshot.session_token, folder, has_spark):
+    for name, revenue in methods(cluster, snapshot.session_token, folder, has_spark):
         print(f"{name}: {len(revenue):,} sums, {sum(revenue.values())} in all", flush=True)
         found.append(revenue)
     print(f"transfers have changed the payments meanwhile: {cluster.query(everything)[0] != snapshot[0]}")
@@ -51,7 +51,7 @@ def main() -> None:
     with Cluster.connect(addresses, secret=secret, timeout=TIMEOUT_S) as cluster, TemporaryDirectory() as scratch:
         folder = options.parquet or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)
-        payments.create_anew(cluster, options.payments)
+        payments.recreate_tables(cluster, options.payments)
         with payments.transfers_running(cluster, options.payments):
             do_agree = compare(cluster, options.payments, folder, options.spark)
     print(f"all ways agree on each day and customer: {do_agree}")

@@ -11,7 +11,7 @@ from random import Random
 from threading import Event
 from uuid import uuid4
 
-from txstore.client import Cluster
+from txstore import Cluster
 
 NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
 DAYS, CUSTOMERS = 30, 101
@@ -28,7 +28,7 @@ Revenue = dict[tuple[date, int], Decimal]
 """Maps a day and a customer to the sum of their payments."""
 
 
-def create_anew(cluster: Cluster, count: int) -> None:
+def recreate_tables(cluster: Cluster, count: int) -> None:
     cluster.execute("DROP TABLE IF EXISTS analytics_payments")
     cluster.execute(CREATE)
     cluster.load("analytics_payments", map(_payment, range(count)))

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from docs.examples.analytics.payments import Revenue, shards
-from txstore.client import Cluster
+from txstore import Cluster
 
 
 def export(cluster: Cluster, ts: int, folder: Path) -> list[Path]:

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
 
+import txstore.celery  # noqa: F401 (the Celery app that sends the tasks)
 from docs.examples.analytics.payments import ROWS, Revenue
-from txstore.mapreduce.jobs import map_reduce
-from txstore.server.management.transfers import display
+from txstore import map_reduce
+from txstore.server.management.bulk import progress_bar
 
 
 def by_day_and_customer(day: str, customer: int, amount: str) -> Iterator[tuple[tuple[date, int], Decimal]]:
@@ -20,5 +21,5 @@ def add(one: Decimal, other: Decimal) -> Decimal:
 
 
 def revenue(ts: int) -> Revenue:
-    with display("MapReduce") as show:
+    with progress_bar("MapReduce") as show:
         return map_reduce(ROWS, f"{__name__}.by_day_and_customer", f"{__name__}.add", as_of=ts, progress=show).values

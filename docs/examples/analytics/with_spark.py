@@ -8,7 +8,7 @@ from functools import reduce
 from pyspark.sql import DataFrame, SparkSession, functions
 
 from docs.examples.analytics.payments import ROWS, Revenue
-from docs.examples.home import admin_password
+from docs.examples.local_cluster import admin_password
 
 DRIVER = "/usr/share/java/postgresql.jar"  # Debian's package libpostgresql-jdbc-java has it
 URL = f"jdbc:postgresql://127.0.0.1:{os.environ.get('TXSTORE_SQL_PORT', '5433')}/txstore"

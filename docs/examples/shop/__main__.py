@@ -13,18 +13,18 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from uuid import uuid4
 
-from docs.examples.home import addresses_and_secret
+from docs.examples.local_cluster import addresses_and_secret
 from docs.examples.shop import tables
 from docs.examples.shop.orders import Refused, order_page, place_order, register, revenue_per_day
 from docs.examples.shop.returns import take_back
-from txstore.client import Cluster
+from txstore import Cluster
 
 NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
 PRODUCTS = [{"name": "teapot", "price": "24.90", "stock": 2}, {"name": "cup", "price": "3.95", "stock": 20}]
 
 
 @contextmanager
-def told_if_refused() -> Iterator[None]:
+def print_if_refused() -> Iterator[None]:
     try:
         yield
     except Refused as refusal:
@@ -59,14 +59,14 @@ def race(cluster: Cluster, customers: list[int]) -> None:
 
 def sell(cluster: Cluster) -> None:
     ann, bob = register(cluster, "ann@example.com", "Ann"), register(cluster, "bob@example.com", "Bob")
-    with told_if_refused():
+    with print_if_refused():
         register(cluster, "Ann@Example.com", "Another Ann")
     cart = uuid4()
     order = place_order(cluster, cart, ann, {"teapot": 1, "cup": 4})
     show_order(cluster, order)
     print(f"the same cart again gives the same order: {place_order(cluster, cart, ann, {'cup': 4}) == order}")
     for customer, pieces in ((bob, {"cup": 2, "teapot": 3}), (0, {"cup": 1})):
-        with told_if_refused():
+        with print_if_refused():
             place_order(cluster, uuid4(), customer, pieces)
     show_stock(cluster)
     race(cluster, [ann, bob])
@@ -100,7 +100,7 @@ def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")  # as manage.py does
     addresses, secret = addresses_and_secret()
     with Cluster.connect(addresses, secret=secret) as cluster:
-        tables.create_anew(cluster)
+        tables.recreate_tables(cluster)
         cluster.load("shop_products", PRODUCTS)
         sell(cluster)
         report(cluster, payments or 2_000, is_timed=bool(payments))

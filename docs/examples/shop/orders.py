@@ -10,8 +10,7 @@ from datetime import date
 from decimal import Decimal
 from uuid import UUID
 
-from txstore.client import Cluster, Transaction
-from txstore.errors import ConstraintViolation
+from txstore import Cluster, ConstraintViolation, Transaction
 
 ORDER_PAGE = """
     SELECT c.name, c.email, p.name, l.pieces, l.price

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from txstore.client import Cluster
+from txstore import Cluster
 
 NAMES = "shop_payments, shop_lines, shop_orders, shop_products, shop_customers"
 DEFINITIONS = (
@@ -39,7 +39,7 @@ DEFINITIONS = (
 )
 
 
-def create_anew(cluster: Cluster) -> None:
+def recreate_tables(cluster: Cluster) -> None:
     """Drops the shop's tables, and creates all of them in one transaction."""
     cluster.execute(f"DROP TABLE IF EXISTS {NAMES}")
     cluster.execute_many([(sql, []) for sql in DEFINITIONS])

@@ -8,10 +8,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from docs.examples.home import addresses_and_secret
+from docs.examples.local_cluster import addresses_and_secret
 from docs.examples.telecom.numbers import Refused, balance_of, create_tables, port, top_up
-from txstore.client.aio import Cluster
-from txstore.errors import OutcomeUnknown
+from txstore import AsyncCluster, OutcomeUnknown
 
 Result = TypeVar("Result")
 
@@ -19,7 +18,7 @@ BLUE, RED, GREEN = "Blue", "Red", "Green"
 ANN, BOB = 491701, 491702
 
 
-async def begin(cluster: Cluster) -> None:
+async def begin(cluster: AsyncCluster) -> None:
     for table in ("operators", "numbers", "vouchers", "portings"):
         await cluster.execute(f"DROP TABLE IF EXISTS telecom_{table}")
     await create_tables(cluster)
@@ -42,11 +41,11 @@ async def until_known(call: Callable[[], Awaitable[Result]]) -> Result:
             continue
 
 
-async def show(words: str, call: Callable[[], Awaitable[int | str]]) -> None:
+async def show(message: str, call: Callable[[], Awaitable[int | str]]) -> None:
     try:
-        print(f"{words}: {await until_known(call)}")
+        print(f"{message}: {await until_known(call)}")
     except Refused as error:
-        print(f"{words}: refused, {error}")
+        print(f"{message}: refused, {error}")
 
 
 async def attempt(call: Callable[[], Awaitable[int | str]]) -> None:
@@ -54,7 +53,7 @@ async def attempt(call: Callable[[], Awaitable[int | str]]) -> None:
         await until_known(call)
 
 
-async def rush(cluster: Cluster) -> None:
+async def run_concurrently(cluster: AsyncCluster) -> None:
     """Runs forty top-ups (twenty vouchers, each sent twice) and three portings of one number at once."""
     top_ups = [partial(top_up, cluster, BOB, f"V{number}") for number in range(11, 31) for _ in range(2)]
     portings = [partial(port, cluster, f"bob to {operator}", BOB, operator) for operator in (RED, GREEN, BLUE)]
@@ -62,7 +61,7 @@ async def rush(cluster: Cluster) -> None:
     print(f"after the rush Bob has {await balance_of(cluster, BOB)}")
 
 
-async def books_agree(cluster: Cluster) -> bool:
+async def books_agree(cluster: AsyncCluster) -> bool:
     """Checks on one snapshot that the operators' counts are right, their debts add up to zero, and all new money comes
     from vouchers."""
     reply = await cluster.execute_many(
@@ -81,7 +80,7 @@ async def books_agree(cluster: Cluster) -> bool:
 
 async def main() -> None:
     addresses, secret = addresses_and_secret()
-    async with Cluster.connect(addresses, secret=secret) as cluster:
+    async with AsyncCluster.connect(addresses, secret=secret) as cluster:
         await begin(cluster)
         await show("Ann tops up with V1", partial(top_up, cluster, ANN, "V1"))
         await show("the same again, as after a lost answer", partial(top_up, cluster, ANN, "V1"))
@@ -91,7 +90,7 @@ async def main() -> None:
         await show("the same again", partial(port, cluster, "ann to Red", ANN, RED))
         await show("Ann's number goes to Red under another id", partial(port, cluster, "ann to Red 2", ANN, RED))
         await show("Ann's number goes to Grey", partial(port, cluster, "ann to Grey", ANN, "Grey"))
-        await rush(cluster)
+        await run_concurrently(cluster)
         print(f"books agree: {await books_agree(cluster)}")
 
 

@@ -5,8 +5,7 @@ These functions use the asyncio client. Amounts are in cents.
 
 from __future__ import annotations
 
-from txstore.client.aio import Cluster
-from txstore.errors import ConstraintViolation, ExpectationFailed, OutcomeUnknown
+from txstore import AsyncCluster, ConstraintViolation, ExpectationFailed, OutcomeUnknown
 
 TABLES = (
     "telecom_operators (name TEXT PRIMARY KEY, numbers INT NOT NULL, owed BIGINT NOT NULL)",
@@ -22,12 +21,12 @@ class Refused(Exception):
     """The operation was refused, and nothing changed."""
 
 
-async def create_tables(cluster: Cluster) -> None:
+async def create_tables(cluster: AsyncCluster) -> None:
     for table in TABLES:
         await cluster.execute(f"CREATE TABLE IF NOT EXISTS {table}")
 
 
-async def top_up(cluster: Cluster, number: int, code: str) -> int:
+async def top_up(cluster: AsyncCluster, number: int, code: str) -> int:
     """Redeems a voucher and returns the new balance. It is safe to retry with the same number and code.
 
     Raises Refused if the voucher or the number does not exist, or if the voucher was used for another number.
@@ -51,7 +50,7 @@ async def top_up(cluster: Cluster, number: int, code: str) -> int:
     return await balance_of(cluster, number) if reply.results_lost else int(reply.results[1].rows[0][0])
 
 
-async def port(cluster: Cluster, id: str, number: int, recipient: str) -> str:
+async def port(cluster: AsyncCluster, id: str, number: int, recipient: str) -> str:
     """Moves a number and its balance to `recipient`. Returns the old operator, which now owes it that balance.
 
     Raises Refused if the number or the recipient is unknown, or if the recipient already has the number. It is safe to
@@ -88,11 +87,11 @@ def _moves(id: str, number: int, donor: str, recipient: str, balance: int) -> li
     ]
 
 
-async def balance_of(cluster: Cluster, number: int) -> int:
+async def balance_of(cluster: AsyncCluster, number: int) -> int:
     return (await _owner_of(cluster, number))[1]
 
 
-async def _owner_of(cluster: Cluster, number: int) -> tuple[str, int]:
+async def _owner_of(cluster: AsyncCluster, number: int) -> tuple[str, int]:
     found = await cluster.query("SELECT operator, balance FROM telecom_numbers WHERE number = $1", [number])
     if not found:
         raise Refused(f"there is no number {number}")
@@ -100,7 +99,7 @@ async def _owner_of(cluster: Cluster, number: int) -> tuple[str, int]:
     return operator, balance
 
 
-async def _topped_up_before(cluster: Cluster, number: int, code: str, error: Exception) -> int:
+async def _topped_up_before(cluster: AsyncCluster, number: int, code: str, error: Exception) -> int:
     """Returns the balance if the voucher was used for this number. Otherwise it raises the fitting error."""
     used_by = (await cluster.query("SELECT used_by FROM telecom_vouchers WHERE code = $1", [code]))[0][0]
     if used_by == number:
@@ -112,7 +111,7 @@ async def _topped_up_before(cluster: Cluster, number: int, code: str, error: Exc
     raise Refused(f"the voucher {code} was used for another number") from error
 
 
-async def _ported_before(cluster: Cluster, id: str, error: Exception) -> str:
+async def _ported_before(cluster: AsyncCluster, id: str, error: Exception) -> str:
     """Returns the old operator if a porting with this id exists. Otherwise it raises `error`."""
     found = await cluster.query("SELECT donor FROM telecom_portings WHERE id = $1", [id])
     if not found:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from monitoring.selfcheck.checker.history import Transaction
+from monitoring.selfcheck.checker.history import HistoryTxn
 
 G0, G1A, G1B, G1C = "G0", "G1a", "G1b", "G1c"
 G_SINGLE, G_NONADJACENT, G2_ITEM, G2 = "G-single", "G-nonadjacent", "G2-item", "G2"
 INTERNAL, DUPLICATE, INCOMPATIBLE = "internal", "duplicate-elements", "incompatible-order"
 GARBAGE, LOST_UPDATE = "garbage-read", "lost-update"
 BROKEN_INVARIANT = "broken-invariant"  # a workload finds this one, not the checker
-OF_PROCESS, OF_REALTIME = "-process", "-realtime"
+PROCESS_SUFFIX, REALTIME_SUFFIX = "-process", "-realtime"
 
 MEANINGS = {
     G0: "transactions overwrote each other in turn",
@@ -40,30 +40,30 @@ RULES_OUT = {
 
 @dataclass(frozen=True)
 class Anomaly:
-    """`name` is one of MEANINGS, optionally with OF_PROCESS or OF_REALTIME. `words` is the evidence in several lines.
-    `transactions` are those involved, in the order of the cycle if there is one."""
+    """`name` is one of MEANINGS, optionally with PROCESS_SUFFIX or REALTIME_SUFFIX. `message` is the evidence in
+    several lines. `transactions` are those involved, in the order of the cycle if there is one."""
 
     name: str
-    words: str
-    transactions: tuple[Transaction, ...]
+    message: str
+    transactions: tuple[HistoryTxn, ...]
 
     @property
     def kind(self) -> str:
-        return self.name.removesuffix(OF_PROCESS).removesuffix(OF_REALTIME)
+        return self.name.removesuffix(PROCESS_SUFFIX).removesuffix(REALTIME_SUFFIX)
 
     @property
     def rules_out(self) -> str:
         """Returns the weakest isolation level that the history violates."""
-        if self.name.endswith(OF_REALTIME):
+        if self.name.endswith(REALTIME_SUFFIX):
             return "strict serializable"
-        if self.name.endswith(OF_PROCESS):
+        if self.name.endswith(PROCESS_SUFFIX):
             return "strong session serializable"
         return RULES_OUT[self.kind]
 
     def __str__(self) -> str:
-        return f"{self.name}: {MEANINGS[self.kind]}; so it is not {self.rules_out}.\n{self.words}"
+        return f"{self.name}: {MEANINGS[self.kind]}; so it is not {self.rules_out}.\n{self.message}"
 
 
-def anomaly(name: str, words: str, *transactions: Transaction) -> Anomaly:
+def anomaly(name: str, message: str, *transactions: HistoryTxn) -> Anomaly:
     """Builds an anomaly whose message is followed by each transaction's operations."""
-    return Anomaly(name, "\n".join([words, *(f"  {txn.described()}" for txn in transactions)]), transactions)
+    return Anomaly(name, "\n".join([message, *(f"  {txn.describe()}" for txn in transactions)]), transactions)

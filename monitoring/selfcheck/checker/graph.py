@@ -1,162 +1,178 @@
-"""Holds the dependency graph of transactions, and the algorithms that search it.
+"""Holds the dependency graph, and finds and names its cycles (Adya 1999, section 4.2; Cerone and Gotsman, JACM 2018).
 
 Each edge has an explanation and a kind: Adya's ww, wr, item rw or predicate rw, or session or real-time order.
-*Invariants*: the same edges in the same order give the same results. Strongly connected components are found in linear
-time and without recursion (Tarjan, SIAM J. Comput. 1972).
+Each strongly connected component is reported by its most severe cycle. The search first uses only reads and writes,
+then adds session order, and then real time. Each stage tries these kinds in order:
+
+    G0             only ww edges
+    G1c            ww and wr
+    G-single       ww, wr, and one rw
+    G-nonadjacent  any number of rw, but no two in a row
+    G2-item, G2    any edges; G2 needs a predicate rw
+
+*Invariant*: the same edges in the same order give the same results.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from typing import Any, NamedTuple
 
-from monitoring.selfcheck.checker.history import Transaction, text
+import networkx as nx
+
+from monitoring.selfcheck.checker import anomalies as names
+from monitoring.selfcheck.checker.anomalies import Anomaly
+from monitoring.selfcheck.checker.history import HistoryTxn, text
 
 WW, WR, RW, PREDICATE_RW, PROCESS, REALTIME = 1, 2, 4, 8, 16, 32
-TIMED = 64  # a flag for an edge that also depends on real time
+NEEDS_REALTIME = 64  # a flag for an edge that also depends on real time
+ANTI = RW | PREDICATE_RW
+ALL = WW | WR | ANTI | PROCESS | REALTIME | NEEDS_REALTIME
+CYCLES_TRIED = 100
+MAX_REPORTED = 10
 NAMES = {WW: "ww", WR: "wr", RW: "rw", PREDICATE_RW: "rw (predicate)", PROCESS: "process", REALTIME: "real time"}
-V = TypeVar("V", bound=Hashable)
 
 
 class Edge(NamedTuple):
-    """`source` came before `target`. `is_timed` means that this follows from real time as well as from values. `form`
-    is the explanation, with placeholders for source, target and then `values`."""
+    """`source` came before `target`. `needs_realtime` means that this follows from real time as well as from values.
+    `template` is the explanation, with placeholders for source, target and then `values`."""
 
     kind: int
-    source: Transaction
-    target: Transaction
-    form: str
+    source: HistoryTxn
+    target: HistoryTxn
+    template: str
     values: tuple[Any, ...]
-    is_timed: bool = False
+    needs_realtime: bool = False
 
     @property
     def needs(self) -> int:
         """Returns the mask of kinds that a search must include to use this edge."""
-        return self.kind | TIMED if self.is_timed else self.kind
+        return self.kind | NEEDS_REALTIME if self.needs_realtime else self.kind
 
     def __str__(self) -> str:
-        return f"{NAMES[self.kind]}: {self.form.format(self.source, self.target, *map(text, self.values))}"
+        return f"{NAMES[self.kind]}: {self.template.format(self.source, self.target, *map(text, self.values))}"
 
 
-class Graph:
+class DependencyGraph:
     """Stores the edges between transactions, without self-loops."""
 
     def __init__(self, edges: Iterable[Edge]) -> None:
-        self._onward: dict[Transaction, dict[Transaction, list[Edge]]] = {}
+        self._successors: dict[HistoryTxn, dict[HistoryTxn, list[Edge]]] = {}
         self.counts = dict.fromkeys(NAMES.values(), 0)
         for edge in edges:
             if edge.source is not edge.target:
                 self.counts[NAMES[edge.kind]] += 1
-                self._onward.setdefault(edge.source, {}).setdefault(edge.target, []).append(edge)
+                self._successors.setdefault(edge.source, {}).setdefault(edge.target, []).append(edge)
 
-    def vertices(self) -> list[Transaction]:
+    def vertices(self) -> list[HistoryTxn]:
         """Returns the transactions that have outgoing edges."""
-        return list(self._onward)
+        return list(self._successors)
 
-    def edges(self, source: Transaction, kinds: int) -> Iterator[Edge]:
+    def edges(self, source: HistoryTxn, kinds: int) -> Iterator[Edge]:
         """Yields the simplest edge of these kinds to each successor."""
-        for edges in self._onward.get(source, {}).values():
-            fitting = [edge for edge in edges if not edge.needs & ~kinds]
-            if fitting:
-                yield min(fitting, key=lambda edge: edge.needs)
+        for edges in self._successors.get(source, {}).values():
+            matching = [edge for edge in edges if not edge.needs & ~kinds]
+            if matching:
+                yield min(matching, key=lambda edge: edge.needs)
 
-    def onward(self, within: Collection[Transaction], kinds: int) -> Callable[[Transaction], Iterator[Transaction]]:
-        """Returns a function that yields a transaction's successors in `within`."""
-        return lambda source: (edge.target for edge in self.edges(source, kinds) if edge.target in within)
+    def subgraph(self, members: list[HistoryTxn], kinds: int) -> nx.DiGraph:
+        """Returns the members, in this order, with the edges of these kinds between them."""
+        graph = nx.empty_graph(members, nx.DiGraph)
+        for source in members:
+            graph.add_edges_from((source, edge.target) for edge in self.edges(source, kinds) if edge.target in graph)
+        return graph
 
-    def edge(self, source: Transaction, target: Transaction, kinds: int) -> Edge:
-        fitting = [edge for edge in self._onward[source][target] if not edge.needs & ~kinds]
-        return min(fitting, key=lambda edge: edge.needs)
-
-
-def components(vertices: Iterable[V], onward: Callable[[V], Iterable[V]]) -> list[list[V]]:
-    """Returns the strongly connected components with at least two vertices."""
-    found: list[list[V]] = []
-    index: dict[V, int] = {}
-    low: dict[V, int] = {}
-    open_: dict[V, None] = {}
-    for root in vertices:
-        if root in index:
-            continue
-        path: list[tuple[V, Iterator[V]]] = []
-        _enter(root, path, index, low, open_, onward)
-        while path:
-            vertex, rest = path[-1]
-            other = next((each for each in rest if each not in index or each in open_), None)
-            if other is None:
-                _leave(path, low, index, open_, found)
-            elif other in index:
-                low[vertex] = min(low[vertex], index[other])
-            else:
-                _enter(other, path, index, low, open_, onward)
-    return found
+    def edge(self, source: HistoryTxn, target: HistoryTxn, kinds: int) -> Edge:
+        matching = [edge for edge in self._successors[source][target] if not edge.needs & ~kinds]
+        return min(matching, key=lambda edge: edge.needs)
 
 
-def _enter(
-    vertex: V,
-    path: list[tuple[V, Iterator[V]]],
-    index: dict[V, int],
-    low: dict[V, int],
-    open_: dict[V, None],
-    onward: Callable[[V], Iterable[V]],
-) -> None:
-    index[vertex] = low[vertex] = len(index)
-    open_[vertex] = None
-    path.append((vertex, iter(onward(vertex))))
+def find_cycles(graph: DependencyGraph) -> list[Anomaly]:
+    """Returns at most MAX_REPORTED anomalies, smallest component first."""
+    smallest = components(graph.subgraph(graph.vertices(), ALL))[:MAX_REPORTED]
+    return [CycleSearch(graph, members).worst() for members in smallest]
 
 
-def _leave(
-    path: list[tuple[V, Iterator[V]]],
-    low: dict[V, int],
-    index: dict[V, int],
-    open_: dict[V, None],
-    found: list[list[V]],
-) -> None:
-    """Finishes the last vertex. If no edge leads back to an earlier vertex, it closes a component."""
-    vertex, _ = path.pop()
-    if path:
-        low[path[-1][0]] = min(low[path[-1][0]], low[vertex])
-    if low[vertex] == index[vertex]:
-        component: list[V] = []
-        while not component or component[-1] != vertex:
-            component.append(open_.popitem()[0])
-        if len(component) > 1:
-            found.append(component[::-1])
+def components(graph: nx.DiGraph) -> list[list[Any]]:
+    """Returns the strongly connected components with at least two vertices, smallest first, in the graph's order."""
+    index = {vertex: position for position, vertex in enumerate(graph)}
+    cyclic = (members for members in nx.strongly_connected_components(graph) if len(members) > 1)
+    return sorted((sorted(members, key=index.__getitem__) for members in cyclic), key=len)
 
 
-def path(start: V, end: V, onward: Callable[[V], Iterable[V]]) -> list[V]:
-    """Returns a shortest path with at least one edge, including both ends, or []."""
-    back: dict[V, V] = {}
-    queue = deque([start])
-    while queue:
-        vertex = queue.popleft()
-        for other in onward(vertex):
-            if other == end:
-                steps = [end, vertex]
-                while steps[-1] != start:
-                    steps.append(back[steps[-1]])
-                return steps[::-1]
-            if other not in back and other != start:
-                back[other] = vertex
-                queue.append(other)
-    return []
+def _short_cycle(graph: nx.DiGraph) -> list[Any]:
+    """Returns a short cycle in the smallest component, with its first vertex repeated at the end, or []."""
+    cycles = []
+    for start in next(iter(components(graph)), [])[:CYCLES_TRIED]:
+        last = next(vertex for _, vertex in nx.bfs_edges(graph, start) if graph.has_edge(vertex, start))
+        cycles.append([*nx.shortest_path(graph, start, last), start])
+    return min(cycles, key=len, default=[])
 
 
-def reach(vertices: Collection[V], onward: Callable[[V], Iterable[V]]) -> dict[V, int]:
-    """Returns the vertices reachable from each vertex of an acyclic graph, as a bit mask over `vertices`."""
-    bits = {vertex: 1 << place for place, vertex in enumerate(vertices)}
-    known: dict[V, int] = {}
-    for root in vertices:
-        way = [(root, iter(onward(root)))]
-        while way:
-            vertex, rest = way[-1]
-            other = next((each for each in rest if each not in known), None)
-            if other is not None:
-                way.append((other, iter(onward(other))))
-                continue
-            way.pop()
-            known[vertex] = 0
-            for each in onward(vertex):
-                known[vertex] |= known[each] | bits[each]
-    return known
+class CycleSearch:
+    """Searches one strongly connected component. `plain` is always a mask of edge kinds without rw."""
+
+    def __init__(self, graph: DependencyGraph, members: list[HistoryTxn]) -> None:
+        self.graph, self.members = graph, members
+
+    def worst(self) -> Anomaly:
+        for order in (0, PROCESS, PROCESS | REALTIME | NEEDS_REALTIME):
+            for name, cycle in self._cycles(order):
+                if cycle:
+                    return _anomaly(name, cycle)
+        raise AssertionError("a component has a cycle")
+
+    def _cycles(self, order: int) -> Iterator[tuple[str, list[Edge]]]:
+        """Yields each name, most severe first, with a cycle of that kind or []."""
+        plain, anti = WW | WR | order, ANTI | (order & NEEDS_REALTIME)
+        yield names.G0, self._shortest(WW | order)
+        yield names.G1C, self._shortest(plain)
+        yield names.G_SINGLE, self._single(plain, anti)
+        yield names.G_NONADJACENT, self._nonadjacent(plain, anti)
+        yield names.G2_ITEM, self._shortest(plain | RW)
+        yield names.G2, self._shortest(plain | ANTI)
+
+    def _shortest(self, kinds: int) -> list[Edge]:
+        return self._edges(_short_cycle(self._subgraph(kinds)), kinds)
+
+    def _single(self, plain: int, anti: int) -> list[Edge]:
+        """Finds one rw edge, and a path back without any. Earlier searches have shown that the rest is acyclic."""
+        dag = self._subgraph(plain)
+        bits = {vertex: 1 << index for index, vertex in enumerate(dag)}
+        reachable = dict(bits)  # as bit masks, because a search for each rw edge would take quadratic time
+        for source in reversed(list(nx.topological_sort(dag))):
+            for target in dag[source]:
+                reachable[source] |= reachable[target]
+        closing = [
+            (source, target) for source, target in self._subgraph(anti).edges if reachable[target] & bits[source]
+        ]
+        if not closing:
+            return []
+        path = min((nx.shortest_path(dag, target, source) for source, target in closing[:CYCLES_TRIED]), key=len)
+        return [self.graph.edge(path[-1], path[0], anti), *self._edges(path, plain)]
+
+    def _nonadjacent(self, plain: int, anti: int) -> list[Edge]:
+        """Finds a cycle without consecutive rw edges. Earlier searches have ruled out those with fewer than two."""
+        product = nx.DiGraph()  # A vertex is a transaction and the kinds of the edge that led there.
+        for source, target in self._subgraph(plain).edges:
+            product.add_edges_from(((source, kinds), (target, plain)) for kinds in (plain, anti))
+        product.add_edges_from(((source, plain), (target, anti)) for source, target in self._subgraph(anti).edges)
+        steps = pairwise(_short_cycle(product))
+        return [self.graph.edge(source, target, kinds) for (source, _), (target, kinds) in steps]
+
+    def _subgraph(self, kinds: int) -> nx.DiGraph:
+        return self.graph.subgraph(self.members, kinds)
+
+    def _edges(self, path: list[HistoryTxn], kinds: int) -> list[Edge]:
+        return [self.graph.edge(source, target, kinds) for source, target in pairwise(path)]
+
+
+def _anomaly(name: str, cycle: list[Edge]) -> Anomaly:
+    if any(edge.needs_realtime or edge.kind == REALTIME for edge in cycle):
+        name += names.REALTIME_SUFFIX
+    elif any(edge.kind == PROCESS for edge in cycle):
+        name += names.PROCESS_SUFFIX
+    lines = [f"{edge.source.describe()}\n    {edge}" for edge in cycle]
+    message = "Each came before the next, and the last before the first:\n  " + "\n  ".join(lines)
+    return Anomaly(name, message, tuple(edge.source for edge in cycle))

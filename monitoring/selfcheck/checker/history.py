@@ -18,16 +18,16 @@ from typing import Any, NamedTuple
 APPEND, LIST, WRITE, VALUE, INSERT, SCAN = "append", "list", "write", "value", "insert", "scan"
 WRITES = (APPEND, WRITE, INSERT)
 HAPPENED, DID_NOT_HAPPEN, UNKNOWN = "happened", "did_not_happen", "unknown"
-NOT_TOLD: Any = object()
+UNKNOWN_VALUE: Any = object()
 """Stands for the value of a read whose answer never arrived."""
 
 
-class Operation(NamedTuple):
+class MicroOp(NamedTuple):
     """Describes one read or write, with the value that was read or written."""
 
     kind: str
     key: Hashable
-    value: Any = NOT_TOLD
+    value: Any = UNKNOWN_VALUE
 
     def __str__(self) -> str:
         if self.kind in WRITES:
@@ -36,13 +36,13 @@ class Operation(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Transaction:
+class HistoryTxn:
     """`begun` and `ended` are the times of the request and its outcome, on one clock in any unit. Transactions whose
     times touch count as concurrent. `ended` is ignored if the outcome is UNKNOWN."""
 
     number: int
     process: Hashable
-    operations: list[Operation]
+    operations: list[MicroOp]
     outcome: str
     begun: int
     ended: int
@@ -50,48 +50,48 @@ class Transaction:
     def __str__(self) -> str:
         return f"T{self.number}"
 
-    def described(self) -> str:
+    def describe(self) -> str:
         """Describes its client, its operations, and its outcome unless it committed."""
         outcome = "" if self.outcome == HAPPENED else f" ({self.outcome.replace('_', ' ')})"
         return f"{self} of {self.process}{outcome}: {'; '.join(map(str, self.operations))}"
 
 
-class Writers:
+class WriteIndex:
     """Finds the writer of each value of one kind. Raises ValueError if a value was written twice.
 
     `seen` has the values that committed transactions read, so their writers must have committed too.
     """
 
-    def __init__(self, history: Iterable[Transaction], kind: str) -> None:
-        self._of: dict[tuple[Hashable, Any], Transaction] = {}
-        self._written: dict[tuple[Transaction, Hashable], list[Any]] = {}
+    def __init__(self, history: Iterable[HistoryTxn], kind: str) -> None:
+        self._writers: dict[tuple[Hashable, Any], HistoryTxn] = {}
+        self._written: dict[tuple[HistoryTxn, Hashable], list[Any]] = {}
         self.seen: set[tuple[Hashable, Any]] = set()
         for txn in history:
             for operation in txn.operations:
                 if operation.kind == kind:
-                    place = (operation.key, operation.value)
-                    if place in self._of:
+                    write = (operation.key, operation.value)
+                    if write in self._writers:
                         raise ValueError(f"{text(operation.value)} is written to {operation.key} twice: by {txn} too")
-                    self._of[place] = txn
+                    self._writers[write] = txn
                     self._written.setdefault((txn, operation.key), []).append(operation.value)
 
-    def of(self, key: Hashable, value: Any) -> Transaction | None:
-        return self._of.get((key, value))
+    def of(self, key: Hashable, value: Any) -> HistoryTxn | None:
+        return self._writers.get((key, value))
 
-    def written(self, txn: Transaction, key: Hashable) -> list[Any]:
+    def written(self, txn: HistoryTxn, key: Hashable) -> list[Any]:
         """Returns the values that the transaction wrote to the key, in order."""
         return self._written.get((txn, key), [])
 
-    def happened(self) -> Iterator[tuple[Hashable, Any, Transaction]]:
+    def happened(self) -> Iterator[tuple[Hashable, Any, HistoryTxn]]:
         """Yields (key, value, writer) for every write that certainly committed, including intermediate ones."""
-        for (key, value), txn in self._of.items():
+        for (key, value), txn in self._writers.items():
             if txn.outcome == HAPPENED or (txn.outcome == UNKNOWN and (key, value) in self.seen):
                 yield key, value, txn
 
 
 def text(value: Any) -> str:
     """Formats a value for people, and shortens long ones in the middle."""
-    if value is NOT_TOLD:
+    if value is UNKNOWN_VALUE:
         return "unknown"
     if value is None:
         return "nothing"
@@ -102,7 +102,7 @@ def text(value: Any) -> str:
     return str(value)
 
 
-def _joined(values: list[Any], form: Callable[[Any], str], most: int = 24) -> str:
-    if len(values) > most:
-        return " ".join([*map(form, values[: most // 4]), "...", *map(form, values[-3 * most // 4 :])])
+def _joined(values: list[Any], form: Callable[[Any], str], limit: int = 24) -> str:
+    if len(values) > limit:
+        return " ".join([*map(form, values[: limit // 4]), "...", *map(form, values[-3 * limit // 4 :])])
     return " ".join(map(form, values))

@@ -1,0 +1,1 @@
+"""Implements Multi-Paxos, which replicates the coordinator groups. Start with messages.py."""

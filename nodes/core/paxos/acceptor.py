@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from nodes.core.entry import Entry
-from nodes.core.membership import MARK, Joined
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, ReplicaAdded
 from nodes.core.paxos.ballots import CHOSEN
 from nodes.core.paxos.messages import (
     AcceptRecord,
@@ -23,42 +23,32 @@ from nodes.core.paxos.messages import (
     Record,
     Trimmed,
 )
-from nodes.core.paxos.outbox import Outbox
-from nodes.core.replicated_log import START, Point
+from nodes.core.paxos.outbox import PaxosOutbox
+from nodes.core.replicated_log import START, LogPosition
 
 ENTRY_OVERHEAD = 24  # the approximate number of bytes that an entry adds to a message besides its data
 
 
 class Acceptor:
     __slots__ = (
-        "_fresh",
-        "_journalled_chosen",
-        "_max_bytes",
-        "ballots",
-        "base_epoch",
-        "chosen",
-        "entries",
-        "first_slot",
-        "joined",
-        "last_slot",
-        "outbox",
-        "promised",
-    )
+        "_journalled_chosen", "_max_bytes", "_unrecorded", "ballots", "base_epoch", "chosen", "entries", "first_slot",
+        "joined", "last_slot", "outbox", "promised",
+    )  # fmt: skip
 
-    def __init__(self, records: list[Record], max_batch_bytes: int, applied: Point = START) -> None:
+    def __init__(self, records: list[Record], max_batch_bytes: int, applied: LogPosition = START) -> None:
         trimmed = next((record for record in reversed(records) if isinstance(record, Trimmed)), Trimmed(*START))
         self.promised = 0
-        self.joined: Joined | None = None
+        self.joined: ReplicaAdded | None = None
         self.first_slot = trimmed.slot + 1
         self.base_epoch = trimmed.epoch  # the newest epoch among the trimmed entries
         self.last_slot = self.chosen = trimmed.slot
         self.entries: dict[int, Entry] = {}
         self.ballots: dict[int, int] = {}  # only slots above `chosen` have one
-        self._fresh: list[Entry] = []  # appended as leader since the last drain
+        self._unrecorded: list[Entry] = []  # appended as leader since the last drain
         self._max_bytes = max_batch_bytes
         for record in records:
             self._replay(record)
-        self.outbox = Outbox(self.promised)
+        self.outbox = PaxosOutbox(self.promised)
         if applied.slot > self.chosen:  # the store overrides all entries up to its applied slot
             self.install(applied)
         self._journalled_chosen = self.chosen
@@ -66,17 +56,17 @@ class Acceptor:
     # -- promises and acceptances
     def promise(self, ballot: int) -> None:
         assert ballot > self.promised, "a promise must rise"
-        self._write_fresh()
+        self._record_appended()
         self.promised = ballot
         self.outbox.records.append(PromiseRecord(ballot))
 
     def accept(self, ballot: int, entries: list[Entry]) -> None:
         """Accepts consecutive entries under a ballot that is at least the promised one."""
         assert ballot >= self.promised, "the ballot is below the promised one"
-        self._write_fresh()
+        self._record_appended()
         new = [entry for entry in entries if entry.slot > self.chosen and self.ballots.get(entry.slot) != ballot]
         if new:
-            self._hold(ballot, new)
+            self._store(ballot, new)
             self.outbox.touch(new[0].slot)
             self.outbox.records.append(AcceptRecord(ballot, new))
         elif ballot > self.promised:
@@ -90,7 +80,7 @@ class Acceptor:
         self.entries[slot] = entry
         self.ballots[slot] = self.promised
         self.last_slot = max(slot, self.last_slot)
-        self._fresh.append(entry)
+        self._unrecorded.append(entry)
         self.outbox.touch(slot)
 
     # -- chosen entries
@@ -99,14 +89,14 @@ class Acceptor:
         membership change is recorded as chosen before it takes effect, because the old members may then disappear."""
         slot, changed = self.chosen + 1, 0
         while slot <= chosen and self.ballots.get(slot) == ballot:
-            if self.entries[slot].data.startswith(MARK):
+            if self.entries[slot].data.startswith(CONFIG_CHANGE_PREFIX):
                 changed = changed or slot
             del self.ballots[slot]
             slot += 1
         self.chosen = slot - 1
         if changed:
             self.outbox.touch(changed)
-            self._write_fresh()
+            self._record_appended()
             self._write_chosen()
 
     def learn(self, entries: list[Entry]) -> None:
@@ -114,8 +104,8 @@ class Acceptor:
         new = [entry for entry in entries if entry.slot > self.chosen]
         if not new or new[0].slot != self.chosen + 1:
             return
-        self._write_fresh()
-        self._hold_chosen(new)
+        self._record_appended()
+        self._store_chosen(new)
         self.outbox.touch(new[0].slot)
         self.outbox.records.append(LearntRecord(new))
         self._journalled_chosen = self.chosen
@@ -127,7 +117,7 @@ class Acceptor:
         self.base_epoch = max(self.base_epoch, *(self.entries[each].epoch for each in range(self.first_slot, slot + 1)))
         self._drop_through(slot)
 
-    def install(self, applied: Point) -> None:
+    def install(self, applied: LogPosition) -> None:
         """Treats all slots that the store has applied as chosen. Later accepted entries stay accepted."""
         self.base_epoch = max(self.base_epoch, applied.epoch)
         for slot in range(self.chosen + 1, applied.slot + 1):
@@ -140,7 +130,7 @@ class Acceptor:
         for each in range(self.first_slot, slot + 1):
             self.entries.pop(each, None)
         self.first_slot = slot + 1
-        self._write_fresh()
+        self._record_appended()
         self.outbox.records.append(Trimmed(slot, self.base_epoch))
 
     def state_records(self, entries: bool) -> list[Record]:
@@ -186,7 +176,7 @@ class Acceptor:
     # -- draining
     def write_records(self, behind: int) -> None:
         """Records appended entries. Also records `chosen`, along with other records or if it lags by over `behind`."""
-        self._write_fresh()
+        self._record_appended()
         if self.chosen > self._journalled_chosen + (0 if self.outbox.records else behind):
             self._write_chosen()
 
@@ -194,21 +184,21 @@ class Acceptor:
         self.outbox.records.append(ChosenRecord(self.chosen))
         self._journalled_chosen = self.chosen
 
-    def chosen_unwritten(self) -> int:
+    def unrecorded_chosen(self) -> int:
         """Returns how many chosen slots the journal does not yet record as chosen."""
         return self.chosen - self._journalled_chosen
 
-    def has_fresh(self) -> bool:
-        return bool(self._fresh)
+    def has_unrecorded(self) -> bool:
+        return bool(self._unrecorded)
 
     # -- internals
-    def _write_fresh(self) -> None:
+    def _record_appended(self) -> None:
         """Records appended entries under their ballot. This must happen before another ballot is promised."""
-        fresh, self._fresh = self._fresh, []
-        while fresh:
-            taken = self._fit(fresh)
-            self.outbox.records.append(AcceptRecord(self.promised, fresh[:taken]))
-            fresh = fresh[taken:]
+        appended, self._unrecorded = self._unrecorded, []
+        while appended:
+            taken = self._fit(appended)
+            self.outbox.records.append(AcceptRecord(self.promised, appended[:taken]))
+            appended = appended[taken:]
 
     def _fit(self, entries: list[Entry]) -> int:
         size = 0
@@ -218,13 +208,13 @@ class Acceptor:
                 return count
         return len(entries)
 
-    def _hold(self, ballot: int, entries: list[Entry]) -> None:
+    def _store(self, ballot: int, entries: list[Entry]) -> None:
         for entry in entries:
             self.entries[entry.slot] = entry
             self.ballots[entry.slot] = ballot
         self.last_slot = max(self.last_slot, entries[-1].slot)
 
-    def _hold_chosen(self, entries: list[Entry]) -> None:
+    def _store_chosen(self, entries: list[Entry]) -> None:
         for entry in entries:
             self.entries[entry.slot] = entry
         self._raise_chosen(entries[-1].slot)
@@ -243,13 +233,13 @@ class Acceptor:
             self.promised = max(self.promised, record.ballot)
             if held := self._untrimmed(record.entries):
                 assert held[0].slot > self.chosen, "an accepted entry would overwrite a chosen one"
-                self._hold(record.ballot, held)
+                self._store(record.ballot, held)
         elif isinstance(record, LearntRecord):
             if held := self._untrimmed(record.entries):
-                self._hold_chosen(held)
+                self._store_chosen(held)
         elif isinstance(record, ChosenRecord):
             self._raise_chosen(record.up_to)
-        elif isinstance(record, Joined):
+        elif isinstance(record, ReplicaAdded):
             self.joined = record
 
     def _untrimmed(self, entries: list[Entry]) -> list[Entry]:

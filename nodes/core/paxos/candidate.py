@@ -17,10 +17,10 @@ from collections.abc import Iterable
 from nodes.core.entry import Entry
 from nodes.core.membership import Members
 from nodes.core.paxos.ballots import CHOSEN
-from nodes.core.paxos.messages import Ask, Message, Prepare, Promise, Proposal
+from nodes.core.paxos.messages import Message, Prepare, PreVoteRequest, Promise, Proposal
 
 
-class Asking:
+class PreVoteRound:
     """Tracks one pre-vote. `granted` holds the nodes that have agreed so far."""
 
     __slots__ = ("_chosen", "_members", "attempt", "granted")
@@ -32,14 +32,14 @@ class Asking:
         self._members = members
 
     def unanswered(self) -> list[tuple[int, Message]]:
-        ask = Ask(self.attempt, self._chosen)
+        ask = PreVoteRequest(self.attempt, self._chosen)
         return [(node, ask) for node in self._members.voters if node not in self.granted]
 
     def is_granted(self) -> bool:
         return len(self.granted.intersection(self._members.voters)) >= self._members.quorum
 
 
-class Preparing:
+class PrepareRound:
     """Tracks phase 1 under `ballot`, for all slots from `from_slot` on."""
 
     __slots__ = ("_found", "_next_slot", "ballot", "from_slot")

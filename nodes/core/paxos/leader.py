@@ -15,16 +15,16 @@ from nodes.core.entry import Entry
 from nodes.core.membership import ChangeRefused, Configuration, Members, check_change
 from nodes.core.paxos.acceptor import ENTRY_OVERHEAD, Acceptor
 from nodes.core.paxos.messages import Accept
-from nodes.core.read_rounds import ReadRounds
-from nodes.core.replicated_log import NEAR_ENTRIES, Timing
+from nodes.core.read_index import ReadIndexQueue
+from nodes.core.replicated_log import MAX_LAG_ENTRIES, Timing
 
 
-class Peer:
+class PeerProgress:
     """Holds what the leader knows about another member."""
 
     __slots__ = (
-        "_run", "accepted", "durable_slot", "heard_ticks", "inflight", "inflight_bytes", "known_slot", "needs_store",
-        "next_slot", "quiet_ticks", "ranges", "round",
+        "_last_range", "accepted", "durable_slot", "heard_ticks", "inflight", "inflight_bytes", "known_slot",
+        "needs_snapshot", "next_slot", "ranges", "round", "stalled_ticks",
     )  # fmt: skip
 
     def __init__(self, chosen: int) -> None:
@@ -33,31 +33,31 @@ class Peer:
         self.next_slot = chosen + 1
         self.inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each unanswered batch
         self.inflight_bytes = 0
-        self.quiet_ticks = 0  # how long the leader has waited for an answer that advances `accepted`
+        self.stalled_ticks = 0  # how long the leader has waited for an answer that advances `accepted`
         self.heard_ticks = 0
         self.round = 0
-        self.needs_store = False  # the peer asked for entries that the leader has trimmed
+        self.needs_snapshot = False  # the peer asked for entries that the leader has trimmed
         self.durable_slot = 0  # the peer holds all entries up to this slot
         self.known_slot = 0  # the peer durably knows that the membership changes up to this slot are chosen
-        self._run = (0, 0)  # its latest accepted range without gaps, which may later extend `durable_slot`
+        self._last_range = (0, 0)  # its latest accepted range without gaps, which may later extend `durable_slot`
 
     def on_accepted(self, first: int, last: int) -> None:
         """Records that the peer has durably accepted `first`..`last` under the leader's ballot."""
-        begun, ended = self._run
-        self._run = (begun, max(ended, last)) if begun <= first <= ended + 1 else (first, last)
-        self.on_holds(self.durable_slot)
+        begun, ended = self._last_range
+        self._last_range = (begun, max(ended, last)) if begun <= first <= ended + 1 else (first, last)
+        self.on_stored(self.durable_slot)
         if first <= self.accepted + 1:
             if last > self.accepted:
-                self.quiet_ticks = 0
+                self.stalled_ticks = 0
             self._raise_accepted(last)
         else:
             self.ranges[first] = max(last, self.ranges.get(first, 0))
         while self.inflight and self.inflight[0][0] <= last:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
-    def on_holds(self, slot: int) -> None:
+    def on_stored(self, slot: int) -> None:
         """Records that the peer holds all entries up to `slot`."""
-        first, last = self._run
+        first, last = self._last_range
         self.durable_slot = max(self.durable_slot, slot, last if first <= slot + 1 else 0)
 
     def skip_to(self, chosen: int) -> None:
@@ -73,52 +73,43 @@ class Peer:
             for first in joined:
                 self.accepted = max(self.accepted, self.ranges.pop(first))
 
-    def waits(self) -> bool:
+    def has_unacknowledged(self) -> bool:
         """Returns whether a batch is unanswered. Even a chosen batch uses the window until its answer or timeout."""
         return bool(self.inflight) or self.accepted + 1 < self.next_slot
 
     def sent(self, entries: list[Entry]) -> None:
-        if not self.waits():
-            self.quiet_ticks = 0
+        if not self.has_unacknowledged():
+            self.stalled_ticks = 0
         size = sum(len(entry.data) + ENTRY_OVERHEAD for entry in entries)
         self.inflight.append((entries[-1].slot, size))
         self.inflight_bytes += size
         self.next_slot = entries[-1].slot + 1
 
-    def send_again(self) -> None:
+    def retransmit(self) -> None:
         self.next_slot = self.accepted + 1
         self.inflight.clear()
-        self.inflight_bytes = self.quiet_ticks = 0
+        self.inflight_bytes = self.stalled_ticks = 0
 
 
 class Leader:
     """Holds all state of one leadership, and is discarded when that ends."""
 
     __slots__ = (
-        "_configurations",
-        "_first_own_slot",
-        "_is_voter",
-        "_me",
-        "_quorum",
-        "_timing",
-        "_voting",
-        "ballot",
-        "heartbeat_due",
-        "peers",
-        "reads",
-    )
+        "_configurations", "_first_own_slot", "_is_voter", "_me", "_quorum", "_timing", "_voting", "ballot",
+        "heartbeat_due", "peers", "reads",
+    )  # fmt: skip
 
     def __init__(
         self, ballot: int, me: int, configurations: list[Configuration], timing: Timing, chosen: int, first_own: int
     ) -> None:
         """`configurations` lists the members in effect after `chosen`, and then each change that is not chosen yet."""
         self.ballot = ballot
-        self.peers: dict[int, Peer] = {}
+        self.peers: dict[int, PeerProgress] = {}
         self._me = me
         self._configurations = configurations
         self._first_own_slot = first_own
-        self._follow_members(chosen)
-        self.reads = ReadRounds()
+        self._update_members(chosen)
+        self.reads = ReadIndexQueue()
         self.heartbeat_due = True  # the first heartbeat announces the leadership
         self._timing = timing
 
@@ -134,7 +125,7 @@ class Leader:
         return len(self._configurations) == 1 and known_slot >= self.configuration.slot
 
     @property
-    def is_dismissed(self) -> bool:
+    def is_removed(self) -> bool:
         """Returns whether this node is no longer a voter."""
         return not self._is_voter
 
@@ -144,12 +135,12 @@ class Leader:
             raise ChangeRefused("the last membership change or the first entry of this ballot is not chosen yet")
         check_change(self.configuration.members, members, self._me)
         self._configurations.append(Configuration(slot, members))
-        self._follow_members(chosen)
+        self._update_members(chosen)
 
-    def _follow_members(self, chosen: int) -> None:
+    def _update_members(self, chosen: int) -> None:
         known = self.peers
         nodes = dict.fromkeys(node for each in self._configurations for node in each.members.others(self._me))
-        self.peers = {node: known.get(node) or Peer(chosen) for node in nodes}
+        self.peers = {node: known.get(node) or PeerProgress(chosen) for node in nodes}
         voters = self.configuration.members.voters
         self._voting = [self.peers[node] for node in voters if node != self._me]
         self._is_voter, self._quorum = self._me in voters, self.configuration.members.quorum
@@ -159,14 +150,14 @@ class Leader:
         values = sorted([own, *others] if self._is_voter else others, reverse=True)
         return values[self._quorum - 1]
 
-    def is_near(self, node: int, last_slot: int) -> bool:
-        """Returns whether the peer was heard recently and lags by at most NEAR_ENTRIES."""
-        return self.is_heard(node) and self.peers[node].durable_slot >= max(1, last_slot - NEAR_ENTRIES)
+    def is_caught_up(self, node: int, last_slot: int) -> bool:
+        """Returns whether the peer was heard recently and lags by at most MAX_LAG_ENTRIES."""
+        return self.is_heard(node) and self.peers[node].durable_slot >= max(1, last_slot - MAX_LAG_ENTRIES)
 
     def is_heard(self, node: int) -> bool:
         return node in self.peers and self.peers[node].heard_ticks <= self._timing.election_min
 
-    def heirs(self) -> list[int]:
+    def successors(self) -> list[int]:
         """Returns the other voters, preferring those that were heard recently, and then the longest logs."""
 
         def rank(node: int) -> tuple[bool, int, int]:
@@ -178,13 +169,13 @@ class Leader:
     # -- accepting
     def accepts(self, acceptor: Acceptor) -> Iterator[tuple[int, Accept]]:
         """Yields each peer's unsent entries as far as its window allows. Equal messages share one object."""
-        made: dict[int, Accept] = {}
+        cache: dict[int, Accept] = {}
         for node, peer in self.peers.items():
             while self._may_send(peer, acceptor.last_slot):
-                message = made.get(peer.next_slot)
+                message = cache.get(peer.next_slot)
                 if message is None:
                     entries = acceptor.batch(peer.next_slot, acceptor.last_slot)
-                    message = made[peer.next_slot] = Accept(self.ballot, acceptor.chosen, entries)
+                    message = cache[peer.next_slot] = Accept(self.ballot, acceptor.chosen, entries)
                 peer.sent(message.entries)
                 yield node, message
 
@@ -194,7 +185,7 @@ class Leader:
         while len(self._configurations) > 1 and chosen >= self._configurations[1].slot:
             chosen = self._configurations[1].slot  # the new members choose all later slots
             del self._configurations[0]
-            self._follow_members(chosen)
+            self._update_members(chosen)
             chosen = max(chosen, self._majority_of(own_durable, [peer.accepted for peer in self._voting]))
         for peer in self.peers.values():
             peer.skip_to(chosen)
@@ -203,17 +194,17 @@ class Leader:
     def has_unsent(self, last_slot: int) -> bool:
         return any(self._may_send(peer, last_slot) for peer in self.peers.values())
 
-    def _may_send(self, peer: Peer, last_slot: int) -> bool:
+    def _may_send(self, peer: PeerProgress, last_slot: int) -> bool:
         return peer.next_slot <= last_slot and peer.inflight_bytes < self._timing.max_inflight_bytes
 
     # -- rounds
     def wants_round(self) -> bool:
-        return self.heartbeat_due or self.reads.has_asked
+        return self.heartbeat_due or self.reads.has_requests
 
     def begin_round(self, chosen: int) -> int:
         """Returns the round of the next heartbeat. Starts a new round if any token waits for one."""
         self.heartbeat_due = False
-        if self.reads.has_asked:
+        if self.reads.has_requests:
             self.reads.begin(max(chosen, self._first_own_slot))
         return self.reads.round
 
@@ -227,12 +218,12 @@ class Leader:
     # -- time
     def tick(self, now: int) -> bool:
         """Returns False if no majority has answered within an election timeout, which ends this leadership."""
-        self.heartbeat_due |= self._timing.is_beat(now)
+        self.heartbeat_due |= self._timing.is_heartbeat_tick(now)
         for peer in self.peers.values():
             peer.heard_ticks += 1
-            if peer.waits():
-                peer.quiet_ticks += 1
-                if peer.quiet_ticks >= self._timing.retransmit:
-                    peer.send_again()
-        near = sum(peer.heard_ticks <= self._timing.election_min for peer in self._voting)
-        return near + self._is_voter >= self._quorum
+            if peer.has_unacknowledged():
+                peer.stalled_ticks += 1
+                if peer.stalled_ticks >= self._timing.retransmit:
+                    peer.retransmit()
+        responsive = sum(peer.heard_ticks <= self._timing.election_min for peer in self._voting)
+        return responsive + self._is_voter >= self._quorum

@@ -10,20 +10,22 @@ follows one of a newer epoch is delivered as a no-op, so a leader's first entry 
 from __future__ import annotations
 
 from nodes.core.entry import Entry
-from nodes.core.membership import MARK, Configuration, decode_members, newer
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members, newer
 from nodes.core.paxos.acceptor import Acceptor
-from nodes.core.replicated_log import Point
+from nodes.core.replicated_log import LogPosition
 
 
 class Learner:
     """`delivered` is the last delivered slot, and `epoch` is the newest epoch up to it."""
 
-    __slots__ = ("_acceptor", "_ask_again_at", "_retransmit", "configuration", "delivered", "epoch")
+    __slots__ = ("_acceptor", "_retry_at", "_retransmit", "configuration", "delivered", "epoch")
 
-    def __init__(self, acceptor: Acceptor, retransmit_ticks: int, applied: Point, configuration: Configuration) -> None:
+    def __init__(
+        self, acceptor: Acceptor, retransmit_ticks: int, applied: LogPosition, configuration: Configuration
+    ) -> None:
         self._acceptor = acceptor
         self._retransmit = retransmit_ticks
-        self._ask_again_at = 0
+        self._retry_at = 0
         self.delivered = applied.slot
         self.epoch = applied.epoch
         self.configuration = configuration
@@ -51,14 +53,14 @@ class Learner:
                 epoch = entry.epoch
             elif entry.data:
                 entry = Entry(slot, entry.epoch, b"")
-            if entry.data.startswith(MARK):
+            if entry.data.startswith(CONFIG_CHANGE_PREFIX):
                 self.configuration = newer(self.configuration, Configuration(slot, decode_members(entry.data)))
             entries.append(entry)
         assert epoch >= self.epoch, "the delivered epoch must not decrease"
         self.delivered, self.epoch = last, epoch
         return entries
 
-    def install(self, applied: Point, known: Configuration | None) -> None:
+    def install(self, applied: LogPosition, known: Configuration | None) -> None:
         """Continues after the applied slot of an installed store."""
         self.delivered, self.epoch = applied
         if known is not None:
@@ -73,20 +75,20 @@ class Learner:
             if entry.epoch < epoch:
                 continue  # this entry is delivered as a no-op
             epoch = entry.epoch
-            if entry.data.startswith(MARK) and entry.slot > found[-1].slot:
+            if entry.data.startswith(CONFIG_CHANGE_PREFIX) and entry.slot > found[-1].slot:
                 if entry.slot <= self._acceptor.chosen:
                     found.clear()
                 found.append(Configuration(entry.slot, decode_members(entry.data)))
         return found
 
-    def should_ask(self, chosen: int, now_ticks: int) -> bool:
+    def should_fetch(self, chosen: int, now_ticks: int) -> bool:
         """Returns whether entries up to `chosen` are missing and were not requested recently."""
-        if self._acceptor.chosen >= chosen or now_ticks < self._ask_again_at:
+        if self._acceptor.chosen >= chosen or now_ticks < self._retry_at:
             return False
-        self._ask_again_at = now_ticks + self._retransmit
+        self._retry_at = now_ticks + self._retransmit
         return True
 
     def on_chosen(self, entries: list[Entry]) -> None:
         """Learns a page of entries, and allows the next request at once."""
         self._acceptor.learn(entries)
-        self._ask_again_at = 0
+        self._retry_at = 0

@@ -1,11 +1,11 @@
 """Defines the messages and journal records of Multi-Paxos. Start reading this folder here.
 
                 candidate / leader                                acceptor (every member)
-    pre-vote    Ask(attempt)               ───>   AskReply(attempt, granted, promised)
+    pre-vote    PreVoteRequest(attempt)    ───>   PreVoteResponse(attempt, granted, promised)
     phase 1     Prepare(ballot, from)      ───>   Promise(ballot, from, one page, next)   durable first
     phase 2     Accept(ballot, entries)    ───>   Accepted(ballot, first, last)           durable first
     every beat  Heartbeat(ballot, round)   ───>   HeartbeatReply(ballot, round, clock)
-    too late    any of the last three      ───>   Refused(ballot, promised)
+    too late    any of the last three      ───>   Nack(ballot, promised)
     learning    Chosen(entries, chosen)    <───   Learn(from)
     hand over   TakeOver(ballot)           ───>   starts phase 1 at once
 
@@ -17,7 +17,7 @@ from __future__ import annotations
 import msgspec
 
 from nodes.core.entry import Entry
-from nodes.core.membership import Joined
+from nodes.core.membership import ReplicaAdded
 
 
 class Proposal(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -27,14 +27,14 @@ class Proposal(msgspec.Struct, array_like=True, frozen=True, gc=False):
     entry: Entry
 
 
-class Ask(msgspec.Struct, array_like=True, frozen=True, tag=150):
+class PreVoteRequest(msgspec.Struct, array_like=True, frozen=True, tag=150):
     """Requests a pre-vote, which changes no state. The sender knows all slots up to `chosen` to be chosen."""
 
     attempt: int
     chosen: int
 
 
-class AskReply(msgspec.Struct, array_like=True, frozen=True, tag=151):
+class PreVoteResponse(msgspec.Struct, array_like=True, frozen=True, tag=151):
     """Answers a pre-vote. It is `granted` if the sender has heard no leader within the minimum election timeout, and
     still has all entries that the candidate would ask for in phase 1."""
 
@@ -94,7 +94,7 @@ class HeartbeatReply(msgspec.Struct, array_like=True, frozen=True, tag=157):
     chosen: int
 
 
-class Refused(msgspec.Struct, array_like=True, frozen=True, tag=158):
+class Nack(msgspec.Struct, array_like=True, frozen=True, tag=158):
     """Rejects a message under `ballot`, because the sender has `promised` a higher one."""
 
     ballot: int
@@ -153,17 +153,17 @@ class Trimmed(msgspec.Struct, array_like=True, frozen=True, tag=184):
 
 
 Message = (
-    Ask
-    | AskReply
+    PreVoteRequest
+    | PreVoteResponse
     | Prepare
     | Promise
     | Accept
     | Accepted
     | Heartbeat
     | HeartbeatReply
-    | Refused
+    | Nack
     | Learn
     | Chosen
     | TakeOver
 )
-Record = PromiseRecord | AcceptRecord | ChosenRecord | LearntRecord | Trimmed | Joined
+Record = PromiseRecord | AcceptRecord | ChosenRecord | LearntRecord | Trimmed | ReplicaAdded

@@ -15,30 +15,23 @@ from nodes.core.replicated_log import LogEffects
 NO_SLOT = 1 << 62
 
 
-class Outbox:
+class PaxosOutbox:
     """Collects a replica's effects between two drains. `ballot` is the promise recovered from the journal."""
 
     __slots__ = (
-        "_durable_mark",
-        "_held",
-        "_low_slot",
-        "_mark",
-        "_pending",
-        "durable_ballot",
-        "promises",
-        "records",
-        "sends",
-    )
+        "_durable_seq", "_held", "_last_seq", "_low_slot", "_pending", "durable_ballot", "records", "sends",
+        "sends_after_sync",
+    )  # fmt: skip
 
     def __init__(self, ballot: int) -> None:
         self.records: list[Record] = []
         self.sends: list[tuple[int, Message]] = []
-        self.promises: list[tuple[int, Message]] = []
+        self.sends_after_sync: list[tuple[int, Message]] = []
         self.durable_ballot = ballot
-        self._mark = 0
-        self._durable_mark = 0
+        self._last_seq = 0
+        self._durable_seq = 0
         self._low_slot = NO_SLOT
-        self._pending: deque[tuple[int, int, int]] = deque()  # (mark, lowest slot, promised ballot)
+        self._pending: deque[tuple[int, int, int]] = deque()  # (write_seq, lowest slot, promised ballot)
         self._held: deque[tuple[int, list[tuple[int, Message]]]] = deque()
 
     def touch(self, slot: int) -> None:
@@ -54,10 +47,10 @@ class Outbox:
                 low_slot = low
         return low_slot - 1
 
-    def on_durable(self, mark: int) -> None:
-        assert mark <= self._mark, "this mark was never handed to the journal"
-        while self._pending and self._pending[0][0] <= mark:
-            self._durable_mark, _, self.durable_ballot = self._pending.popleft()
+    def on_durable(self, write_seq: int) -> None:
+        assert write_seq <= self._last_seq, "this write was never handed to the journal"
+        while self._pending and self._pending[0][0] <= write_seq:
+            self._durable_seq, _, self.durable_ballot = self._pending.popleft()
 
     def drain_into(self, effects: LogEffects, ballot: int) -> None:
         """Moves the collected effects into `effects`. `ballot` is promised once their records are durable."""
@@ -65,26 +58,26 @@ class Outbox:
         effects.sends.extend(self.sends)
         self.sends = []
         if self.records:
-            self._mark += 1
-            effects.records, effects.mark, self.records = list[Any](self.records), self._mark, []
-            self._pending.append((self._mark, self._low_slot, ballot))
+            self._last_seq += 1
+            effects.records, effects.write_seq, self.records = list[Any](self.records), self._last_seq, []
+            self._pending.append((self._last_seq, self._low_slot, ballot))
             self._low_slot = NO_SLOT
-        if self.promises:
-            self._drain_promises(effects)
+        if self.sends_after_sync:
+            self._drain_sends_after_sync(effects)
         assert self._low_slot == NO_SLOT, "an entry was touched without a record"
 
     def has_any(self) -> bool:
-        return bool(self.records or self.sends or self.promises or self._held_are_free())
+        return bool(self.records or self.sends or self.sends_after_sync or self._held_are_free())
 
-    def _drain_promises(self, effects: LogEffects) -> None:
-        if effects.mark or self._durable_mark == self._mark:
-            effects.promises.extend(self.promises)
+    def _drain_sends_after_sync(self, effects: LogEffects) -> None:
+        if effects.write_seq or self._durable_seq == self._last_seq:
+            effects.sends_after_sync.extend(self.sends_after_sync)
         else:  # the promises depend on records of an earlier drain, and this drain would not wait for their sync
-            self._held.append((self._mark, self.promises))
-        self.promises = []
+            self._held.append((self._last_seq, self.sends_after_sync))
+        self.sends_after_sync = []
 
     def _held_are_free(self) -> bool:
-        return bool(self._held) and self._held[0][0] <= self._durable_mark
+        return bool(self._held) and self._held[0][0] <= self._durable_seq
 
     def _release(self, effects: LogEffects) -> None:
         while self._held_are_free():

@@ -1,45 +1,125 @@
-"""Implements `ReplicatedLog` with Multi-Paxos. member.py runs the protocol, and this module assembles the drains.
+"""Implements `ReplicatedLog` with Multi-Paxos (docs/architecture/3-replicated-logs.md).
 
-*Invariants*: the reported epoch is the highest durably promised ballot, so a restart cannot lower it. The chosen slot
-is journalled together with other records, or on its own at most once per heartbeat.
+A follower that hears no leader for a random timeout starts a pre-vote. If a majority agrees, it runs phase 1 for all
+slots not known to be chosen. It then proposes the entries that it found, appends a no-op, and leads.
+
+*Invariants*: a message with a ballot below the promised one changes nothing. A leader steps down when it learns of a
+higher ballot. A node sends its ballot only after it has durably promised it. A node cannot lead if it lacks entries
+that a member of its majority has trimmed. A membership change takes effect at the following slot, and a new voter may
+stand for election once it has delivered that change. The reported epoch is the highest durably promised ballot, so a
+restart cannot lower it. The chosen slot is journalled together with other records, or on its own at most once per
+heartbeat.
+*Left out*: leases. See Lamport, Paxos Made Simple, and Chandra et al., Paxos Made Live.
 """
 
 from __future__ import annotations
 
+import random
+from collections.abc import Callable
 from typing import Any
 
 from nodes.core.entry import Entry
-from nodes.core.membership import Configuration, Members, encode_members
-from nodes.core.paxos.candidate import Preparing
+from nodes.core.membership import Configuration, Members, encode_members, newer
+from nodes.core.paxos.acceptor import Acceptor
+from nodes.core.paxos.ballots import next_ballot, node_of
+from nodes.core.paxos.candidate import PrepareRound, PreVoteRound
 from nodes.core.paxos.leader import Leader
-from nodes.core.paxos.member import NEVER, SOON_TICKS, Member
-from nodes.core.replicated_log import LogEffects, NotLeader, Point
+from nodes.core.paxos.learner import Learner
+from nodes.core.paxos.messages import (
+    Accept,
+    Accepted,
+    Chosen,
+    Heartbeat,
+    HeartbeatReply,
+    Learn,
+    Message,
+    Nack,
+    Prepare,
+    PreVoteRequest,
+    PreVoteResponse,
+    Promise,
+    TakeOver,
+)
+from nodes.core.replicated_log import START, LogEffects, LogPosition, NotLeader, ReplicatedLog, Timing
+from txstore.protocol.ids import MAX_NODE
 
-CHOSEN_UNWRITTEN = 64  # once the journal's chosen slot lags by this many slots, it gets a record of its own
+FAST_ELECTION_TICKS = (
+    4  # the longest election timeout after a sign of trouble, such as a broken connection to the leader
+)
+MAX_UNRECORDED_CHOSEN = 64  # once the journal's chosen slot lags by this many slots, it gets a record of its own
+NEVER = 1 << 30  # ticks
 
 
-class PaxosReplica(Member):
+class PaxosReplica(ReplicatedLog):
     """The epoch is the ballot. The constructor raises ValueError unless all members are node numbers 1..255."""
+
+    def __init__(
+        self,
+        me: int,
+        known: Configuration,
+        records: list[Any],
+        rng: random.Random,
+        timing: Timing,
+        preferred: bool,
+        applied: LogPosition = START,
+    ) -> None:
+        if not all(1 <= node <= MAX_NODE for node in (me, *known.members.all)):
+            raise ValueError("members are node numbers 1..255")
+        self._me = me
+        self._rng = rng
+        self._timing = timing
+        self._acceptor = Acceptor(records, timing.max_batch_bytes, applied)
+        self._outbox = self._acceptor.outbox
+        if (joined := self._acceptor.joined) is not None:
+            known = newer(known, joined.configuration)
+        self._learner = Learner(self._acceptor, timing.retransmit, applied, known)
+        self._role: PreVoteRound | PrepareRound | Leader | None = None
+        self._leader: int | None = None
+        self._reads: list[tuple[int, bool]] = []
+        # This is the highest ballot seen; this node's next ballot must exceed it.
+        self._highest_ballot = self._acceptor.promised
+        self._now_ticks = 0
+        self._heard_ticks = NEVER  # the time since the last message from a leader
+        self._handed_over = False
+        self._wait_ticks = rng.randint(1, 3) if preferred else self._timeout()
+        self._resend_ticks = 0
+        self._clocks_ms = {me: 0}
+        self._unanswered: Heartbeat | None = None
+        self._answered = (0, 0)  # (ballot, round) of the last answered heartbeat
+        self._handlers: dict[type, Callable[[int, Any], None]] = {
+            PreVoteRequest: self._on_pre_vote_request,
+            PreVoteResponse: self._on_pre_vote_response,
+            Prepare: self._on_prepare,
+            Promise: self._on_promise,
+            Accept: self._on_accept,
+            Accepted: self._on_accepted,
+            Heartbeat: self._on_heartbeat,
+            HeartbeatReply: self._on_heartbeat_reply,
+            Nack: self._on_nack,
+            Learn: self._on_learn,
+            Chosen: self._on_chosen,
+            TakeOver: self._on_take_over,
+        }
 
     # -- events
     def tick(self, clock_ms: int) -> None:
         self._now_ticks += 1
         self._heard_ticks += 1
         self._clocks_ms[self._me] = max(self._clocks_ms[self._me], clock_ms)
-        if self._timing.is_beat(self._now_ticks):
-            self._beat()
+        if self._timing.is_heartbeat_tick(self._now_ticks):
+            self._on_heartbeat_tick()
         if isinstance(self._role, Leader):
             if not self._role.tick(self._now_ticks):
-                self._follow(None)
+                self._become_follower(None)
             return
         self._wait_ticks -= 1
         if self._wait_ticks <= 0:
-            self._ask()
+            self._start_pre_vote()
         elif self._role is not None:
             self._resend(self._role)
 
-    def _beat(self) -> None:
-        if self._acceptor.chosen_unwritten() >= CHOSEN_UNWRITTEN:
+    def _on_heartbeat_tick(self) -> None:
+        if self._acceptor.unrecorded_chosen() >= MAX_UNRECORDED_CHOSEN:
             self._acceptor.write_records(0)
         if self._unanswered is not None:
             self._answer(self._unanswered)
@@ -49,11 +129,11 @@ class PaxosReplica(Member):
         if handler is not None:
             handler(sender, message)
 
-    def on_durable(self, mark: int) -> None:
-        self._outbox.on_durable(mark)
+    def on_durable(self, write_seq: int) -> None:
+        self._outbox.on_durable(write_seq)
         if isinstance(self._role, Leader):
-            self._count(self._role)
-        elif isinstance(self._role, Preparing):
+            self._advance_chosen(self._role)
+        elif isinstance(self._role, PrepareRound):
             self._lead_if_prepared(self._role)
 
     def on_peer_lost(self, peer: int) -> None:
@@ -61,7 +141,7 @@ class PaxosReplica(Member):
             return
         self._leader = None
         self._heard_ticks = NEVER
-        self._wait_at_most(SOON_TICKS)
+        self._wait_at_most(FAST_ELECTION_TICKS)
 
     # -- requests
     def propose(self, data: bytes, epoch: int) -> int:
@@ -84,7 +164,7 @@ class PaxosReplica(Member):
 
     def confirm(self, token: int, is_read: bool = True) -> None:
         if isinstance(self._role, Leader):
-            self._role.reads.ask(token, is_read)
+            self._role.reads.add(token, is_read)
         else:
             self._reads.append((token, False))
 
@@ -101,7 +181,7 @@ class PaxosReplica(Member):
         if slot >= self._acceptor.first_slot:
             self._acceptor.trim(slot)
 
-    def install(self, applied: Point, epoch: int, known: Configuration | None = None) -> None:
+    def install(self, applied: LogPosition, epoch: int, known: Configuration | None = None) -> None:
         assert not self.leads, "a leader must not install a store"
         assert applied.slot > self._learner.delivered, "the store must be newer than the current one"
         assert applied.slot >= self._acceptor.first_slot - 1, "the store would leave a gap before the log"
@@ -143,8 +223,8 @@ class PaxosReplica(Member):
     def is_heard(self, peer: int) -> bool:
         return isinstance(self._role, Leader) and self._role.is_heard(peer)
 
-    def is_near(self, peer: int) -> bool:
-        return isinstance(self._role, Leader) and self._role.is_near(peer, self._acceptor.last_slot)
+    def is_caught_up(self, peer: int) -> bool:
+        return isinstance(self._role, Leader) and self._role.is_caught_up(peer, self._acceptor.last_slot)
 
     @property
     def epoch(self) -> int:
@@ -177,10 +257,10 @@ class PaxosReplica(Member):
     def held_bytes(self) -> int:
         return sum(len(entry.data) for entry in self._acceptor.entries.values())
 
-    def laggards(self) -> list[int]:
+    def lagging_peers(self) -> list[int]:
         if not isinstance(self._role, Leader):
             return []
-        return [node for node, peer in self._role.peers.items() if peer.needs_store]
+        return [node for node, peer in self._role.peers.items() if peer.needs_snapshot]
 
     def state_records(self, entries: bool) -> list[Any]:
         return list[Any](self._acceptor.state_records(entries))
@@ -201,4 +281,259 @@ class PaxosReplica(Member):
         role = self._role
         if isinstance(role, Leader) and (role.wants_round() or role.has_unsent(self._acceptor.last_slot)):
             return True
-        return self._outbox.has_any() or bool(self._reads) or self._acceptor.has_fresh() or self._learner.has_more()
+        return (
+            self._outbox.has_any() or bool(self._reads) or self._acceptor.has_unrecorded() or self._learner.has_more()
+        )
+
+    # -- following
+    def _timeout(self) -> int:
+        return self._rng.randint(self._timing.election_min, self._timing.election_max)
+
+    def _wait_at_most(self, ticks: int) -> None:
+        self._wait_ticks = min(self._wait_ticks, self._rng.randint(1, ticks))
+
+    def _become_follower(self, leader: int | None) -> None:
+        """Becomes a follower of `leader`, if one is known. If this node was leading, its waiting reads fail."""
+        if isinstance(self._role, Leader):
+            self._reads.extend((token, False) for token in self._role.reads.all_tokens())
+        self._role = None
+        self._leader = leader
+        self._wait_ticks = self._timeout()
+
+    def _on_leader_contact(self, leader: int) -> None:
+        self._heard_ticks = 0
+        if self._role is not None:
+            self._become_follower(leader)
+        self._leader = leader
+        self._wait_ticks = self._timeout()
+
+    def _refuse(self, sender: int, ballot: int) -> None:
+        self._send(sender, Nack(ballot, self._acceptor.promised))
+
+    def _on_nack(self, sender: int, message: Nack) -> None:
+        self._highest_ballot = max(self._highest_ballot, message.promised)
+        role = self._role
+        if isinstance(role, PrepareRound | Leader) and role.ballot == message.ballot < message.promised:
+            self._become_follower(None)
+            # A live rival is heard before then; an old promise is simply outbid.
+            self._wait_at_most(FAST_ELECTION_TICKS)
+
+    # -- pre-vote
+    @property
+    def _members(self) -> Members:
+        return self._learner.configuration.members
+
+    def _may_campaign(self) -> bool:
+        """Voters may stand. So may a removed member that still runs, because others may lack entries it has trimmed."""
+        return self._me in self._members.voters + self._members.former and not self._learner.lacks_store
+
+    def _start_pre_vote(self) -> None:
+        self._leader = None
+        self._wait_ticks = self._timeout()
+        if not self._may_campaign():
+            return
+        self._role = role = PreVoteRound(self._rng.getrandbits(32), self._acceptor.chosen, self._me, self._members)
+        self._resend_ticks = 0
+        self._outbox.sends.extend(role.unanswered())
+        self._prepare_if_granted(role)
+
+    def _on_pre_vote_request(self, sender: int, message: PreVoteRequest) -> None:
+        misses_leader = self._heard_ticks >= self._timing.election_min or sender == self._leader
+        is_behind = message.chosen < self._acceptor.first_slot - 1
+        # A leader that starts a pre-vote has stepped down, so its followers may grant it.
+        granted = misses_leader and not is_behind and not isinstance(self._role, Leader)
+        self._send(sender, PreVoteResponse(message.attempt, granted, self._acceptor.promised))
+
+    def _on_pre_vote_response(self, sender: int, message: PreVoteResponse) -> None:
+        self._highest_ballot = max(self._highest_ballot, message.promised)
+        role = self._role
+        if isinstance(role, PreVoteRound) and role.attempt == message.attempt and message.granted:
+            role.granted.add(sender)
+            self._prepare_if_granted(role)
+
+    def _prepare_if_granted(self, role: PreVoteRound) -> None:
+        if role.is_granted():
+            self._handed_over = False
+            self._prepare()
+
+    # -- phase 1
+    def _prepare(self) -> None:
+        """Promises a new ballot to this node itself. Prepare is sent once that promise is durable."""
+        ballot = next_ballot(max(self._highest_ballot, self._acceptor.promised), self._me)
+        self._become_follower(None)
+        self._acceptor.promise(ballot)
+        self._role = role = PrepareRound(ballot, self._acceptor.chosen + 1, self._me)
+        self._resend_ticks = 0
+        self._outbox.sends_after_sync.extend(role.ask(self._members))
+
+    def _on_prepare(self, sender: int, message: Prepare) -> None:
+        if node_of(message.ballot) != sender:
+            return
+        if message.ballot < self._acceptor.promised:
+            self._refuse(sender, message.ballot)
+            return
+        if message.ballot > self._acceptor.promised:
+            self._become_follower(None)
+            self._acceptor.promise(message.ballot)
+        proposals, next_slot = self._acceptor.page(message.from_slot)
+        trimmed = self._acceptor.first_slot - 1
+        promise = Promise(message.ballot, message.from_slot, proposals, next_slot, trimmed)
+        self._outbox.sends_after_sync.append((sender, promise))
+
+    def _on_promise(self, sender: int, message: Promise) -> None:
+        role = self._role
+        if not isinstance(role, PrepareRound) or role.ballot != message.ballot:
+            return
+        if message.trimmed >= role.from_slot:
+            return  # the others may still form a majority, and the sender cannot lead if it has lost its store
+        if not role.take_page(sender, message):
+            return
+        self._wait_ticks = self._timeout()
+        if message.next_slot:
+            self._send(sender, Prepare(role.ballot, message.next_slot))
+        self._lead_if_prepared(role)
+
+    def _lead_if_prepared(self, role: PrepareRound) -> None:
+        if self._outbox.durable_ballot != role.ballot or not role.is_answered(self._members):
+            return
+        assert self._acceptor.promised == role.ballot, "the candidate has promised another ballot"
+        learnt, reproposed = role.recovered(self._acceptor.proposals(role.from_slot), self._acceptor.chosen)
+        for configuration in self._learner.configurations(learnt + reproposed):
+            if not role.is_answered(configuration.members):
+                self._outbox.sends.extend(role.ask(configuration.members))  # the promise is durable
+                return
+        self._become_leader(role, learnt, reproposed)
+
+    def _become_leader(self, role: PrepareRound, learnt: list[Entry], reproposed: list[Entry]) -> None:
+        """Completes phase 1: proposes the recovered entries again, and appends this leader's no-op."""
+        self._acceptor.learn(learnt)
+        configurations = self._learner.configurations(reproposed)
+        for entry in reproposed:
+            self._acceptor.append(entry)
+        chosen, first_own = self._acceptor.chosen, self._acceptor.last_slot + 1
+        self._role = Leader(role.ballot, self._me, configurations, self._timing, chosen, first_own)
+        self._leader = self._me
+        self._acceptor.append(Entry(first_own, role.ballot, b""))
+
+    def _on_take_over(self, sender: int, message: TakeOver) -> None:
+        if message.ballot == self._acceptor.promised and sender == self._leader and self._may_campaign():
+            self._handed_over = sender in self._members.voters  # a removed leader had no choice but to go
+            self._prepare()
+
+    # -- phase 2
+    def _on_accept(self, sender: int, message: Accept) -> None:
+        if not self._accept_leader(sender, message.ballot):
+            return
+        entries = message.entries
+        if not entries or entries[-1].slot - entries[0].slot + 1 != len(entries):
+            return
+        self._acceptor.accept(message.ballot, entries)
+        self._outbox.sends_after_sync.append((sender, Accepted(message.ballot, entries[0].slot, entries[-1].slot)))
+        self._acceptor.learn_accepted(message.ballot, message.chosen)
+
+    def _accept_leader(self, sender: int, ballot: int) -> bool:
+        """Follows the sender and returns True if it owns `ballot` and no higher ballot is promised here."""
+        if node_of(ballot) != sender:
+            return False
+        if ballot < self._acceptor.promised:
+            self._refuse(sender, ballot)
+            return False
+        self._on_leader_contact(sender)
+        return True
+
+    def _on_accepted(self, sender: int, message: Accepted) -> None:
+        role = self._role
+        peer = role.peers.get(sender) if isinstance(role, Leader) else None
+        if isinstance(role, Leader) and role.ballot == message.ballot and peer is not None:
+            peer.heard_ticks = 0
+            peer.on_accepted(message.first, message.last)
+            self._advance_chosen(role)
+
+    def _advance_chosen(self, role: Leader) -> None:
+        own = min(self._acceptor.last_slot, self._outbox.durable_slot())
+        self._acceptor.learn_accepted(role.ballot, role.chosen(own, self._acceptor.chosen))
+        self._step_down_if_removed(role)
+
+    def _step_down_if_removed(self, role: Leader) -> None:
+        """If an earlier leader's change has removed this one, it leads until that change is settled. It then hands
+        over, because otherwise other removed nodes that do not know of their removal could win every election."""
+        if role.is_removed and role.is_settled(self._learner.delivered):
+            self._hand_over(role)
+            self._become_follower(None)
+
+    def _hand_over(self, role: Leader, to: int | None = None) -> None:
+        """Asks `to`, or the best successor, to take over. Does nothing if there is no such voter."""
+        successors = role.successors()
+        successor = to or next(iter(successors), None)
+        if successor in successors:
+            self._send(successor, TakeOver(role.ballot))
+
+    # -- heartbeats and read rounds
+    def _broadcast_heartbeat(self, role: Leader) -> None:
+        heartbeat = Heartbeat(role.ballot, self._acceptor.chosen, role.begin_round(self._acceptor.chosen))
+        self._outbox.sends.extend((node, heartbeat) for node in role.peers)
+
+    def _on_heartbeat(self, sender: int, message: Heartbeat) -> None:
+        if not self._accept_leader(sender, message.ballot):
+            return
+        if message.ballot > self._acceptor.promised:
+            self._acceptor.promise(message.ballot)
+        self._acceptor.learn_accepted(message.ballot, message.chosen)
+        if self._unanswered is not None or (message.ballot, message.round) > self._answered:
+            self._answer(message)
+        else:
+            self._unanswered = message
+        self._learn_up_to(sender, message.chosen)
+
+    def _answer(self, heartbeat: Heartbeat) -> None:
+        """Answers a heartbeat. A new round is answered at once, because reads wait for it. Other answers wait for this
+        node's own heartbeat tick, or for the next heartbeat if this node is slower than its leader."""
+        self._unanswered, self._answered = None, (heartbeat.ballot, heartbeat.round)
+        clock_ms, chosen = self._clocks_ms[self._me], self._learner.deliverable()
+        self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._answered, clock_ms, chosen))
+
+    def _on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
+        self._clocks_ms[sender] = max(self._clocks_ms.get(sender, 0), message.clock_ms)
+        role = self._role
+        peer = role.peers.get(sender) if isinstance(role, Leader) else None
+        if not isinstance(role, Leader) or role.ballot != message.ballot or peer is None:
+            return
+        peer.heard_ticks = 0
+        peer.round = max(peer.round, message.round)
+        peer.on_stored(message.chosen)
+        peer.known_slot = max(peer.known_slot, message.chosen)
+        peer.needs_snapshot = peer.needs_snapshot and message.chosen < self._acceptor.first_slot - 1
+        self._take_confirmed(role)
+        self._step_down_if_removed(role)
+
+    def _take_confirmed(self, role: Leader) -> None:
+        self._reads.extend((token, True) for token in role.confirmed(self._learner.delivered))
+
+    # -- learning
+    def _learn_up_to(self, leader: int, chosen: int) -> None:
+        if self._learner.should_fetch(chosen, self._now_ticks):
+            self._send(leader, Learn(self._acceptor.chosen + 1))
+
+    def _on_learn(self, sender: int, message: Learn) -> None:
+        if isinstance(self._role, Leader) and sender in self._role.peers:
+            self._role.peers[sender].needs_snapshot = message.from_slot < self._acceptor.first_slot
+        if self._acceptor.first_slot <= message.from_slot <= self._acceptor.chosen:
+            entries = self._acceptor.batch(message.from_slot, self._acceptor.chosen)
+            self._send(sender, Chosen(entries, self._acceptor.chosen))
+
+    def _on_chosen(self, sender: int, message: Chosen) -> None:
+        if isinstance(self._role, Leader):
+            return
+        self._learner.on_chosen(message.entries)
+        self._learn_up_to(sender, message.chosen)
+
+    # -- sending
+    def _send(self, node: int, message: Message) -> None:
+        self._outbox.sends.append((node, message))
+
+    def _resend(self, role: PreVoteRound | PrepareRound) -> None:
+        self._resend_ticks += 1
+        if self._resend_ticks >= self._timing.retransmit:
+            self._resend_ticks = 0
+            box = self._outbox.sends if isinstance(role, PreVoteRound) else self._outbox.sends_after_sync
+            box.extend(role.unanswered())

@@ -1,0 +1,1 @@
+"""Implements Raft, which replicates the shards. Start with messages.py."""

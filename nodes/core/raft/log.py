@@ -18,12 +18,12 @@ from collections import deque
 from collections.abc import Iterable
 
 from nodes.core.entry import Entry
-from nodes.core.membership import MARK, Configuration, decode_members, founded, newer
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members, initial_configuration, newer
 from nodes.core.raft.messages import LogSuffix
-from nodes.core.replicated_log import START, Point
+from nodes.core.replicated_log import START, LogPosition
 from txstore.errors import Corrupt
 
-NOBODY_YET = founded()
+EMPTY_CONFIGURATION = initial_configuration()
 
 
 def _epoch_of(entry: Entry) -> int:
@@ -32,11 +32,13 @@ def _epoch_of(entry: Entry) -> int:
 
 class RaftLog:
     __slots__ = (
-        "_configurations", "_entries", "_handed", "base_epoch", "durable_slot", "first_slot", "highest_slot",
+        "_configurations", "_entries", "_unsynced", "base_epoch", "durable_slot", "first_slot", "highest_slot",
         "last_slot", "unrecorded_slot",
     )  # fmt: skip
 
-    def __init__(self, base: Point = START, highest_slot: int = 0, known: Configuration = NOBODY_YET) -> None:
+    def __init__(
+        self, base: LogPosition = START, highest_slot: int = 0, known: Configuration = EMPTY_CONFIGURATION
+    ) -> None:
         """`highest_slot` covers the records of this replica's earlier logs. `known` holds the initial members."""
         self._configurations = [known]  # membership entries follow in slot order
         self.highest_slot = max(base.slot, highest_slot)
@@ -46,7 +48,7 @@ class RaftLog:
         self.durable_slot = base.slot
         self.unrecorded_slot = base.slot + 1
         self._entries: list[Entry] = []
-        self._handed: deque[tuple[int, int]] = deque()  # (mark, last slot that is durable with that mark)
+        self._unsynced: deque[tuple[int, int]] = deque()  # (write_seq, last slot that is durable with that write)
 
     # -- building from the journal
     def replay(self, record: LogSuffix) -> None:
@@ -64,7 +66,7 @@ class RaftLog:
             entries = entries[self.first_slot - entries[0].slot :]
         self.truncate(max(record.entries[0].slot, self.first_slot))
         self._entries += entries
-        self._note_members(entries)
+        self._track_members(entries)
         self.last_slot += len(entries)
         self.durable_slot = self.last_slot
         self.unrecorded_slot = self.last_slot + 1
@@ -97,12 +99,12 @@ class RaftLog:
         """Returns a new list of the entries from `first` to `last`, inclusive."""
         return self._entries[first - self.first_slot : last - self.first_slot + 1]
 
-    def batch(self, first: int, most_bytes: int) -> tuple[list[Entry], int]:
-        """Returns up to `most_bytes` of entries from `first` on, and their size. The first entry always fits."""
+    def batch(self, first: int, max_bytes: int) -> tuple[list[Entry], int]:
+        """Returns up to `max_bytes` of entries from `first` on, and their size. The first entry always fits."""
         begin, size = first - self.first_slot, 0
         for index in range(begin, len(self._entries)):
             more = len(self._entries[index].data)
-            if size + more > most_bytes and index > begin:
+            if size + more > max_bytes and index > begin:
                 return self._entries[begin:index], size
             size += more
         return self._entries[begin:], size
@@ -117,8 +119,8 @@ class RaftLog:
         assert entry.slot == self.last_slot + 1, "the log must have no gaps"
         assert entry.epoch >= self.last_epoch, "epochs must not decrease along the log"
         self._entries.append(entry)
-        if entry.data.startswith(MARK):
-            self._note_members([entry])
+        if entry.data.startswith(CONFIG_CHANGE_PREFIX):
+            self._track_members([entry])
         self.last_slot = entry.slot
         self.highest_slot = max(self.highest_slot, entry.slot)
 
@@ -127,7 +129,7 @@ class RaftLog:
         assert entries[0].slot == self.last_slot + 1, "the log must have no gaps"
         assert entries[0].epoch >= self.last_epoch, "epochs must not decrease along the log"
         self._entries += entries
-        self._note_members(entries)
+        self._track_members(entries)
         self.last_slot = entries[-1].slot
         self.highest_slot = max(self.highest_slot, self.last_slot)
 
@@ -141,11 +143,11 @@ class RaftLog:
         self.last_slot = slot - 1
         self.durable_slot = min(self.durable_slot, slot - 1)
         self.unrecorded_slot = min(self.unrecorded_slot, slot)
-        self._handed = deque((mark, min(last, slot - 1)) for mark, last in self._handed)
+        self._unsynced = deque((write_seq, min(last, slot - 1)) for write_seq, last in self._unsynced)
 
-    def _note_members(self, entries: list[Entry]) -> None:
+    def _track_members(self, entries: list[Entry]) -> None:
         for entry in entries:
-            if entry.data.startswith(MARK) and entry.slot > self._configurations[-1].slot:
+            if entry.data.startswith(CONFIG_CHANGE_PREFIX) and entry.slot > self._configurations[-1].slot:
                 self._configurations.append(Configuration(entry.slot, decode_members(entry.data)))
 
     @property
@@ -158,7 +160,7 @@ class RaftLog:
         """Returns the members as the store has them, ignoring entries that may never be chosen."""
         return self._configurations[0]
 
-    def know(self, configuration: Configuration) -> None:
+    def set_configuration(self, configuration: Configuration) -> None:
         """Sets the members as of a chosen slot, overriding all entries up to that slot."""
         self._configurations = [
             newer(self._configurations[0], configuration),
@@ -166,9 +168,9 @@ class RaftLog:
         ]
 
     @property
-    def base(self) -> Point:
+    def base(self) -> LogPosition:
         """Returns the point just before the first entry."""
-        return Point(self.first_slot - 1, self.base_epoch)
+        return LogPosition(self.first_slot - 1, self.base_epoch)
 
     def compact(self, slot: int) -> None:
         """Drops the entries up to `slot`, which the store holds durably."""
@@ -182,18 +184,19 @@ class RaftLog:
             del self._configurations[0]
 
     # -- the journal
-    def take_unrecorded(self, mark: int) -> LogSuffix:
-        """Returns a record of all entries that were not handed to the journal yet. It becomes durable with `mark`."""
+    def take_unrecorded(self, write_seq: int) -> LogSuffix:
+        """Returns a record of all entries that were not handed to the journal yet. It becomes durable with
+        `write_seq`."""
         assert self.unrecorded_slot <= self.last_slot, "there is nothing to record"
         record = LogSuffix(self.between(self.unrecorded_slot, self.last_slot))
         self.unrecorded_slot = self.last_slot + 1
-        self._handed.append((mark, self.last_slot))
+        self._unsynced.append((write_seq, self.last_slot))
         return record
 
-    def on_durable(self, mark: int) -> None:
-        """Notes that all records up to `mark` are durable."""
-        while self._handed and self._handed[0][0] <= mark:
-            self.durable_slot = max(self.durable_slot, self._handed.popleft()[1])
+    def on_durable(self, write_seq: int) -> None:
+        """Notes that all records up to `write_seq` are durable."""
+        while self._unsynced and self._unsynced[0][0] <= write_seq:
+            self.durable_slot = max(self.durable_slot, self._unsynced.popleft()[1])
 
 
 def is_contiguous(entries: Iterable[Entry]) -> bool:

@@ -7,7 +7,7 @@
         │ RequestVote(T+1)        │               │ Heartbeat(commit, round)       │
         │────────────────────────>│               │───────────────────────────────>│
         │<─────────────────── Vote│               │<───────── HeartbeatReply(round)│
-                                                  │ TimeoutNow                     │ or Declined
+                                                  │ TimeoutNow                     │ or TransferDeclined
      an outdated leader gets the answer HigherTerm│───────────────────────────────>│
 
 `term` is the sender's current term, except in `RequestPreVote`, which names the term that it would start. An entry's
@@ -15,7 +15,7 @@
 Understandable Consensus Algorithm. "The dissertation" is Ongaro, Consensus: Bridging Theory and Practice.
 
 *Invariants*: messages have the tags 100..129, records have 130..149, and no tag is reused.
-A follower that needs compacted entries gets a copy of the store instead (nodes/core/transfer.py).
+A follower that needs compacted entries gets a copy of the store instead (nodes/core/snapshot_transfer.py).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from __future__ import annotations
 import msgspec
 
 from nodes.core.entry import Entry
-from nodes.core.membership import Joined
+from nodes.core.membership import ReplicaAdded
 
-NOBODY = 0  # No node has this number. It marks a vote that was not cast.
+NO_VOTE = 0  # No node has this number. It marks a vote that was not cast.
 
 
 class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
@@ -108,7 +108,7 @@ class TimeoutNow(msgspec.Struct, array_like=True, tag=109, frozen=True):
     term: int
 
 
-class Declined(msgspec.Struct, array_like=True, tag=111, frozen=True):
+class TransferDeclined(msgspec.Struct, array_like=True, tag=111, frozen=True):
     """Refuses a TimeoutNow."""
 
     term: int
@@ -121,7 +121,7 @@ class HigherTerm(msgspec.Struct, array_like=True, tag=110, frozen=True):
 
 
 class HardState(msgspec.Struct, array_like=True, tag=130, frozen=True):
-    """Records the current term and the vote cast in it, or NOBODY."""
+    """Records the current term and the vote cast in it, or NO_VOTE."""
 
     term: int
     vote: int
@@ -144,6 +144,6 @@ class Compacted(msgspec.Struct, array_like=True, tag=132, frozen=True):
 
 Message = (
     RequestPreVote | PreVote | RequestVote | Vote | Append | Appended | AppendRefused
-    | Heartbeat | HeartbeatReply | TimeoutNow | Declined | HigherTerm
+    | Heartbeat | HeartbeatReply | TimeoutNow | TransferDeclined | HigherTerm
 )  # fmt: skip
-Record = HardState | LogSuffix | Compacted | Joined
+Record = HardState | LogSuffix | Compacted | ReplicaAdded

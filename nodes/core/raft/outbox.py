@@ -1,10 +1,11 @@
 """Collects a Raft replica's effects until the next drain (docs/architecture/3-replicated-logs.md).
 
-A *promise* may be sent only when all earlier records are durable, including those of earlier drains. A drain without
-records has no mark to wait for. So promises stay here until the last mark is durable, or a drain has a new mark.
+Votes and acknowledgements (`sends_after_sync`) may be sent only when all earlier records are durable, including those
+of earlier drains. A drain without records has no write to wait for. So these messages stay here until the last write is
+durable, or a drain has a new one.
 
-*Invariants*: marks rise by one. While a mark is outstanding, a drain without a mark carries no promises. Within a drain
-the hard state precedes the entries, because entries of a term need that term on disk.
+*Invariants*: `write_seq` rises by one. While a write is outstanding, a drain without records has no `sends_after_sync`.
+Within a drain the hard state precedes the entries, because entries of a term need that term on disk.
 """
 
 from __future__ import annotations
@@ -16,43 +17,36 @@ from nodes.core.raft.messages import Compacted, HardState
 from nodes.core.replicated_log import LogEffects
 
 
-class Outbox:
+class RaftOutbox:
     __slots__ = (
-        "sends",
-        "promises",
-        "reads",
-        "hard_state",
-        "compacted",
-        "last_mark",
-        "durable_mark",
-        "_hard_state_mark",
-    )
+        "_hard_state_seq", "compacted", "durable_seq", "hard_state", "last_seq", "reads", "sends", "sends_after_sync",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.sends: list[tuple[int, Any]] = []
-        self.promises: list[tuple[int, Any]] = []
+        self.sends_after_sync: list[tuple[int, Any]] = []
         self.reads: list[tuple[int, bool]] = []
         self.hard_state: HardState | None = None  # This record waits for the next drain.
         self.compacted: Compacted | None = None  # This one too. It precedes the entries, which may start after it.
-        self.last_mark = 0
-        self.durable_mark = 0
-        self._hard_state_mark = 0
+        self.last_seq = 0
+        self.durable_seq = 0
+        self._hard_state_seq = 0
 
     @property
     def term_is_durable(self) -> bool:
         """Returns whether the current term and vote are durable."""
-        return self.hard_state is None and self._hard_state_mark <= self.durable_mark
+        return self.hard_state is None and self._hard_state_seq <= self.durable_seq
 
     def reply(self, to: int, message: Any) -> None:
         """Sends a message that promises only that this replica has reached its current term."""
-        (self.sends if self.term_is_durable else self.promises).append((to, message))
+        (self.sends if self.term_is_durable else self.sends_after_sync).append((to, message))
 
     def fail(self, tokens: list[int]) -> None:
         self.reads += [(token, False) for token in tokens]
 
-    def on_durable(self, mark: int) -> None:
-        assert mark <= self.last_mark, "this mark was never handed to the journal"
-        self.durable_mark = max(self.durable_mark, mark)
+    def on_durable(self, write_seq: int) -> None:
+        assert write_seq <= self.last_seq, "this write was never handed to the journal"
+        self.durable_seq = max(self.durable_seq, write_seq)
 
     def has_work(self, log: RaftLog) -> bool:
         """Returns whether `collect` would return any effect."""
@@ -60,26 +54,26 @@ class Outbox:
             return True
         if self.compacted is not None:
             return True
-        return bool(self.promises) and self.durable_mark == self.last_mark
+        return bool(self.sends_after_sync) and self.durable_seq == self.last_seq
 
     def collect(self, log: RaftLog) -> LogEffects:
-        """Returns the collected effects, with a new mark if there are records. The caller adds the entries."""
+        """Returns the collected effects, with a new write_seq if there are records. The caller adds the entries."""
         effects = LogEffects(sends=self.sends, reads=self.reads)
         self.sends, self.reads = [], []
         self._collect_records(effects, log)
-        if effects.mark or self.durable_mark == self.last_mark:
-            effects.promises, self.promises = self.promises, []
+        if effects.write_seq or self.durable_seq == self.last_seq:
+            effects.sends_after_sync, self.sends_after_sync = self.sends_after_sync, []
         return effects
 
     def _collect_records(self, effects: LogEffects, log: RaftLog) -> None:
-        mark = self.last_mark + 1
+        write_seq = self.last_seq + 1
         if self.hard_state is not None:
             effects.records.append(self.hard_state)
-            self.hard_state, self._hard_state_mark = None, mark
+            self.hard_state, self._hard_state_seq = None, write_seq
         if self.compacted is not None:
             effects.records.append(self.compacted)
             self.compacted = None
         if log.unrecorded_slot <= log.last_slot:
-            effects.records.append(log.take_unrecorded(mark))
+            effects.records.append(log.take_unrecorded(write_seq))
         if effects.records:
-            effects.mark = self.last_mark = mark
+            effects.write_seq = self.last_seq = write_seq

@@ -20,18 +20,18 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
     `images`. `locks` are (table, key, mode number)."""
 
     txn: bytes
-    age: bytes
+    priority: bytes
     gateway: int
     images: list[Image]
     locks: list[tuple[int, bytes, int]]
     rows: list[ShardRows]
-    floor: int
+    min_commit_ts: int
     ddl: Ddl | None = None
 
 
 class CommitTxn(msgspec.Struct, array_like=True, tag=41):
-    """Commits a one-shard transaction at its home. `commit_ts` is 0 if it changed nothing. It is logged even then,
-    because a late duplicate of its Execute might change something, and must be answered from the record."""
+    """Commits a one-shard transaction at its commit group. `commit_ts` is 0 if it changed nothing. It is logged even
+    then, because a late duplicate of its Execute might change something, and must be answered from the record."""
 
     txn: bytes
     images: list[Image]
@@ -56,11 +56,11 @@ class AbortTxn(msgspec.Struct, array_like=True, tag=43):
     error: ErrorInfo | None = None
 
 
-class MoveMarks(msgspec.Struct, array_like=True, tag=47):
-    """Advances the shard's marks to these oracle timestamps (`Marks` in nodes/core/engine.py)."""
+class AdvanceWatermarks(msgspec.Struct, array_like=True, tag=47):
+    """Advances the shard's watermarks to these oracle timestamps (`Watermarks` in nodes/core/engine.py)."""
 
-    late: int
-    home: int
+    txn_horizon: int
+    outcome_horizon: int
     horizon: int
 
 
@@ -74,7 +74,7 @@ class Spill(msgspec.Struct, array_like=True, tag=50):
     images: list[Image]
 
 
-class Unspill(msgspec.Struct, array_like=True, tag=51):
+class UndoSpill(msgspec.Struct, array_like=True, tag=51):
     """Undoes the transaction's newest spill, which has this `number`."""
 
     txn: bytes
@@ -82,7 +82,7 @@ class Unspill(msgspec.Struct, array_like=True, tag=51):
 
 
 def is_spill(data: bytes) -> bool:
-    """Returns whether an encoded entry is a Spill or an Unspill. Its second byte is its tag."""
+    """Returns whether an encoded entry is a Spill or an UndoSpill. Its second byte is its tag."""
     return len(data) > 1 and data[1] in (50, 51)
 
 
@@ -106,31 +106,31 @@ class DoneTxns(msgspec.Struct, array_like=True, tag=45):
     txns: list[bytes]
 
 
-class Reserve(msgspec.Struct, array_like=True, tag=46):
+class ReserveTimestamps(msgspec.Struct, array_like=True, tag=46):
     """Allows the oracle to issue timestamps up to `until`."""
 
     until: int
 
 
-ShardEntry = PrepareTxn | CommitTxn | EndTxn | AbortTxn | MoveMarks | Spill | Unspill
+ShardEntry = PrepareTxn | CommitTxn | EndTxn | AbortTxn | AdvanceWatermarks | Spill | UndoSpill
 
 
-class ForgetDecisions(msgspec.Struct, array_like=True, tag=48):
-    """Expires the decisions for ids dated up to `until`. All commits among them are acknowledged."""
+class ExpireDecisions(msgspec.Struct, array_like=True, tag=48):
+    """Expires the decisions for ids created up to `until`. All commits among them are acknowledged."""
 
     until: int
 
 
 class FenceKey(msgspec.Struct, array_like=True, tag=49):
-    """Prevents any commit under this key, unless one has happened. `date` is a fresh oracle timestamp. The entry has no
-    effect if `since` is set and is at or below the mark."""
+    """Prevents any commit under this key, unless one has happened. `created_ts` is a fresh oracle timestamp. The entry
+    has no effect if `since` is set and is at or below the watermark."""
 
     key: bytes
-    date: int
+    created_ts: int
     since: int = 0
 
 
-CoordinatorEntry = DecideTxn | DoneTxns | Reserve | ForgetDecisions | FenceKey
+CoordinatorEntry = DecideTxn | DoneTxns | ReserveTimestamps | ExpireDecisions | FenceKey
 
 
 # -- stored records

@@ -1,6 +1,8 @@
-"""Defines the transaction messages between gateways, shards and homes (docs/architecture/6-two-phase-commit.md).
+"""Defines the messages between gateways, participants and coordinators (docs/architecture/6-two-phase-commit.md).
 
-    gateway            shard leaders             home (coordinator group)
+A transaction's *commit group* decides it and keeps its outcome. That is a coordinator group, or its only shard.
+
+    gateway            shard leaders             coordinator group
       │ Execute(PREPARE) ─> locks, evaluate
       │                     PrepareTxn in its log
       │ <──────── Voted
@@ -9,16 +11,16 @@
       │ Outcome ─────────> EndTxn in its log
       │                    Acknowledge ─────────> DoneTxns in its log
       │
-      │ Execute(COMMIT) ─> locks, evaluate, oracle, CommitTxn in its log   (one shard, its own home)
+      │ Execute(COMMIT) ─> locks, evaluate, oracle, CommitTxn in its log   (one shard, its own commit group)
       │ <──────── Finished
       │
       │ Execute(CONFIRM) > read index, then release the locks              (interactive, wrote nothing)
       │ <──────── Finished
 
-`Refused` answers an Execute that had no effect. A shard in doubt sends `InDoubt` to the gateway and then to the home,
-which answers with `Outcome`. Messages may be lost, duplicated, reordered or delayed; ids make them idempotent.
+`Refused` answers an Execute that had no effect. A shard in doubt sends `InDoubt` to the gateway and then to the commit
+group, which answers with `Outcome`. Messages may be lost, duplicated, reordered or delayed; ids make them idempotent.
 
-Messages use the tags 1-39, log entries 40-59 (entries.py), the founding 60-69, and the replicated logs 100 and up.
+Messages use the tags 1-39, log entries 40-59 (entries.py), the bootstrap 60-69, and the replicated logs 100 and up.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.core.oracle import TimestampReply, TimestampRequest
+from nodes.core.oracle import TimestampRequest, TimestampResponse
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
@@ -44,19 +46,19 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     """Asks a shard to run `fragments` in order, within `timeout_ms`, and then to proceed as `finish` says.
 
     In an interactive transaction, this is step `number` at the shard, counted from 1. It builds on the images of step
-    `keep` (0: none). `term` repeats the first `Held` (0: none yet), and `saved` lists the steps of savepoints.
-    The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
+    `keep` (0: none). `incarnation` repeats the first `StepResponse` (0: none yet), and `saved` lists the steps of
+    savepoints. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
     """
 
     txn: bytes
-    age: bytes
+    priority: bytes
     gateway: int
     finish: int
     fragments: list[Fragment]
     timeout_ms: int
     number: int = 0
     keep: int = 0
-    term: int = 0
+    incarnation: int = 0
     saved: tuple[int, ...] = ()
     lock_timeout_ms: int = 0
 
@@ -70,14 +72,14 @@ class Voted(msgspec.Struct, array_like=True, tag=2):
     wrote: bool
 
 
-class Held(msgspec.Struct, array_like=True, tag=24):
+class StepResponse(msgspec.Struct, array_like=True, tag=24):
     """Answers step `number` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
-    >= 0 reports a stale plan. `term` identifies this opening of the transaction by this leader."""
+    >= 0 reports a stale plan. `incarnation` identifies this incarnation of the transaction by this leader."""
 
     txn: bytes
     shard: str
     number: int
-    term: int
+    incarnation: int
     rows: list[ShardRows]
     error: ErrorInfo | None = None
     version: int = -1
@@ -95,12 +97,12 @@ class Finished(msgspec.Struct, array_like=True, tag=3):
 
 
 class Refused(msgspec.Struct, array_like=True, tag=4):
-    """Reports that an Execute had no effect. From the transaction's home this is final, except for NOT_LEADER.
+    """Reports that an Execute had no effect. From the transaction's commit group this is final, except for NOT_LEADER.
 
     `leader` is a hint (0: unknown). For STALE, `version` is the shard's version of `table`. After a conflict, `winner`
     is the other transaction, (`table`, `key`) is the lock (nodes/sql/keys.py), and `waited_ms` is the time spent
-    waiting for locks. For TOO_LATE, a new id must be dated at or after the oracle timestamp `seen_ts`.
-    With `expired`, the home may have deleted the outcome, so an earlier copy of the Execute may have committed.
+    waiting for locks. For TOO_LATE, a new id must be timestamped at or after the oracle timestamp `seen_ts`.
+    With `expired`, the commit group may have deleted the outcome, so an earlier copy of the Execute may have committed.
     """
 
     txn: bytes
@@ -118,7 +120,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
     @property
     def reason(self) -> str:
-        """Returns the reason that is recorded with the transaction's fate."""
+        """Returns the reason that is recorded with the transaction's status."""
         if self.error is not None:
             return self.error.message
         if not self.winner:
@@ -127,7 +129,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
 
 class KeyBinding(msgspec.Struct, array_like=True, frozen=True):
-    """A commit binds this to its client key: the request's digest, and the result for repeats (b"": too large)."""
+    """A commit binds this to its idempotency key: the request's digest, and the result for repeats (b"": too large)."""
 
     key: bytes
     digest: bytes
@@ -135,18 +137,18 @@ class KeyBinding(msgspec.Struct, array_like=True, frozen=True):
 
 
 class KeyRecord(msgspec.Struct, array_like=True, frozen=True):
-    """Names the transaction that committed under a client key. An empty `txn` means that the key is fenced. The home
-    keeps the record until its mark passes `date`."""
+    """Names the transaction that committed under an idempotency key. An empty `txn` means that the key is fenced. The
+    commit group keeps the record until its watermark passes `created_ts`."""
 
     txn: bytes
     commit_ts: int
-    date: int
+    created_ts: int
     digest: bytes = b""
     result: bytes = b""
 
 
 class Decide(msgspec.Struct, array_like=True, tag=5):
-    """The gateway has all votes and asks the home to commit."""
+    """The gateway has all votes and asks the commit group to commit."""
 
     txn: bytes
     gateway: int
@@ -155,8 +157,8 @@ class Decide(msgspec.Struct, array_like=True, tag=5):
 
 
 class Decided(msgspec.Struct, array_like=True, tag=6):
-    """The home reports its decision to the gateway. `expired` means that any decision is forgotten and no new one will
-    be made. `bound` is set if the transaction aborted because its key already has this record."""
+    """The commit group reports its decision to the gateway. `expired` means that any decision is forgotten and no new
+    one will be made. `bound` is set if the transaction aborted because its key already has this record."""
 
     txn: bytes
     commit: bool
@@ -167,31 +169,33 @@ class Decided(msgspec.Struct, array_like=True, tag=6):
 
 
 class Outcome(msgspec.Struct, array_like=True, tag=7):
-    """Carries the home's decision to a participant. A gateway that never proposed a commit may also send an abort."""
+    """Carries the commit group's decision to a participant. A gateway that never proposed a commit may also send an
+    abort."""
 
     txn: bytes
     commit: bool
     commit_ts: int
-    home: str
+    commit_group: str
 
 
 class Acknowledge(msgspec.Struct, array_like=True, tag=8):
-    """A participant reports to the home, once per tick, the commits that it has applied."""
+    """A participant reports to the commit group, once per tick, the commits that it has applied."""
 
     txns: list[bytes]
     shard: str
 
 
 class InDoubt(msgspec.Struct, array_like=True, tag=9):
-    """A prepared participant asks for the outcome, first at the gateway and then at the home."""
+    """A prepared participant asks for the outcome, first at the gateway and then at the commit group."""
 
     txn: bytes
     shard: str
     node: int
 
 
-class Deciding(msgspec.Struct, array_like=True, tag=10):
-    """The gateway answers InDoubt. The participant waits if the transaction is `known`, and otherwise asks the home."""
+class InDoubtResponse(msgspec.Struct, array_like=True, tag=10):
+    """The gateway answers InDoubt. The participant waits if the transaction is `known`, and otherwise asks the commit
+    group."""
 
     txn: bytes
     shard: str
@@ -206,18 +210,19 @@ class Wound(msgspec.Struct, array_like=True, tag=11):
     winner: bytes
     table: int = 0
     key: bytes = b""
-    age: bytes = b""  # the winner's age, as the shard compares it
+    priority: bytes = b""  # the winner's priority, as the shard compares it
 
 
-class Dated(msgspec.Struct, array_like=True, tag=27):
-    """The gateway sends the new age of a one-shot request to a shard that is still running it (ages.py)."""
+class UpdatePriority(msgspec.Struct, array_like=True, tag=27):
+    """The gateway sends the new priority of a one-shot request to a shard that is still running it (priorities.py)."""
 
     txn: bytes
-    age: bytes
+    priority: bytes
 
 
-class AskFate(msgspec.Struct, array_like=True, tag=12):
-    """A gateway asks the home for a transaction's fate. With `fence`, the home aborts it if it is undecided."""
+class TxnStatusRequest(msgspec.Struct, array_like=True, tag=12):
+    """A gateway asks the commit group for a transaction's status. With `fence`, the commit group aborts it if it is
+    undecided."""
 
     number: int
     txn: bytes
@@ -225,9 +230,9 @@ class AskFate(msgspec.Struct, array_like=True, tag=12):
     fence: bool
 
 
-class FateKnown(msgspec.Struct, array_like=True, tag=13):
-    """Answers AskFate with a `state` from txstore.protocol.requests, or with "" and a `leader` hint if the node does not lead the
-    home. The home has forgotten the ids dated up to `known_since`."""
+class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
+    """Answers TxnStatusRequest with a `state` from txstore.protocol.requests, or with "" and a `leader` hint if the
+    node does not lead the commit group. The commit group has forgotten the ids created up to `known_since`."""
 
     number: int
     txn: bytes
@@ -251,7 +256,7 @@ class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
     user: int = 0
 
 
-class GiveUp(msgspec.Struct, array_like=True, tag=28):
+class CancelRead(msgspec.Struct, array_like=True, tag=28):
     """The gateway cancels a SnapshotRead."""
 
     number: int
@@ -277,19 +282,19 @@ class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
     version: int = 0
 
 
-class AskCatalog(msgspec.Struct, array_like=True, tag=19):
+class CatalogVersionRequest(msgspec.Struct, array_like=True, tag=19):
     """Asks `s0` for its current catalog version, confirmed by a read index."""
 
     number: int
     gateway: int
 
 
-class CatalogIs(msgspec.Struct, array_like=True, tag=20):
+class CatalogVersionResponse(msgspec.Struct, array_like=True, tag=20):
     number: int
     version: int
 
 
-class NotHome(msgspec.Struct, array_like=True, tag=21):
+class LeaderRedirect(msgspec.Struct, array_like=True, tag=21):
     """Reports that this node does not lead `group`. `txn` is set only in the answer to a Decide."""
 
     txn: bytes
@@ -297,9 +302,10 @@ class NotHome(msgspec.Struct, array_like=True, tag=21):
     leader: int = 0
 
 
-class AskKey(msgspec.Struct, array_like=True, tag=22):
-    """A gateway asks a client key's home for its record. With `fence`, the home fences the key if it is free. `since`
-    is a timestamp from before the key's first use, or 0. If records of that time have expired, nothing is fenced."""
+class KeyStatusRequest(msgspec.Struct, array_like=True, tag=22):
+    """A gateway asks an idempotency key's commit group for its record. With `fence`, the commit group fences the key if
+    it is free. `since` is a timestamp from before the key's first use, or 0. If records of that time have expired,
+    nothing is fenced."""
 
     number: int
     key: bytes
@@ -308,9 +314,9 @@ class AskKey(msgspec.Struct, array_like=True, tag=22):
     since: int = 0
 
 
-class KeyKnown(msgspec.Struct, array_like=True, tag=23):
-    """Answers AskKey. A missing or fenced `record` proves that nothing committed only if the key was first used after
-    `known_since`. If `leads` is false, the node does not lead the home, and `leader` is a hint."""
+class KeyStatusResponse(msgspec.Struct, array_like=True, tag=23):
+    """Answers KeyStatusRequest. A missing or fenced `record` proves that nothing committed only if the key was first
+    used after `known_since`. If `leads` is false, the node does not lead the commit group, and `leader` is a hint."""
 
     number: int
     record: KeyRecord | None
@@ -319,14 +325,14 @@ class KeyKnown(msgspec.Struct, array_like=True, tag=23):
     leader: int = 0
 
 
-class AskClosed(msgspec.Struct, array_like=True, tag=25):
+class ClosedTimestampRequest(msgspec.Struct, array_like=True, tag=25):
     """A gateway asks a shard's leader for a closed timestamp at or below the oracle timestamp `ts`."""
 
     gateway: int
     ts: int
 
 
-class ClosedIs(msgspec.Struct, array_like=True, tag=26):
+class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
     """States that the log up to `slot` contains all commits of the shard at or below `ts`. This stays true forever."""
 
     shard: str
@@ -334,8 +340,8 @@ class ClosedIs(msgspec.Struct, array_like=True, tag=26):
     slot: int
 
 
-class Watch(msgspec.Struct, array_like=True, tag=200):
-    """A gateway wants Changed as soon as a replica has applied a commit to the table above `ts`."""
+class WatchTable(msgspec.Struct, array_like=True, tag=200):
+    """A gateway wants TableChanged as soon as a replica has applied a commit to the table above `ts`."""
 
     number: int
     gateway: int
@@ -343,14 +349,16 @@ class Watch(msgspec.Struct, array_like=True, tag=200):
     ts: int
 
 
-class Changed(msgspec.Struct, array_like=True, tag=201):
+class TableChanged(msgspec.Struct, array_like=True, tag=201):
     number: int
 
 
 Message = (
-    Execute | Voted | Held | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt | Deciding | Wound
-    | AskFate | FateKnown | SnapshotRead | SnapshotRows | SnapshotRefused | TimestampRequest | TimestampReply
-    | AskCatalog | CatalogIs | NotHome | AskKey | KeyKnown | AskClosed | ClosedIs | Dated | GiveUp | Watch | Changed
+    Execute | Voted | StepResponse | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt
+    | InDoubtResponse | Wound | TxnStatusRequest | TxnStatusResponse | SnapshotRead | SnapshotRows | SnapshotRefused
+    | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
+    | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
+    | CancelRead | WatchTable | TableChanged
 )  # fmt: skip
 
 decode_key_record: Any = msgspec.msgpack.Decoder(KeyRecord).decode

@@ -2,30 +2,101 @@
 
 A pass writes to *staged* entries, which an earlier change has created under hidden names. The final change gives them
 their real names. So a request that needs them is planned twice.
+
+Every user shard gets the change under the X locks of its entries. Then `s0` gets it (attempt.py), under the X lock of
+the catalog table. `s0` compares the catalog version that the change was planned with, so schema changes happen one at a
+time, and the later of two concurrent ones is planned again. A change that does nothing only has that version compared.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 import xxhash
 from msgspec.structs import replace
 
-from nodes.sql.catalog import Entries
-from nodes.sql.ddl.comparison import Comparison, Trial
-from nodes.sql.ddl.described import TypeNames
-from nodes.sql.ddl.fragments import NOW, Commit, commit_of
-from nodes.sql.ddl.passes import Pass, Passes
-from nodes.sql.gather.planner import lean
-from nodes.sql.schema import SEQUENCE, SYSTEM_TABLE, Origin, TableDef
-from nodes.sql.sequences import State, counter_of
+from nodes.sql.binding import placeholders
+from nodes.sql.catalog import Catalog
+from nodes.sql.ddl.diff import DryRun, SchemaDiff
+from nodes.sql.ddl.introspection import TypeNames
+from nodes.sql.ddl.passes import PassPlanner, TablePass
+from nodes.sql.gather.planner import without_ddl
+from nodes.sql.schema import CATALOG_TABLE, SEQUENCE, SYSTEM_TABLE, TABLE, Change, Fragment, Lock, TableDef, TableOrigin
+from nodes.sql.sequences import SequenceState, definition_of
 from nodes.sql.text import has_not_valid
-from txstore.errors import BadRequest
+from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
 
+MAX_DEFINITION_BYTES = 256 << 10
+"""Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""
+MAX_CHANGE_BYTES = 1 << 20  # every shard applies a change in one turn of its event loop
+THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
+_CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", "X")]
 
-class Request(msgspec.Struct, array_like=True):
+
+class CatalogCommit(msgspec.Struct, array_like=True):
+    """Each of the user `shards` runs the fragment `everywhere`, and `s0` runs those in `catalog`."""
+
+    catalog: list[Fragment]
+    everywhere: Fragment | None = None
+    shards: int = 0
+
+    @property
+    def parts(self) -> dict[str, list[Fragment]]:
+        users = {f"s{shard}": [self.everywhere] for shard in range(1, self.shards + 1) if self.everywhere}
+        return {"s0": self.catalog, **users}
+
+
+def commit_of(shards: int, catalog: Catalog, put: Sequence[TableDef], dropped: Sequence[TableDef]) -> CatalogCommit:
+    """An entry with the id 0 gets a new one."""
+    if not put and not dropped:
+        return CatalogCommit([Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, catalog=catalog.version)])
+    version = catalog.version + max(1, sum(entry.id == 0 for entry in put))
+    ids = iter(range(catalog.version + 1, version + 1))
+    stamped = [
+        replace(
+            each,
+            id=each.id or next(ids),
+            version=version,
+            complete_at=version if each.complete_at == THIS_VERSION else each.complete_at,
+        )
+        for each in put
+    ]
+    sizes = [len(msgspec.msgpack.encode(each)) for each in stamped]
+    if max(sizes, default=0) > MAX_DEFINITION_BYTES:
+        raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
+    if sum(sizes) > MAX_CHANGE_BYTES:
+        raise TooLarge(f"the changed definitions have over {MAX_CHANGE_BYTES} bytes together: split the request")
+    known = [*dropped, *(catalog.numbered[entry.id] for entry in put if entry.id)]
+    change = Change(version, tuple(stamped), tuple([entry.id for entry in dropped]))
+    locks = [Lock(id, b"", "X") for id in sorted({*change.dropped, *(entry.id for entry in stamped)})]
+    everywhere = Fragment(0, "", [], [(each.id, each.version) for each in known], locks, writes=True, ddl=change)
+    first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=catalog.version)
+    return CatalogCommit(
+        [first, *map(_delete_catalog_row, _tables(known)), *map(_insert_catalog_row, _tables(stamped))],
+        everywhere,
+        shards,
+    )
+
+
+def _tables(entries: Sequence[TableDef]) -> list[TableDef]:
+    return [entry for entry in entries if entry.kind == TABLE and not entry.builder]
+
+
+def _delete_catalog_row(table: TableDef) -> Fragment:
+    head = f"DELETE FROM {SYSTEM_TABLE.physical}"
+    sql = f"{head} WHERE name = ?1"
+    return Fragment(0, sql, [table.name], [(CATALOG_TABLE, 1)], [], True, point=True, condition=(len(head), len(sql)))
+
+
+def _insert_catalog_row(table: TableDef) -> Fragment:
+    sql = f"INSERT INTO {SYSTEM_TABLE.physical} (name, id, version, definition) VALUES {placeholders(4, 1, 0)}"
+    row = [table.name, table.id, table.version, table.script]
+    return Fragment(0, sql, row, [(CATALOG_TABLE, 1)], [], writes=True, point=True)
+
+
+class DdlRequest(msgspec.Struct, array_like=True):
     """Holds the DDL statements of a request. `builder` marks its staged entries, and begins with the time in
     microseconds after which they are abandoned. `counters` maps new sequences to the states that a pass has left.
     `last_values` are those of existing sequences, by id.
@@ -35,7 +106,7 @@ class Request(msgspec.Struct, array_like=True):
     shards: int
     now_us: int
     builder: str
-    counters: dict[str, State] = {}
+    counters: dict[str, SequenceState] = {}
     times: TimeSettings = DEFAULT_TIMES
     session: str = ""  # as in `Statement`
     last_values: dict[int, int] = {}
@@ -44,62 +115,62 @@ class Request(msgspec.Struct, array_like=True):
     is_restore: bool = False  # likewise
 
 
-class SchemaChange(msgspec.Struct, array_like=True):
+class DdlPlan(msgspec.Struct, array_like=True):
     """If it `stages`, `commit` only creates the staged entries, and the request is planned again afterwards. Otherwise
     the `passes` come first, and `commit` completes the change. `changed` has the names of all entries concerned.
     If there are `unread` sequences, the request can only be planned with their last values. Those of the
     `limited` ones, which get new limits, must stay as they are until the commit."""
 
-    commit: Commit
+    commit: CatalogCommit
     changed: list[str]
     stages: bool = False
-    passes: list[Pass] = []
+    passes: list[TablePass] = []
     unread: list[TableDef] = []
     has_not_valid: bool = False
     limited: list[TableDef] = []
 
 
-def plan_change(request: Request, entries: Entries, trial: Trial, names: TypeNames) -> SchemaChange:
+def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:
     """Raises NotSupported for features that the store does not have."""
-    compared = Comparison(trial, entries, names, request.counters)
-    put, dropped = compared.changed(), compared.dropped()
-    changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(compared.old.get, put))]})
+    diff = SchemaDiff(dry_run, entries, names, request.counters)
+    put, dropped = diff.changed(), diff.dropped()
+    changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
     if SYSTEM_TABLE.name in changed:
         raise BadRequest(f"permission denied for table {SYSTEM_TABLE.name}", sqlstate="42501")
-    filled = [id for id in put if _needs_staging(compared, id)]
+    filled = [id for id in put if _needs_staging(diff, id)]
     staged = {id: entry for id in filled if (entry := entries.table(_hidden_name(request, put[id])))}
-    abandoned = _abandoned(request, entries, compared)
+    abandoned = _abandoned(request, entries, diff)
     targets = {
-        id: replace(lean(put[id]), id=it.id, version=it.version, builder=it.builder) for id, it in staged.items()
+        id: replace(without_ddl(put[id]), id=it.id, version=it.version, builder=it.builder) for id, it in staged.items()
     }
-    passes = Passes(compared, entries, targets, request.shards).plan()
-    if new := [_staged(request, compared, id) for id in filled if id not in staged]:
+    passes = PassPlanner(diff, entries, targets, request.shards).plan()
+    if new := [_staged(request, diff, id) for id in filled if id not in staged]:
         commit = commit_of(request.shards, entries, [*new, *_tables_of(entries, new + abandoned)], abandoned)
-        return SchemaChange(commit, changed, stages=True)
+        return DdlPlan(commit, changed, stages=True)
     abandoned += [each for each in _staged_by(request, entries) if each not in staged.values()]  # of an earlier plan
-    put |= {id: replace(put[id], id=entry.id, complete_at=NOW) for id, entry in staged.items()}
-    for id in compared.copied:
-        if compared.old[id].id in request.converted:
-            put[id] = replace(put[id], origin=Origin(compared.old[id].id))
+    put |= {id: replace(put[id], id=entry.id, complete_at=THIS_VERSION) for id, entry in staged.items()}
+    for id in diff.copied:
+        if diff.old[id].id in request.converted:
+            put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
     commit = commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned)
-    limited = [lean(old) for id, old in compared.old.items() if id in put and _has_new_limits(old, put[id])]
-    return SchemaChange(
+    limited = [without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])]
+    return DdlPlan(
         commit, changed, passes=passes, limited=limited, has_not_valid=any(map(has_not_valid, request.statements))
     )
 
 
-def plan_clean_up(request: Request, entries: Entries) -> SchemaChange:
+def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
     """Plans to drop the staged entries of a request."""
     staged = _staged_by(request, entries)
-    return SchemaChange(commit_of(request.shards, entries, _tables_of(entries, staged), staged), [])
+    return DdlPlan(commit_of(request.shards, entries, _tables_of(entries, staged), staged), [])
 
 
 def has_expired(builder: str, now_us: int) -> bool:
     return int(builder.partition("-")[0]) < now_us
 
 
-def _staged_by(request: Request, entries: Entries) -> list[TableDef]:
+def _staged_by(request: DdlRequest, entries: Catalog) -> list[TableDef]:
     return [each for each in entries.named.values() if each.builder == request.builder]
 
 
@@ -107,43 +178,48 @@ def _has_new_limits(old: TableDef, new: TableDef) -> bool:
     """Returns whether a sequence keeps its last value, which may lie outside its new limits."""
     if old.kind != SEQUENCE or old.id != new.id:
         return False
-    return counter_of(new).least > counter_of(old).least or counter_of(new).most < counter_of(old).most
+    return (
+        definition_of(new).min_value > definition_of(old).min_value
+        or definition_of(new).max_value < definition_of(old).max_value
+    )
 
 
-def _needs_staging(compared: Comparison, id: str) -> bool:
-    """Returns whether a pass has to write the rows of this entry, or it has to judge the writes beside a pass."""
-    entry = compared.new[id]
-    judges = bool(compared.after[id].using) and not compared.earlier(id) and compared.owner(id) not in compared.copied
-    is_new_index = (entry.is_stored_index or judges) and not entry.id
-    return id in compared.copied or (is_new_index and compared.owner(id) in compared.old and not compared.truncates)
+def _needs_staging(diff: SchemaDiff, id: str) -> bool:
+    """Returns whether a pass has to write the rows of this entry, or it has to validate the writes beside a pass."""
+    entry = diff.new[id]
+    checks_writes = bool(diff.after[id].using) and not diff.earlier(id) and diff.owner(id) not in diff.copied
+    is_new_index = (entry.is_stored_index or checks_writes) and not entry.id
+    return id in diff.copied or (is_new_index and diff.owner(id) in diff.old and not diff.truncates)
 
 
-def _hidden_name(request: Request, entry: TableDef) -> str:
+def _hidden_name(request: DdlRequest, entry: TableDef) -> str:
     """A name that PostgreSQL chooses may belong to another index in the next plan, so this includes the definition."""
     return f"#{request.builder}/{xxhash.xxh3_64_hexdigest(entry.script.encode())}/{entry.name}"
 
 
-def _staged(request: Request, compared: Comparison, id: str) -> TableDef:
+def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
     """Writers maintain a staged index only if it has its `detail`. Its script makes an index that refuses the same
     values. That one is not unique, because the engine finds the duplicates."""
-    table, entry = compared.owner(id) or id, compared.new[id]
-    name, detail = _hidden_name(request, entry), None if table in compared.copied else entry.detail
-    old, using = compared.old[table], compared.after[id].using
+    table, entry = diff.owner(id) or id, diff.new[id]
+    name, detail = _hidden_name(request, entry), None if table in diff.copied else entry.detail
+    old, using = diff.old[table], diff.after[id].using
     script = f"CREATE INDEX ON {old.sql_name} {using}" if detail and using else ""
     needs = (old.name, *entry.needs[1:]) if script else (old.name,)
-    return replace(entry, name=name, word=name, script=script, needs=needs, detail=detail, builder=request.builder)
+    return replace(
+        entry, name=name, short_name=name, script=script, needs=needs, detail=detail, builder=request.builder
+    )
 
 
-def _tables_of(entries: Entries, staged: Iterable[TableDef]) -> list[TableDef]:
+def _tables_of(entries: Catalog, staged: Iterable[TableDef]) -> list[TableDef]:
     """Returns the tables that need a new version, so that their writers notice these entries."""
     return [entries.named[name] for name in dict.fromkeys(each.needs[0] for each in staged)]
 
 
-def _abandoned(request: Request, entries: Entries, compared: Comparison) -> list[TableDef]:
+def _abandoned(request: DdlRequest, entries: Catalog, diff: SchemaDiff) -> list[TableDef]:
     """Returns the staged entries of other requests that have run out of time, or that no longer fit their table."""
     found: list[TableDef] = []
-    for id, table in compared.old.items():
-        is_altered = id in compared.copied or compared.before[id] != compared.after.get(id)
+    for id, table in diff.old.items():
+        is_altered = id in diff.copied or diff.before[id] != diff.after.get(id)
         for each in entries.dependents(table):
             is_foreign = each.builder not in ("", request.builder)
             if is_foreign and each not in found and (is_altered or has_expired(each.builder, request.now_us)):

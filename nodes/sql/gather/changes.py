@@ -11,20 +11,20 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
-from nodes.sql.binding import Keys, insert_head, placeholders
+from nodes.sql.binding import KeyLocator, insert_head, placeholders
 from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.constraints import LOST_PARENTS, Check, Side, sides_of
-from nodes.sql.gather.reads import Asker, Parts, Reading, Tuples
+from nodes.sql.gather.constraints import REMOVED_PARENTS, ConstraintCheck, ForeignKeySide, sides_of
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
 from nodes.sql.gather.rows import Row, key_of
-from nodes.sql.plan import Gathered, Reference, Stored
-from nodes.sql.schema import IMMEDIATE, ForeignKey, Fragment, Lock, TableDef
+from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
+from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, Fragment, Lock, TableDef
 
 FRAGMENT_ROWS, FRAGMENT_VALUES = 100, 2_000
 STEP_ROWS, STEP_BYTES = 1_500, 1 << 20  # on one shard, whose event loop locks each row
 
 
 @dataclass
-class Changed:
+class TableDelta:
     """Lists the rows that were removed from a table or an index, and those that were added."""
 
     table: TableDef
@@ -32,15 +32,15 @@ class Changed:
     added: list[Row] = field(default_factory=list)
 
 
-Changes = dict[int, Changed]  # by the id of the table or index
+Deltas = dict[int, TableDelta]  # by the id of the table or index
 
 
-def steps(asker: Asker, changes: Sequence[Changed]) -> list[Parts]:
+def steps(read_context: ReadContext, changes: Sequence[TableDelta]) -> list[FragmentsByShard]:
     """Returns the steps that write the changes. Each one is small enough for a shard."""
     by_shard: dict[str, list[list[Fragment]]] = {}
     loads: dict[str, tuple[int, int]] = {}
-    pieces = [_pieces(asker, each.table, each.removed, is_added=False) for each in changes]
-    pieces += [_pieces(asker, each.table, each.added, is_added=True) for each in changes]
+    pieces = [_pieces(read_context, each.table, each.removed, is_added=False) for each in changes]
+    pieces += [_pieces(read_context, each.table, each.added, is_added=True) for each in changes]
     for shard, fragment, count, size in (piece for each in pieces for piece in each):
         own, (rows_so_far, size_so_far) = by_shard.setdefault(shard, [[]]), loads.get(shard, (0, 0))
         if own[-1] and (rows_so_far + count > STEP_ROWS or size_so_far + size > STEP_BYTES):
@@ -52,75 +52,87 @@ def steps(asker: Asker, changes: Sequence[Changed]) -> list[Parts]:
     return [{shard: own for shard, own in zip(by_shard, step, strict=True) if own} for step in together]
 
 
-def _pieces(asker: Asker, table: TableDef, rows: list[Row], is_added: bool) -> Iterator[tuple[str, Fragment, int, int]]:
+def _pieces(
+    read_context: ReadContext, table: TableDef, rows: list[Row], is_added: bool
+) -> Iterator[tuple[str, Fragment, int, int]]:
     """Yields fragments with their shard, their number of rows, and their bytes."""
-    locator, above = Keys(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
-    most_rows = max(1, min(FRAGMENT_ROWS, FRAGMENT_VALUES // len(table.columns)))
+    locator, above = KeyLocator(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
+    max_rows = max(1, min(FRAGMENT_ROWS, FRAGMENT_VALUES // len(table.columns)))
     waiting: dict[int, tuple[list[Row], dict[bytes, Lock], list[int]]] = {}
     for row in rows:
-        path, shard = locator.locate(key_of(table, row), asker.shards)
+        path, shard = locator.locate(key_of(table, row), read_context.shards)
         own, locks, sizes = waiting.get(shard) or waiting.setdefault(shard, ([], {}, []))
         own.append(row)
         locks.update([(lock.key, lock) for lock in locator.locks(above, path, "IX", "X")])
         sizes.append(sum([len(value) for value in row if type(value) in (str, bytes)]))
-        if len(own) >= most_rows or sizes[-1] * most_rows > STEP_BYTES:
+        if len(own) >= max_rows or sizes[-1] * max_rows > STEP_BYTES:
             del waiting[shard]
-            yield f"s{shard}", _fragment(asker, table, own, list(locks.values()), is_added), len(own), sum(sizes)
+            yield f"s{shard}", _fragment(read_context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
     for shard, (own, locks, sizes) in waiting.items():
-        yield f"s{shard}", _fragment(asker, table, own, list(locks.values()), is_added), len(own), sum(sizes)
+        yield f"s{shard}", _fragment(read_context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
 
 
-def _fragment(asker: Asker, table: TableDef, rows: list[Row], locks: list[Lock], is_added: bool) -> Fragment:
+def _fragment(
+    read_context: ReadContext, table: TableDef, rows: list[Row], locks: list[Lock], is_added: bool
+) -> Fragment:
     tables = [(table.id, table.version)]
     if is_added:
         sql = insert_head(table) + placeholders(len(table.columns), len(rows), 0)
-        return Fragment(asker.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True)
+        return Fragment(
+            read_context.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True
+        )
     # While a unique index is being built, the entry with these keys may belong to another row.
     columns = range(len(table.columns)) if table.builder else table.primary_key
     head = f"DELETE FROM {table.physical}"
     sql = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in columns], len(rows), 0)}"
     values = [row[at] for row in rows for at in columns]
-    return Fragment(asker.statement, sql, values, tables, locks, True, point=True, condition=(len(head), len(sql)))
+    return Fragment(
+        read_context.statement, sql, values, tables, locks, True, point=True, condition=(len(head), len(sql))
+    )
 
 
-def concerned(asker: Asker, plan: Gathered, changes: Changes) -> list[Reading]:
-    """Returns the readings for all rows that might have changed the outcome, had PostgreSQL seen them: rows with which
+def dependent_reads(read_context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:
+    """Returns the reads of all rows that might have changed the outcome, had PostgreSQL seen them: rows with which
     a new one conflicts, and the children of parents that are gone."""
-    asker = Asker(asker.statement, asker.shards, writes=True)
-    found = [each for at in plan.written for each in rivals(asker, plan, plan.tables[at], changes)]
+    read_context = ReadContext(read_context.statement, read_context.shards, writes=True)
+    found = [each for at in plan.written for each in conflict_reads(read_context, plan, plan.tables[at], changes)]
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         children, parents = sides_of(key, child, parent)
         if key.acts and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
-            found.append(children.find(asker, keys))
-    return [reading for reading in found if reading.parts]
+            found.append(children.find(read_context, keys))
+    return [read_plan for read_plan in found if read_plan.parts]
 
 
-def rivals(asker: Asker, plan: Gathered, stored: Stored, changes: Changes) -> Iterator[Reading]:
+def conflict_reads(
+    read_context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas
+) -> Iterator[ReadPlan]:
     """The engine refuses a duplicate by itself, unless the statement resolves conflicts or the keys are hashes."""
-    table, asker = stored.table, Asker(asker.statement, asker.shards, writes=True)
+    table, read_context = stored.table, ReadContext(read_context.statement, read_context.shards, writes=True)
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
-        yield Reading(asker, table, reads.by_keys(asker, table, keys), "by key")
+        yield ReadPlan(read_context, table, reads.by_keys(read_context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
         if (plan.resolves_conflicts or not detail.is_exact) and not index.builder:
-            yield with_same_keys(asker, table, changes[index.id])
+            yield with_same_keys(read_context, table, changes[index.id])
 
 
-def with_same_keys(asker: Asker, table: TableDef, entries: Changed) -> Reading:
-    """Returns the reading of the rows that have the unique keys of an index's new entries."""
+def with_same_keys(read_context: ReadContext, table: TableDef, entries: TableDelta) -> ReadPlan:
+    """Returns the read of the rows that have the unique keys of an index's new entries."""
     index = entries.table
-    return Reading(asker, table, reads.by_keys(asker, index, _unique_keys(entries)), f"by index {index.name}", index)
+    return ReadPlan(
+        read_context, table, reads.by_keys(read_context, index, _unique_keys(entries)), f"by index {index.name}", index
+    )
 
 
-def _unique_keys(changed: Changed) -> Tuples:
+def _unique_keys(changed: TableDelta) -> Tuples:
     detail = indexes.detail_of(changed.table)
     keys = dict.fromkeys(tuple(entry[: len(detail.keys)]) for entry in changed.added)
     return [key for key in keys if indexes.is_unique(detail, key)]
 
 
-def _replaced_keys(plan: Gathered, changed: Changed | None, parent: Side) -> Tuples:
+def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: ForeignKeySide) -> Tuples:
     """Returns the values that rows no longer have, even if other rows have taken them. An action also runs when 1.0
     becomes 1.00."""
     if changed is None:
@@ -137,39 +149,41 @@ def _replaced_keys(plan: Gathered, changed: Changed | None, parent: Side) -> Tup
     return [key for key in keys if None not in key]
 
 
-def checks(asker: Asker, plan: Gathered, changes: Changes) -> list[Check]:
+def checks(read_context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
     """Returns the checks that the changes need once they are written. Raises ConstraintViolation for MATCH FULL."""
     found = []
     for stored in (plan.tables[at] for at in plan.written):
         for index in stored.indexes:
             if indexes.detail_of(index).timing != IMMEDIATE and not index.builder:
-                found += Check(asker, index, stored, stored, b"").with_keys(_unique_keys(changes[index.id]))
+                found += ConstraintCheck(read_context, index, stored, stored, b"").with_keys(
+                    _unique_keys(changes[index.id])
+                )
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         if (children := changes.get(child.table.id)) is not None:
-            found += new_children(Check(asker, reference.key, child, parent, b""), children)
+            found += new_children(ConstraintCheck(read_context, reference.key, child, parent, b""), children)
         if (parents := changes.get(parent.table.id)) is not None:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
-            found += Check(asker, reference.key, child, parent, b"", LOST_PARENTS).with_keys(lost)
+            found += ConstraintCheck(read_context, reference.key, child, parent, b"", REMOVED_PARENTS).with_keys(lost)
     return found
 
 
-def new_children(check: Check, children: Changed) -> list[Check]:
+def new_children(check: ConstraintCheck, children: TableDelta) -> list[ConstraintCheck]:
     """Returns checks like this one for the keys of the added rows."""
     key = check.constraint.detail
-    assert isinstance(key, ForeignKey), "only a foreign key has children"
+    assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
     for row in children.added if key.is_match_full else ():
         if len({row[at] is None for at in key.columns}) > 1:
             raise check.violation([row[at] for at in key.columns])
     return check.with_keys(_only_in(sides_of(key, check.child, check.parent)[0], children.added, children.removed))
 
 
-def _only_in(side: Side, rows: list[Row], others: list[Row]) -> Tuples:
+def _only_in(side: ForeignKeySide, rows: list[Row], others: list[Row]) -> Tuples:
     """Returns the keys without NULL that `rows` have and `others` do not."""
     known = {side.key_in(row) for row in others}
     keys = dict.fromkeys(side.key_in(row) for row in rows)
     return [key for key in keys if None not in key and key not in known]
 
 
-def _parts_of(plan: Gathered, reference: Reference) -> tuple[ForeignKey, Stored, Stored]:
+def _parts_of(plan: GatherPlan, reference: ForeignKeyRef) -> tuple[ForeignKeyDef, IndexedTable, IndexedTable]:
     return reference.detail, plan.tables[reference.child], plan.tables[reference.parent]

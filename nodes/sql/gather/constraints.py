@@ -12,24 +12,23 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.sql import types
 from nodes.sql.gather import indexes, reads, rows
-from nodes.sql.gather.reads import Asker, Reading, Tuples, Wanted
-from nodes.sql.gather.rows import Packed, Row
-from nodes.sql.plan import Stored
-from nodes.sql.schema import ForeignKey, Index, TableDef
-from nodes.sql.values import references
+from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import IndexedTable
+from nodes.sql.schema import ForeignKeyDef, IndexDef, TableDef
+from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
 
-KEYS_AT_ONCE = 1_000
-MERGED_BYTES, MERGED_AMONG = 1_000, 200  # these keep `merged` short enough for the event loop
-NEW_CHILDREN, LOST_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
+KEYS_PER_CHECK = 1_000
+MERGED_BYTES, MERGE_WINDOW = 1_000, 200  # these keep `merged` short enough for the event loop
+NEW_CHILDREN, REMOVED_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
 
 _decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
 
-class Check(msgspec.Struct, array_like=True, tag="check"):
+class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     """Checks some `keys` of a foreign key or of a deferrable unique index, in steps.
 
     Each `run` gets the rows that the last one asked for in `found`, and returns the next step and what it needs, or
@@ -38,14 +37,14 @@ class Check(msgspec.Struct, array_like=True, tag="check"):
 
     answer: ClassVar[Any]
 
-    asker: Asker
+    read_context: ReadContext
     constraint: TableDef
-    child: Stored
-    parent: Stored
+    child: IndexedTable
+    parent: IndexedTable
     keys: bytes
     reason: int = NEW_CHILDREN
     step: int = 0
-    found: Packed = []
+    found: PackedRows = []
 
     @property
     def size(self) -> int:
@@ -53,76 +52,86 @@ class Check(msgspec.Struct, array_like=True, tag="check"):
 
     @property
     def timing(self) -> int:
-        assert isinstance(self.constraint.detail, Index | ForeignKey), "only these are checked"
+        assert isinstance(self.constraint.detail, IndexDef | ForeignKeyDef), "only these are checked"
         return self.constraint.detail.timing
 
-    def run(self, _: object = None) -> tuple[Check, Reading] | None:
+    def run(self, _: object = None) -> tuple[ConstraintCheck, ReadPlan] | None:
         keys: Tuples = _decode_keys(self.keys)
         detail = self.constraint.detail
-        if not isinstance(detail, ForeignKey):
+        if not isinstance(detail, ForeignKeyDef):
             return self._check_unique(keys)
         child, parent = sides_of(detail, self.child, self.parent)
         if self.step == 0:
-            return self._next(keys, parent.find(self.asker, keys, only=detail.parent_columns))
+            return self._next(keys, parent.find(self.read_context, keys, only=detail.parent_columns))
         if self.step == 1:
             present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.found)}
             missing = [key for key in keys if key not in present]
             if missing and self.reason == NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
             limit = int(len(detail.columns) == 1)  # one child is enough
-            return self._next(missing, child.find(self.asker, missing, limit, detail.columns)) if missing else None
+            return (
+                self._next(missing, child.find(self.read_context, missing, limit, detail.columns)) if missing else None
+            )
         for row in rows.unpack(self.child.table, self.found):
             if child.key_in(row) in keys:
                 raise self.violation([row[at] for at in detail.columns])
         return None
 
-    def _next(self, keys: Tuples, reading: Reading) -> tuple[Check, Reading]:
-        return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, found=[]), reading
+    def _next(self, keys: Tuples, read_plan: ReadPlan) -> tuple[ConstraintCheck, ReadPlan]:
+        return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, found=[]), read_plan
 
-    def _check_unique(self, keys: Tuples) -> tuple[Check, Reading] | None:
+    def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
         index = self.constraint
         if self.step == 0:
-            return self._next(keys, Reading(self.asker, index, reads.by_keys(self.asker, index, keys), "by key"))
+            return self._next(
+                keys, ReadPlan(self.read_context, index, reads.by_keys(self.read_context, index, keys), "by key")
+            )
         width = len(indexes.detail_of(index).keys)
         if max(Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.found)).values(), default=0) > 1:
-            words = f'duplicate key value violates unique constraint "{index.word}"'
-            raise ConstraintViolation(words, sqlstate="23505", detail=self._detail(self.child.table))
+            message = f'duplicate key value violates unique constraint "{index.short_name}"'
+            raise ConstraintViolation(message, sqlstate="23505", detail=self._detail(self.child.table))
         return None
 
     def violation(self, values: Sequence[Value]) -> ConstraintViolation:
         """Returns PostgreSQL's error for a child with these values, which has no parent."""
         key, child, parent = self.constraint.detail, self.child.table, self.parent.table
-        assert isinstance(key, ForeignKey), "only a foreign key has children"
-        table, columns = (parent, key.parent_columns) if self.reason == LOST_PARENTS else (child, key.columns)
+        assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
+        table, columns = (parent, key.parent_columns) if self.reason == REMOVED_PARENTS else (child, key.columns)
         printers = [types.printer(child.columns[at].type) for at in key.columns]
         shown = ["null" if value is None else show(value) for show, value in zip(printers, values, strict=True)]
         named = f"Key ({', '.join([table.columns[at].name for at in columns])})=({', '.join(shown)})"
-        words = f'on table "{table.word or table.name}" violates foreign key constraint "{self.constraint.word}"'
-        if self.reason == LOST_PARENTS:
-            words, more = (
-                f'update or delete {words} on table "{child.word}"',
-                f'is still referenced from table "{child.word}"',
+        message = f'on table "{table.short_name or table.name}"'
+        message += f' violates foreign key constraint "{self.constraint.short_name}"'
+        if self.reason == REMOVED_PARENTS:
+            message, more = (
+                f'update or delete {message} on table "{child.short_name}"',
+                f'is still referenced from table "{child.short_name}"',
             )
         else:
-            words, more = f"insert or update {words}", f'is not present in table "{parent.word or parent.name}"'
-        return ConstraintViolation(words, sqlstate="23503", detail={**self._detail(child), "more": f"{named} {more}."})
+            message, more = (
+                f"insert or update {message}",
+                f'is not present in table "{parent.short_name or parent.name}"',
+            )
+        return ConstraintViolation(
+            message, sqlstate="23503", detail={**self._detail(child), "more": f"{named} {more}."}
+        )
 
     def _detail(self, table: TableDef) -> dict[str, str]:
-        return {"table": table.name, "constraint": self.constraint.word}
+        return {"table": table.name, "constraint": self.constraint.short_name}
 
-    def with_keys(self, keys: Tuples) -> list[Check]:
+    def with_keys(self, keys: Tuples) -> list[ConstraintCheck]:
         """Returns checks like this one that cover the keys together."""
-        chunks = [keys[at : at + KEYS_AT_ONCE] for at in range(0, len(keys), KEYS_AT_ONCE)]
+        chunks = [keys[at : at + KEYS_PER_CHECK] for at in range(0, len(keys), KEYS_PER_CHECK)]
         return [msgspec.structs.replace(self, keys=msgspec.msgpack.encode(chunk)) for chunk in chunks]
 
 
-Check.answer = tuple[Check, Reading] | None
+ConstraintCheck.answer = tuple[ConstraintCheck, ReadPlan] | None
 
 
-def merged(checks: list[Check], new: Check) -> list[Check]:
+def merged(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:
     """Returns the checks with one more. A recent one of the same constraint takes its keys if both have few, so that
     many small statements need only few reads."""
-    for at in reversed(range(len(checks))[-MERGED_AMONG:]):
+    for at in reversed(range(len(checks))[-MERGE_WINDOW:]):
         old = checks[at]
         if (old.constraint.id, old.reason) == (new.constraint.id, new.reason):
             if len(old.keys) + len(new.keys) > MERGED_BYTES:
@@ -132,24 +141,24 @@ def merged(checks: list[Check], new: Check) -> list[Check]:
     return [*checks, new]
 
 
-class Side(NamedTuple):
+class ForeignKeySide(NamedTuple):
     """Describes the child or the parent of a foreign key. Each of its `columns` is a position and the parent's type."""
 
-    stored: Stored
+    stored: IndexedTable
     columns: list[tuple[int, str]]
 
     def key_in(self, row: Row) -> tuple[Value, ...]:
         """Returns the values of a row in the form in which both sides are compared."""
         own = self.stored.table.columns
-        return tuple([references.key(own[at].type, parent, row[at]) for at, parent in self.columns])
+        return tuple([foreign_keys.key(own[at].type, parent, row[at]) for at, parent in self.columns])
 
-    def find(self, asker: Asker, keys: Tuples, limit: int = 0, only: tuple[int, ...] = ()) -> Reading:
+    def find(self, read_context: ReadContext, keys: Tuples, limit: int = 0, only: tuple[int, ...] = ()) -> ReadPlan:
         own = self.stored.table.columns
-        compared = [references.compared(own[at].sql, own[at].type, parent) for at, parent in self.columns]
-        return reads.find(asker, self.stored, Wanted([(compared, keys)], limit=limit, only=only))
+        compared = [foreign_keys.compared(own[at].sql, own[at].type, parent) for at, parent in self.columns]
+        return reads.find(read_context, self.stored, RowFilter([(compared, keys)], limit=limit, only=only))
 
 
-def sides_of(key: ForeignKey, child: Stored, parent: Stored) -> tuple[Side, Side]:
+def sides_of(key: ForeignKeyDef, child: IndexedTable, parent: IndexedTable) -> tuple[ForeignKeySide, ForeignKeySide]:
     compared_as = key.compared_as or tuple([parent.table.columns[at].type for at in key.parent_columns])
     own, theirs = (list(zip(each, compared_as, strict=True)) for each in (key.columns, key.parent_columns))
-    return Side(child, own), Side(parent, theirs)
+    return ForeignKeySide(child, own), ForeignKeySide(parent, theirs)

@@ -13,22 +13,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodes.sql import keys, types
+from nodes.sql import keys
 from nodes.sql.gather.rows import Row
-from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, Index, TableDef
+from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, IndexDef, TableDef
+from nodes.sql.values import types
 from txstore.protocol.requests import Value
 
 VALUE, NULL = b"\1", b"\2"  # the first byte of a key
 
 
-def columns_of(index: Index, table: TableDef) -> tuple[ColumnDef, ...]:
+def columns_of(index: IndexDef, table: TableDef) -> tuple[ColumnDef, ...]:
     names = [*(f"k{at}" for at in range(len(index.keys))), "tie"]
     pointer = [ColumnDef(f"p{at}", table.columns[column].type, True) for at, column in enumerate(table.primary_key)]
     return (*(ColumnDef(name, BYTEA, True) for name in names), *pointer)
 
 
-def detail_of(index: TableDef) -> Index:
-    assert isinstance(index.detail, Index), "the entry is an index"
+def detail_of(index: TableDef) -> IndexDef:
+    assert isinstance(index.detail, IndexDef), "the entry is an index"
     return index.detail
 
 
@@ -37,7 +38,7 @@ def encode(type: str, compared: Value) -> bytes:
     return NULL if compared is None else VALUE + keys.encode((type if type in keys.TYPES else TEXT,), (compared,))
 
 
-def shown(index: Index, parts: Sequence[bytes]) -> list[Value]:
+def shown(index: IndexDef, parts: Sequence[bytes]) -> list[Value]:
     """Returns the client's values of the first keys of an entry. A key that does not keep its value is shown as "?"."""
 
     def value(type: str, part: bytes) -> Value:
@@ -59,7 +60,7 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
     return [*parts, tie, *row_key]
 
 
-def is_unique(index: Index, parts: Sequence[bytes]) -> bool:
+def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:
     """Returns whether at most one row may have these keys."""
     return index.is_unique and (index.nulls_are_equal or NULL not in parts)
 

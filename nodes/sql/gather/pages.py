@@ -1,4 +1,4 @@
-"""Splits the result of a SELECT into pages, without keeping anything between them (docs/loading.md).
+"""Splits the result of a SELECT into pages, without keeping anything between them (docs/how-to/loading.md).
 
 The plan names a scan whose rows give their results independently, and an order of them that ends with the primary key
 (`Stream`). A page is the statement's result for the next rows in that order, and its cursor names the last of them.
@@ -14,48 +14,47 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from nodes.sql import types
 from nodes.sql.gather import rows
-from nodes.sql.gather.rows import Packed
+from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import sort_key
-from nodes.sql.plan import Gathered, Order
+from nodes.sql.plan import GatherPlan, SortKey
 from nodes.sql.schema import BOOLEAN, BYTEA, CATALOG_TABLE, ColumnDef, TableDef
-from nodes.sql.values import doubles
+from nodes.sql.values import doubles, types
 from txstore.errors import BadRequest, NotFound, NotSupported
 from txstore.protocol.requests import Value
 
 
-class Cursor(msgspec.Struct, array_like=True):
+class PageCursor(msgspec.Struct, array_like=True):
     """A page begins after the row of `table` that has the comparable values `last` in this `order`. The page before it
     could hold `rows` rows, and all pages see the time `now_us`."""
 
     table: int
-    order: list[Order]
+    order: list[SortKey]
     last: list[Any]
     rows: Annotated[int, msgspec.Meta(ge=1)]
     now_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 57)]
 
 
-def check_shard(shard: str, shards: int, plan: Gathered | None) -> None:
+def check_shard(shard: str, shards: int, plan: GatherPlan | None) -> None:
     """Raises NotFound or NotSupported unless the result has a part that belongs to this shard."""
     if shard not in [f"s{number}" for number in range(1, shards + 1)]:
         raise NotFound(f"there is no shard {shard[:40]!r} with rows of tables: those are s1 to s{shards}")
     if plan is None or plan.stream is None or plan.tables[plan.scans[plan.stream.scan].table].table.id == CATALOG_TABLE:
-        words = "this query cannot be split by shard: select the rows of a table, and combine them in your program"
-        raise NotSupported(words)
+        message = "this query cannot be split by shard: select the rows of a table, and combine them in your program"
+        raise NotSupported(message)
 
 
-def read_cursor(encoded: bytes, table: TableDef, order: list[Order]) -> Cursor:
+def read_cursor(encoded: bytes, table: TableDef, order: list[SortKey]) -> PageCursor:
     """Raises BadRequest unless the cursor fits the order."""
     try:
-        cursor = msgspec.msgpack.decode(encoded, type=Cursor)
+        cursor = msgspec.msgpack.decode(encoded, type=PageCursor)
         pairs = zip([table.columns[each.column] for each in order], cursor.last, strict=True)
         if (cursor.table, cursor.order) == (table.id, order) and all(_fits(*pair) for pair in pairs):
             _sort_keys(table, order, cursor.last)
             return cursor
     except (ValueError, OverflowError, RecursionError):
         pass
-    raise wrong_cursor()
+    raise invalid_cursor()
 
 
 def _fits(column: ColumnDef, value: Value) -> bool:
@@ -67,11 +66,11 @@ def _fits(column: ColumnDef, value: Value) -> bool:
     return isinstance(value, int if is_integer else bytes if column.type == BYTEA else str)
 
 
-def wrong_cursor() -> BadRequest:
+def invalid_cursor() -> BadRequest:
     return BadRequest("the cursor belongs to another query, or its table has changed: begin again", sqlstate="24000")
 
 
-def _sort_keys(table: TableDef, order: list[Order], values: list[Value]) -> list[bytes]:
+def _sort_keys(table: TableDef, order: list[SortKey], values: list[Value]) -> list[bytes]:
     return [sort_key(table, each, value) for each, value in zip(order, values, strict=True)]
 
 
@@ -82,8 +81,8 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
     answer: ClassVar[Any] = tuple[bytes, list[Any]]
 
     table: TableDef
-    pieces: Packed
-    order: list[Order]
+    pieces: PackedRows
+    order: list[SortKey]
     last: list[Any]
     limit: int
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import msgspec
 
 from nodes.sql import tree
-from nodes.sql.catalog import Entries, closure
+from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.scans import Scans
-from nodes.sql.plan import Gathered, Reference, Scan, Stored
-from nodes.sql.pushdown.expressions import Names
+from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan
+from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
@@ -22,11 +22,12 @@ _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "
              "timeofday", "array_sample", "array_shuffle")  # fmt: skip
 
 
-class Planner:
-    """Fills `plan`. `entry_of` returns the catalog's entry for an id of the mirror, or None for PostgreSQL's own."""
+class GatherPlanner:
+    """Fills `plan`. `entry_of` returns the catalog's entry for an id of the embedded database, or None for PostgreSQL's
+    own."""
 
     def __init__(
-        self, plan: Gathered, entries: Entries, entry_of: Callable[[str], TableDef | None], names: Names
+        self, plan: GatherPlan, entries: Catalog, entry_of: Callable[[str], TableDef | None], names: OidResolver
     ) -> None:
         self.plan = plan
         self.locked: list[str] = []  # the tables that FOR UPDATE or FOR SHARE names
@@ -39,15 +40,15 @@ class Planner:
     def read(self, statement: Node, loaded: list[TableDef], in_pages: bool) -> None:
         """`statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to."""
         plan, nodes = self.plan, list(tree.walk([statement["planTree"], statement["subplans"]]))
-        scans = Scans(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
+        scans = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
         scans.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
         self._add_writes([statement["rtable"][int(node["nominalRelation"]) - 1]["relid"] for node in writes])
         plan.resolves_conflicts = any(node["onConflictAction"] != "0" for node in writes)
         plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == MERGE for node in writes)
         self._add_sequences(statement["planTree"], nodes, loaded)
-        marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
-        self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in marks]
+        row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
+        self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
         if plan.skipping:
             for at, scan in enumerate(plan.scans):
                 if scan.wait == SKIP_LOCKED:
@@ -63,13 +64,15 @@ class Planner:
     def _number(self, table: TableDef) -> int:
         if table.name not in self._numbers:
             self._numbers[table.name] = len(self.plan.tables)
-            self.plan.tables.append(Stored(lean(table), [lean(index) for index in self._entries.indexes(table)]))
+            self.plan.tables.append(
+                IndexedTable(without_ddl(table), [without_ddl(index) for index in self._entries.indexes(table)])
+            )
         return self._numbers[table.name]
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
         entry = self._entry_of(id)
         if entry is not None and entry.kind == SEQUENCE:
-            self.plan.sequences.append((lean(entry), 0))
+            self.plan.sequences.append((without_ddl(entry), 0))
         self.reads_catalogs = self.reads_catalogs or entry is None
         return (self._number(entry), entry) if entry is not None and entry.kind == TABLE else None
 
@@ -87,7 +90,7 @@ class Planner:
         plan.written = [self._number(table) for table in tables]
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
             child, parent = (self._number(entries.named[name]) for name in key.needs[:2])
-            plan.references.append(Reference(lean(key), child, parent))
+            plan.references.append(ForeignKeyRef(without_ddl(key), child, parent))
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
         """A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then."""
@@ -106,10 +109,10 @@ class Planner:
         found = list({each.name: each for each in [*found, *self._sequences_of_actions()] if each}.values())
         counts = {entry.name: certain.count(id) for id in set(certain) if (entry := self._entry_of(id))}
         self.plan.sequences += [
-            (lean(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
+            (without_ddl(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
         ]
         if any(name in _SEQUENCE_STATES for name, _ in calls):
-            self.plan.sequences[:0] = [(lean(each), 0) for each in loaded if each.kind == SEQUENCE]
+            self.plan.sequences[:0] = [(without_ddl(each), 0) for each in loaded if each.kind == SEQUENCE]
 
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""
@@ -143,17 +146,17 @@ class Planner:
         changed = {target.visible[at - 1] for each in write["updateColnosLists"] or () for at in tree.numbers(each)}
         is_moved = any(at in changed or target.columns[at].is_generated for at in target.primary_key)
         hashed = [each for each in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not each.is_exact]
-        has_rivals = any(each.is_unique and changed.intersection(each.columns) for each in hashed)  # of other pages
+        may_conflict = any(each.is_unique and changed.intersection(each.columns) for each in hashed)  # of other pages
         is_usable = write["operation"] in (UPDATE, DELETE) and len(own) == 1 and own[0] in drivers
-        return own[0] if is_usable and not is_moved and not has_rivals else -1
+        return own[0] if is_usable and not is_moved and not may_conflict else -1
 
 
-def lean(entry: TableDef) -> TableDef:
-    """Leaves out what only the mirror needs."""
+def without_ddl(entry: TableDef) -> TableDef:
+    """Leaves out what only the embedded database needs."""
     return msgspec.structs.replace(entry, script="", checks=())
 
 
-def _is_circular(plan: Gathered, reference: Reference) -> bool:
+def _is_circular(plan: GatherPlan, reference: ForeignKeyRef) -> bool:
     """Returns whether an action of the foreign key may change the statement's own table."""
     return reference.child == plan.written[0] and reference.parent in plan.written and reference.detail.acts
 
@@ -162,7 +165,7 @@ def _id_in(argument: Node) -> str:
     return str(int.from_bytes(argument["datum"][:4], "little")) if "datum" in argument else ""
 
 
-def _certain_values(top: Node, names: Names) -> list[str]:
+def _certain_values(top: Node, names: OidResolver) -> list[str]:
     """Returns the id of a sequence once for each value that INSERT … VALUES takes from it."""
     source = top["lefttree"] if top[""] == "MODIFYTABLE" else top
     if (
@@ -184,13 +187,13 @@ def _certain_values(top: Node, names: Names) -> list[str]:
     return [id for id in found if id]
 
 
-def _unique_keys(stored: Stored) -> list[set[int]]:
+def _unique_keys(stored: IndexedTable) -> list[set[int]]:
     details = [indexes.detail_of(each) for each in stored.indexes if not each.builder]
     unique = [each for each in details if each.is_unique and not each.condition and each.timing == IMMEDIATE]
     return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique)]
 
 
-def _rounds(plan: Gathered, covered: set[int]) -> list[list[int]]:
+def _rounds(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
     """Begins with the scans that find few rows, and continues with those that their rows restrict."""
     left, done, rounds = [at for at in range(len(plan.scans)) if at not in covered], set[int](), []
     ranks = {at: _rank(plan, at) for at in left}
@@ -211,7 +214,7 @@ def _rounds(plan: Gathered, covered: set[int]) -> list[list[int]]:
     return rounds
 
 
-def _rank(plan: Gathered, at: int) -> int:
+def _rank(plan: GatherPlan, at: int) -> int:
     """Returns 0 for a scan by a unique key, 1 for one by another key, and more for the others."""
     scan = plan.scans[at]
     stored, known = plan.tables[scan.table], _known(scan)
@@ -230,12 +233,12 @@ def _known(scan: Scan) -> set[str]:
     return {each.compared for each in scan.equal if each.source is None}
 
 
-def uses_index(plan: Gathered) -> bool:
+def uses_index(plan: GatherPlan) -> bool:
     """Returns whether an index may find the rows of the plan's only scan better than the primary key."""
     if len(plan.scans) != 1:
         return False
     (scan,), first = plan.scans, plan.first
-    wanted = reads.Wanted([([compared], [(None,)]) for compared in _known(scan)], scan.conjuncts)
-    wanted.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
-    wanted.order, wanted.limit = (first.order, 1) if first is not None else ((), 0)
-    return reads.best_index(plan.tables[scan.table], wanted) is not None
+    row_filter = reads.RowFilter([([compared], [(None,)]) for compared in _known(scan)], scan.conjuncts)
+    row_filter.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
+    row_filter.order, row_filter.limit = (first.order, 1) if first is not None else ((), 0)
+    return reads.best_index(plan.tables[scan.table], row_filter) is not None

@@ -15,27 +15,27 @@ from math import prod
 
 import msgspec
 
-from nodes.sql.binding import MAX_KEYS, Keys, placeholders, snapshot_of
+from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapshot_of
 from nodes.sql.gather import indexes, rows
-from nodes.sql.patience import check_copies
-from nodes.sql.plan import Order, Stored
+from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
 from txstore.protocol.requests import Value
 
 MAX_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
-MOST_KEYS = 50_000  # more keys are slower than a scan
+MAX_LOOKUP_KEYS = 50_000  # more keys are slower than a scan
 MAX_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
-FEW_KEYS = 100  # the event loop of a shard tries to read this many itself
+MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
-Parts = dict[str, list[Fragment]]
+FragmentsByShard = dict[str, list[Fragment]]
 Tuples = list[tuple[Value, ...]]
 
 
-class Asker(msgspec.Struct, array_like=True, frozen=True):
+class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     """Says for which statement rows are read, over how many user shards, and how they are locked."""
 
     statement: int
@@ -45,24 +45,25 @@ class Asker(msgspec.Struct, array_like=True, frozen=True):
     peeks: bool = False  # see `RowLocks`
 
 
-class Reading(msgspec.Struct, array_like=True):
-    """Reads rows of `table`. With an `index`, `parts` read its entries, and `otherwise` scans the table if they are too
-    many. If `limit` is not 0, each shard returns only its first ones in `order`. `how` names the way for EXPLAIN."""
+class ReadPlan(msgspec.Struct, array_like=True):
+    """Reads rows of `table`. With an `index`, `parts` read its entries, and `fallback` scans the table if they are too
+    many. If `limit` is not 0, each shard returns only its first ones in `order`. `access_path` names the way for
+    EXPLAIN."""
 
-    asker: Asker
+    read_context: ReadContext
     table: TableDef
-    parts: Parts
-    how: str
+    parts: FragmentsByShard
+    access_path: str
     index: TableDef | None = None
-    otherwise: Reading | None = None
+    fallback: ReadPlan | None = None
     limit: int = 0
-    order: list[Order] = []
-    is_whole: bool = True  # see `First`
-    only: tuple[int, ...] = ()  # see `Wanted`
+    order: list[SortKey] = []
+    is_whole: bool = True  # see `TopN`
+    only: tuple[int, ...] = ()  # see `RowFilter`
 
 
 @dataclass
-class Wanted:
+class RowFilter:
     """Describes the wanted rows.
 
     For each item of `equal`, the engine's expressions have one of these tuples of comparable values. The `conjuncts`
@@ -76,7 +77,7 @@ class Wanted:
     conjuncts: Sequence[str] = ()
     params: Sequence[Value] = ()
     ranges: Sequence[tuple[str, str, Value]] = ()
-    order: Sequence[Order] = ()
+    order: Sequence[SortKey] = ()
     limit: int = 0
     is_whole: bool = True
     after: dict[str, list[Value]] | None = None
@@ -94,11 +95,11 @@ class Wanted:
         for some in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
             choices = self._choices(some)
             lists = [len(tuples) for _, tuples in choices if len(tuples) > 1]
-            if prod(lists) <= (MOST_KEYS if len(lists) < 2 else MAX_KEYS):
+            if prod(lists) <= (MAX_LOOKUP_KEYS if len(lists) < 2 else MAX_LOCKED_KEYS):
                 names = [name for own, _ in choices for name in own]
-                places = [names.index(name) for name in some]
+                positions = [names.index(name) for name in some]
                 combined = (sum(parts, ()) for parts in product(*[tuples for _, tuples in choices]))
-                found = [tuple([values[at] for at in places]) for values in combined]
+                found = [tuple([values[at] for at in positions]) for values in combined]
                 check_copies(chain.from_iterable(found))
                 return found
         return [()]
@@ -106,42 +107,56 @@ class Wanted:
     def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
         left, found = set(compared), []
         for own, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
-            if places := [at for at, name in enumerate(own) if name in left]:
+            if positions := [at for at, name in enumerate(own) if name in left]:
                 found.append(
-                    ([own[at] for at in places], list(dict.fromkeys(tuple([t[at] for at in places]) for t in tuples)))
+                    (
+                        [own[at] for at in positions],
+                        list(dict.fromkeys(tuple([t[at] for at in positions]) for t in tuples)),
+                    )
                 )
                 left -= set(own)
         return found
 
 
-def find(asker: Asker, stored: Stored, wanted: Wanted) -> Reading:
+def find(read_context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> ReadPlan:
     """Returns the cheapest way to read the wanted rows."""
     table = stored.table
-    if not all(tuples for _, tuples in wanted.equal):
-        return Reading(asker, table, {}, "nothing can match")
-    keys = wanted.keys([table.columns[at].sql for at in table.primary_key])
-    if wanted.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
+    if not all(tuples for _, tuples in row_filter.equal):
+        return ReadPlan(read_context, table, {}, "nothing can match")
+    keys = row_filter.keys([table.columns[at].sql for at in table.primary_key])
+    if row_filter.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
         keys = [()]  # a page is one fragment on each shard
-    parts, how = read(asker, table, keys, wanted), "by key" if keys[0] else "scan"
-    order = list(wanted.order) if wanted.last is None else []  # a page keeps more than the first `limit` rows
-    direct = Reading(asker, table, parts, how, None, None, wanted.limit, order, wanted.is_whole)
-    if asker.wait == SKIP_LOCKED or (index := best_index(stored, wanted)) is None:
+    parts, access_path = read(read_context, table, keys, row_filter), "by key" if keys[0] else "scan"
+    order = list(row_filter.order) if row_filter.last is None else []  # a page keeps more than the first `limit` rows
+    direct = ReadPlan(read_context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_whole)
+    if read_context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
-    entries, own = _entries(index, table, wanted)
-    parts, how = read(asker, index, entries, own), f"by index {index.name}"
-    return Reading(asker, table, parts, how, index, direct, own.limit, list(own.order), wanted.is_whole, wanted.only)
+    entries, own = _entries(index, table, row_filter)
+    parts, access_path = read(read_context, index, entries, own), f"by index {index.name}"
+    return ReadPlan(
+        read_context,
+        table,
+        parts,
+        access_path,
+        index,
+        direct,
+        own.limit,
+        list(own.order),
+        row_filter.is_whole,
+        row_filter.only,
+    )
 
 
-def best_index(stored: Stored, wanted: Wanted) -> TableDef | None:
+def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
     """Returns the index that narrows the search most, or None if the primary key is at least as good."""
     table, found = stored.table, None
-    depth = len(wanted.keys([table.columns[at].sql for at in table.primary_key])[0])
-    best = (False, depth, depth > 0 or _follows_key(table, wanted))
+    depth = len(row_filter.keys([table.columns[at].sql for at in table.primary_key])[0])
+    best = (False, depth, depth > 0 or _follows_key(table, row_filter))
     for index in stored.indexes if depth < len(table.primary_key) else ():
-        (entries, of_entries), detail = _entries(index, table, wanted), indexes.detail_of(index)
+        (entries, of_entries), detail = _entries(index, table, row_filter), indexes.detail_of(index)
         is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
         rank = (is_single, len(entries[0]), bool(of_entries.order or of_entries.conjuncts))
-        if rank > best and not index.builder and _is_covering(index, wanted.conjuncts):
+        if rank > best and not index.builder and _is_covering(index, row_filter.conjuncts):
             best, found = rank, index
     return found
 
@@ -152,61 +167,69 @@ def _is_covering(index: TableDef, conjuncts: Sequence[str]) -> bool:
     return not detail.condition or (bool(detail.conjuncts) and set(detail.conjuncts) <= set(conjuncts))
 
 
-def _follows_key(table: TableDef, wanted: Wanted) -> bool:
+def _follows_key(table: TableDef, row_filter: RowFilter) -> bool:
     first = table.primary_key[0]
-    is_ordered = bool(wanted.order) and wanted.order[0].column == first
-    return is_ordered or any(compared == table.columns[first].sql for compared, _, _ in wanted.ranges)
+    is_ordered = bool(row_filter.order) and row_filter.order[0].column == first
+    return is_ordered or any(compared == table.columns[first].sql for compared, _, _ in row_filter.ranges)
 
 
-def _entries(index: TableDef, table: TableDef, wanted: Wanted) -> tuple[Tuples, Wanted]:
+def _entries(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
     """Translates a search of the table to one of the index."""
     keys = indexes.detail_of(index).keys
-    found = wanted.keys([key.compared for key in keys])
+    found = row_filter.keys([key.compared for key in keys])
     entries = [
         tuple([indexes.encode(key.type, value) for key, value in zip(keys, each, strict=False)]) for each in found
     ]
     depth, conjuncts, params = len(found[0]), [], []
-    for compared, operator, value in wanted.ranges:
+    for compared, operator, value in row_filter.ranges:
         if depth < len(keys) and compared == keys[depth].compared:
             params.append(indexes.encode(keys[depth].type, value))
             conjuncts += [f"k{depth} {operator} ?{len(params)}", f"k{depth} < x'{indexes.NULL.hex()}'"]
     rest = [key.column if key.compared else -1 for key in keys[depth:]]
-    is_ordered = rest[: len(wanted.order)] == [each.column for each in wanted.order] and all(
-        each.is_descending == each.nulls_first or table.columns[each.column].not_null for each in wanted.order
+    is_ordered = rest[: len(row_filter.order)] == [each.column for each in row_filter.order] and all(
+        each.is_descending == each.nulls_first or table.columns[each.column].not_null for each in row_filter.order
     )
-    if wanted.limit and is_ordered and wanted.after is None and wanted.last is None and wanted.limit <= MAX_ENTRIES:
-        order = [Order(depth + at, each.is_descending, each.is_descending) for at, each in enumerate(wanted.order)]
-        return entries, Wanted([], conjuncts, params, order=order, limit=wanted.limit)
-    return entries, Wanted([], conjuncts, params, limit=MAX_ENTRIES + 1)
+    if (
+        row_filter.limit
+        and is_ordered
+        and row_filter.after is None
+        and row_filter.last is None
+        and row_filter.limit <= MAX_ENTRIES
+    ):
+        order = [
+            SortKey(depth + at, each.is_descending, each.is_descending) for at, each in enumerate(row_filter.order)
+        ]
+        return entries, RowFilter([], conjuncts, params, order=order, limit=row_filter.limit)
+    return entries, RowFilter([], conjuncts, params, limit=MAX_ENTRIES + 1)
 
 
-def read(asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted) -> Parts:
+def read(read_context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
     """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length."""
     depth = len(keys[0])
-    locator = Keys(table, table.primary_key[:depth], depth)
+    locator = KeyLocator(table, table.primary_key[:depth], depth)
     is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
-    everywhere = [0] if table.id == CATALOG_TABLE else list(range(1, asker.shards + 1))
+    everywhere = [0] if table.id == CATALOG_TABLE else list(range(1, read_context.shards + 1))
     by_shard: dict[int, Tuples] = {}
     for key in keys:
-        for shard in [locator.locate(key, asker.shards)[1]] if is_routed and everywhere != [0] else everywhere:
+        for shard in [locator.locate(key, read_context.shards)[1]] if is_routed and everywhere != [0] else everywhere:
             by_shard.setdefault(shard, []).append(key)
-    parts: Parts = {}
+    parts: FragmentsByShard = {}
     for shard, own in by_shard.items():
-        name, locks, step = f"s{shard}", _locks(asker, table, locator, own), MAX_VALUES // max(depth, 1)
-        if wanted.after is None or name in wanted.after:
-            after = wanted.after[name] if wanted.after else []
+        name, locks, step = f"s{shard}", _locks(read_context, table, locator, own), MAX_VALUES // max(depth, 1)
+        if row_filter.after is None or name in row_filter.after:
+            after = row_filter.after[name] if row_filter.after else []
             chunks = [own[at : at + step] for at in range(0, len(own), step)]
-            parts[name] = [_fragment(asker, table, each, wanted, after, locks) for each in chunks]
+            parts[name] = [_fragment(read_context, table, each, row_filter, after, locks) for each in chunks]
     return parts
 
 
-def _locks(asker: Asker, table: TableDef, locator: Keys, keys: Tuples) -> list[Lock]:
-    intention, whole = ("IX", "SIX") if asker.writes else ("IS", "S")
-    if asker.wait == SKIP_LOCKED:
+def _locks(read_context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
+    intention, whole = ("IX", "SIX") if read_context.writes else ("IS", "S")
+    if read_context.wait == SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
-    if not keys[0] or len(keys) > MAX_KEYS:
+    if not keys[0] or len(keys) > MAX_LOCKED_KEYS:
         return [Lock(table.id, b"", whole)]
-    mode = "X" if asker.writes and len(keys[0]) == len(table.primary_key) else whole
+    mode = "X" if read_context.writes and len(keys[0]) == len(table.primary_key) else whole
     above = Lock(table.id, b"", intention)
     return list(
         {lock.key: lock for key in keys for lock in locator.locks(above, locator.path(key), intention, mode)}.values()
@@ -214,27 +237,32 @@ def _locks(asker: Asker, table: TableDef, locator: Keys, keys: Tuples) -> list[L
 
 
 def _fragment(
-    asker: Asker, table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value], locks: list[Lock]
+    read_context: ReadContext,
+    table: TableDef,
+    keys: Tuples,
+    row_filter: RowFilter,
+    after: list[Value],
+    locks: list[Lock],
 ) -> Fragment:
     names = [table.columns[at].sql for at in table.primary_key]
-    condition, params = _condition(table, keys, wanted, after)
-    order = ", ".join([_sort_key(table, each) for each in wanted.order] if wanted.after is None else names)
-    tail, mode = f" ORDER BY {order}" if order else "", "X" if asker.writes else "S"
-    row_locks = None if asker.wait == WAIT else RowLocks(mode, asker.wait, 0)
-    if asker.wait == SKIP_LOCKED:
-        head = f"SELECT 1, CAST(json_array({rows.packing_one(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
+    condition, params = _condition(table, keys, row_filter, after)
+    order = ", ".join([_sort_key(table, each) for each in row_filter.order] if row_filter.after is None else names)
+    tail, mode = f" ORDER BY {order}" if order else "", "X" if read_context.writes else "S"
+    row_locks = None if read_context.wait == WAIT else RowLocks(mode, read_context.wait, 0)
+    if read_context.wait == SKIP_LOCKED:
+        head = f"SELECT 1, CAST(json_array({rows.pack_row_sql(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
         tail += f" LIMIT ?{len(params) + 1} OFFSET ?{len(params) + 2}"
-        params += [wanted.limit or -1, 0]
-        row_locks = RowLocks(mode, SKIP_LOCKED, len(names), wanted.limit or -1, asker.peeks)
+        params += [row_filter.limit or -1, 0]
+        row_locks = RowLocks(mode, SKIP_LOCKED, len(names), row_filter.limit or -1, read_context.peeks)
     else:
-        packing = rows.packing(table, wanted.only, wanted.max_bytes(asker.shards))
-        last = "NULL" if wanted.after is None else rows.last_key(table, "packed")
-        packed = f"SELECT count(*) AS found, {packing} AS packed FROM (SELECT * FROM "
+        pack_sql = rows.pack_sql(table, row_filter.only, row_filter.max_bytes(read_context.shards))
+        last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
+        packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
         head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
-        tail += f" LIMIT {wanted.limit}))" if wanted.limit else "))"
-    start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= FEW_KEYS
+        tail += f" LIMIT {row_filter.limit}))" if row_filter.limit else "))"
+    start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= MAX_KEYS_ON_LOOP
     return Fragment(
-        asker.statement,
+        read_context.statement,
         f"{head}{table.physical}{condition}{tail}",
         params,
         [(table.id, table.version)],
@@ -248,14 +276,14 @@ def _fragment(
     )
 
 
-def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]) -> tuple[str, list[Value]]:
+def _condition(table: TableDef, keys: Tuples, row_filter: RowFilter, after: list[Value]) -> tuple[str, list[Value]]:
     """Returns a WHERE clause and its parameters. It leaves out conditions that would need too many."""
     names = [table.columns[at].sql for at in table.primary_key]
-    conjuncts = [each for each in wanted.conjuncts if last_parameter(each) <= MAX_VALUES]
+    conjuncts = [each for each in row_filter.conjuncts if last_parameter(each) <= MAX_VALUES]
     keyed = names[: len(keys[0])]
-    others = [(own, tuples) for own, tuples in wanted.equal if not set(own) <= set(keyed)]
+    others = [(own, tuples) for own, tuples in row_filter.equal if not set(own) <= set(keyed)]
     others = [(own, tuples) for own, tuples in others if last_parameter(",".join(own)) <= MAX_VALUES]
-    params = _used_values(" ".join([*conjuncts, *(each for own, _ in others for each in own)]), wanted.params)
+    params = _used_values(" ".join([*conjuncts, *(each for own, _ in others for each in own)]), row_filter.params)
     for compared, tuples in [(keyed, keys), *others]:
         if compared and len(params) + len(compared) * len(tuples) <= 3 * MAX_VALUES:
             conjuncts.append(one_of(compared, len(tuples), len(params)))
@@ -263,9 +291,9 @@ def _condition(table: TableDef, keys: Tuples, wanted: Wanted, after: list[Value]
     if after:
         conjuncts.append(f"({', '.join(names)}) > {placeholders(len(names), 1, len(params))}")
         params += after
-    if wanted.last:
-        conjuncts.append(_behind(table, wanted.order, wanted.last, len(params)))
-        params += wanted.last
+    if row_filter.last:
+        conjuncts.append(_keyset_condition(table, row_filter.order, row_filter.last, len(params)))
+        params += row_filter.last
     return f" WHERE {joined('AND', conjuncts)}" if conjuncts else "", params
 
 
@@ -275,7 +303,7 @@ def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
     return [value if str(number) in named and not isinstance(value, list) else None for number, value in numbered]
 
 
-def _behind(table: TableDef, order: Sequence[Order], last: list[Value], before: int) -> str:
+def _keyset_condition(table: TableDef, order: Sequence[SortKey], last: list[Value], before: int) -> str:
     """Returns the condition that a row comes after the values `last`, which follow `before` parameters."""
     compared = [compared_of(table, each.column) for each in order]
     if all(table.columns[each.column].not_null and each.is_descending == order[0].is_descending for each in order):
@@ -289,10 +317,14 @@ def _behind(table: TableDef, order: Sequence[Order], last: list[Value], before: 
 
 def one_of(compared: Sequence[str], count: int, before: int) -> str:
     """Returns the condition that the expressions equal one of `count` tuples, which follow `before` parameters."""
-    marks = placeholders(len(compared), count, before)
+    values_sql = placeholders(len(compared), count, before)
     if count == 1:
-        return f"({', '.join(compared)}) = {marks}"
-    return f"{compared[0]} IN ({marks})" if len(compared) == 1 else f"({', '.join(compared)}) IN (VALUES {marks})"
+        return f"({', '.join(compared)}) = {values_sql}"
+    return (
+        f"{compared[0]} IN ({values_sql})"
+        if len(compared) == 1
+        else f"({', '.join(compared)}) IN (VALUES {values_sql})"
+    )
 
 
 def compared_of(table: TableDef, position: int) -> str:
@@ -300,11 +332,11 @@ def compared_of(table: TableDef, position: int) -> str:
     return f"pg_numeric_key({column.sql})" if column.type == NUMERIC else column.sql
 
 
-def _sort_key(table: TableDef, order: Order) -> str:
+def _sort_key(table: TableDef, order: SortKey) -> str:
     nulls = "" if table.columns[order.column].not_null else " NULLS FIRST" if order.nulls_first else " NULLS LAST"
     return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
 
 
-def by_keys(asker: Asker, table: TableDef, keys: Tuples, only: tuple[int, ...] = ()) -> Parts:
+def by_keys(read_context: ReadContext, table: TableDef, keys: Tuples, only: tuple[int, ...] = ()) -> FragmentsByShard:
     """Returns fragments for the rows with these keys or key prefixes."""
-    return read(asker, table, keys, Wanted(only=only)) if keys else {}
+    return read(read_context, table, keys, RowFilter(only=only)) if keys else {}

@@ -11,24 +11,24 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql import sizes, types
+from nodes.sql import sizes
 from nodes.sql.schema import BYTEA, ColumnDef, TableDef
-from nodes.sql.values import doubles
+from nodes.sql.values import doubles, types
 from txstore.protocol.requests import Value
 
 Row = list[Value]
-Packed = list[bytes]
+PackedRows = list[bytes]
 """Each item holds some rows of the same table. A row may be in several items."""
 
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 
-def packing(table: TableDef, only: Sequence[int], max_bytes: int) -> str:
+def pack_sql(table: TableDef, only: Sequence[int], max_bytes: int) -> str:
     """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `only` has positions, the
     other columns are NULL, except for the key."""
     kept = {at: each for at, each in enumerate(table.columns) if not only or at in only or at in table.primary_key}
     values = ", ".join([_packed(kept[at]) if at in kept else "NULL" for at in range(len(table.columns))])
-    return f"json_group_array(json_array({values})) FILTER (WHERE {sizes.counting(kept.values(), max_bytes)})"
+    return f"json_group_array(json_array({values})) FILTER (WHERE {sizes.byte_limit_sql(kept.values(), max_bytes)})"
 
 
 def last_key(table: TableDef, packed: str) -> str:
@@ -37,7 +37,7 @@ def last_key(table: TableDef, packed: str) -> str:
     return f"CAST(json_array(json_array({', '.join(values)})) AS BLOB)"
 
 
-def packing_one(table: TableDef) -> str:
+def pack_row_sql(table: TableDef) -> str:
     return f"json_array({', '.join([_packed(column) for column in table.columns])})"
 
 

@@ -1,4 +1,4 @@
-"""Finds out which rows a statement can depend on, from PostgreSQL's plan on the empty mirror.
+"""Finds out which rows a statement can depend on, from PostgreSQL's plan on the empty embedded database.
 
 A plan is a correct way to answer the statement over any rows. So rows that it discards at a scan, or that cannot match
 in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
@@ -16,12 +16,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from nodes.sql import tree, types
-from nodes.sql.plan import Equal, First, Order, Range, Scan, Stream
-from nodes.sql.pushdown.expressions import BYTEWISE, NOTHING, Names, Scope, Typed, Untranslatable, conjuncts, texts
-from nodes.sql.pushdown.select import FOR_UPDATE, WAITS
+from nodes.sql import tree
+from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
+from nodes.sql.pushdown.expressions import (
+    BYTEWISE,
+    NOT_CONSTANT,
+    OidResolver,
+    Scope,
+    TypedExpr,
+    Untranslatable,
+    conjuncts,
+    shard_sql,
+)
+from nodes.sql.pushdown.planner import FOR_UPDATE, WAITS
 from nodes.sql.schema import SKIP_LOCKED, TableDef
 from nodes.sql.tree import Node
+from nodes.sql.values import types
 from txstore.errors import NotSupported
 
 OUTER, INNER = "-2", "-1"  # a plan's variables refer to its two inputs by these numbers
@@ -34,12 +44,12 @@ _DRIVING = [(OUTER, INNER), (OUTER,), (), (INNER,), (OUTER,), (OUTER,), (INNER,)
 _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
 _PASSING = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
-_MIRRORED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _GIVING_VALUES = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
 
 
 @dataclass(frozen=True)
-class Origin:
+class ColumnSource:
     """Says which column of which scan a variable comes from, and whether rule 2 may restrict that scan."""
 
     scan: int
@@ -48,12 +58,13 @@ class Origin:
 
 
 @dataclass
-class Scans:
+class ScanCollector:
     """Collects the `scans` of a plan. `table_of` returns the number and the definition of the table with an id, or None
-    for a relation that only the mirror has. The `covered` scans need not be read, because others find their rows."""
+    for a relation that only the embedded database has. The `covered` scans need not be read, because others find their
+    rows."""
 
     statement: Node
-    names: Names
+    names: OidResolver
     parameters: int
     table_of: Callable[[str], tuple[int, TableDef] | None]
     scans: list[Scan] = field(default_factory=list)
@@ -69,7 +80,7 @@ class Scans:
             if plan is not None and number not in self._visited:
                 self._visit(plan, {})
 
-    def _visit(self, node: Node, known: dict[str, Origin]) -> None:
+    def _visit(self, node: Node, known: dict[str, ColumnSource]) -> None:
         """`known` holds the origins of the parameters that the node can see."""
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, known)
@@ -90,13 +101,13 @@ class Scans:
             origins = [self._origin(node, each) for each in sub["args"] or ()]
             self._visit_subplan(sub, _with(known, sub["parParam"], origins))
 
-    def _visit_subplan(self, sub: Node, known: dict[str, Origin]) -> Node:
+    def _visit_subplan(self, sub: Node, known: dict[str, ColumnSource]) -> Node:
         plan: Node = self.statement["subplans"][int(sub["plan_id"]) - 1]
         self._visited.add(int(sub["plan_id"]))
         self._visit(plan, known)
         return plan
 
-    def _origin(self, node: Node, expression: Node) -> Origin | None:
+    def _origin(self, node: Node, expression: Node) -> ColumnSource | None:
         """Follows a variable of `node` down to its scan."""
         variable = _bare(expression)
         if variable[""] != "VAR" or int(variable["varattno"]) < 1:
@@ -104,7 +115,7 @@ class Scans:
         place = int(variable["varattno"]) - 1
         if node[""] == "SEQSCAN" and id(node) in self._numbers:
             number = self._numbers[id(node)]
-            return Origin(number, self._tables[number].visible[place])
+            return ColumnSource(number, self._tables[number].visible[place])
         below = node.get("subplan") or (variable["varno"] in SIDES and node[SIDES[variable["varno"]]])
         if node[""] == "CTESCAN":
             below = self.statement["subplans"][int(node["ctePlanId"]) - 1]
@@ -113,11 +124,11 @@ class Scans:
         found = self._origin(below, below["targetlist"][place]["expr"])
         if found is None or node[""] in (*_ROW_BY_ROW, "AGG", "GROUP"):  # a grouped column takes whole groups with it
             return found
-        return Origin(found.scan, found.column, may_restrict=False)
+        return ColumnSource(found.scan, found.column, may_restrict=False)
 
     # -- rules 1 and 3
 
-    def _add_scan(self, node: Node, known: dict[str, Origin]) -> None:
+    def _add_scan(self, node: Node, known: dict[str, ColumnSource]) -> None:
         at = node.get("scanrelid", "0")
         source = self.statement["rtable"][int(at) - 1] if at != "0" else {}
         found = self.table_of(source["relid"]) if source.get("rtekind") == "0" else None
@@ -138,7 +149,7 @@ class Scans:
             with suppress(Untranslatable):
                 self._add_filter(scan, scope, part)
 
-    def _add_parameter(self, scan: Scan, scope: Scope, part: Node, known: dict[str, Origin]) -> None:
+    def _add_parameter(self, scan: Scan, scope: Scope, part: Node, known: dict[str, ColumnSource]) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
         if not self._is_equality(part):
             return
@@ -147,7 +158,9 @@ class Scans:
             if given[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and other is part["args"][1]:
                 item = scope.translate(one)
                 if given["paramkind"] == "0" and item.uses_row and not item.may_fail:
-                    scan.equal.append(Equal(item.compared, item.type, item.column, array=int(given["paramid"]) - 1))
+                    scan.equal.append(
+                        EqualityFilter(item.compared, item.type, item.column, array=int(given["paramid"]) - 1)
+                    )
                 elif given["paramkind"] == "1":
                     self._link(scan, item, known.get(given["paramid"]))
             elif given[""] == "PARAM" and given["paramkind"] == "1" and part[""] == "OPEXPR":
@@ -158,16 +171,16 @@ class Scans:
         item = scope.translate(part)
         if (equality := scope.equality(part)) and not equality[0].may_fail:
             one, values = equality
-            constants = [value.constant for value in values if value.constant is not NOTHING]
-            computed = ", ".join([value.sql for value in values if value.constant is NOTHING])
+            constants = [value.constant for value in values if value.constant is not NOT_CONSTANT]
+            computed = ", ".join([value.sql for value in values if value.constant is NOT_CONSTANT])
             scan.equal.append(
-                Equal(one.compared, one.type, one.column, constants, texts(computed) if computed else None)
+                EqualityFilter(one.compared, one.type, one.column, constants, shard_sql(computed) if computed else None)
             )
-        if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _MIRRORED:
+        if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _COMMUTED:
             left, right = map(scope.translate, part["args"])
             if left.uses_row != right.uses_row:
-                one, bound, operator = (left, right, operator) if left.uses_row else (right, left, _MIRRORED[operator])
-                scan.ranges.append(Range(one.compared, operator, texts(bound.compared)))
+                one, bound, operator = (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
+                scan.ranges.append(RangeFilter(one.compared, operator, shard_sql(bound.compared)))
         if not item.may_fail or _fails_for_all_rows(scope, part):
             scan.conjuncts.append(item.sql)
 
@@ -190,17 +203,19 @@ class Scans:
         is_comparison = part[""] == "OPEXPR" or (part[""] == "SCALARARRAYOPEXPR" and part["useOr"] == "true")
         return is_comparison and self.names.operator(part["opno"]) == "="
 
-    def _link(self, scan: Scan, item: Typed, source: Origin | None) -> None:
+    def _link(self, scan: Scan, item: TypedExpr, source: ColumnSource | None) -> None:
         if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
             return
         if types.family(self._tables[source.scan].columns[source.column].type) == types.family(item.type):
-            scan.equal.append(Equal(item.compared, item.type, item.column, source=(source.scan, source.column)))
+            scan.equal.append(
+                EqualityFilter(item.compared, item.type, item.column, source=(source.scan, source.column))
+            )
 
     # -- scans that need not be read whole
 
     def cover(self, skipping: int, unique_keys: list[set[int]]) -> None:
-        """All scans of a table see the same rows in the mirror. So beside one that skips locked rows, the others may
-        only look those rows up again, by one of these sets of columns. Raises NotSupported."""
+        """All scans of a table see the same rows in the embedded database. So beside one that skips locked rows, the
+        others may only look those rows up again, by one of these sets of columns. Raises NotSupported."""
         read = [node["ctePlanId"] for node in tree.walk(self.statement) if node[""] == "CTESCAN"]
         if len(set(read)) < len(read):  # the columns of a key could come from different rows
             unique_keys = [key for key in unique_keys if len(key) == 1]
@@ -217,7 +232,7 @@ class Scans:
             if equal.source is not None and equal.source[0] in self.covered:
                 equal.source = (skipping, equal.source[1])
 
-    def first_free(self, nodes: list[Node]) -> First | None:
+    def first_free(self, nodes: list[Node]) -> TopN | None:
         """Works like `first` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row,
         or a subquery locks more rows than the LIMIT gets."""
         for node in [each for each in nodes if each[""] == "LIMIT" and each["lefttree"][""] == "LOCKROWS"]:
@@ -228,7 +243,7 @@ class Scans:
                     return first
         return None
 
-    def first(self, top: Node) -> First | None:
+    def first(self, top: Node) -> TopN | None:
         """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`."""
         if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == "1":
             return None
@@ -237,20 +252,20 @@ class Scans:
             bounds = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
         except Untranslatable:
             return None
-        scans, order, is_whole = self._leaders(top["lefttree"], top)
-        return First(scans[0], order, is_whole, texts(", ".join(bounds))) if scans else None
+        scans, order, is_whole = self._ordered_scans(top["lefttree"], top)
+        return TopN(scans[0], order, is_whole, shard_sql(", ".join(bounds))) if scans else None
 
-    def stream(self) -> Stream | None:
+    def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages. The choice must be the same for each page, so it depends on
         the text rather than on the plan: it is the table that gives the order, or else the first one that can serve."""
-        scans, order, is_whole = self._leaders(self.statement["planTree"], self.statement["planTree"])
+        scans, order, is_whole = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
         if not scans:
             return None
         scan, named = min(scans, key=self._places.__getitem__), [each.column for each in order]
-        rest = [Order(at, False, False) for at in self._tables[scan].primary_key if at not in named]
-        return Stream(scan, order + rest) if is_whole or not rest else None
+        rest = [SortKey(at, False, False) for at in self._tables[scan].primary_key if at not in named]
+        return PagedScan(scan, order + rest) if is_whole or not rest else None
 
-    def _leaders(self, top: Node, query: Node) -> tuple[list[int], list[Order], bool]:
+    def _ordered_scans(self, top: Node, query: Node) -> tuple[list[int], list[SortKey], bool]:
         """Returns the scans whose first rows in an order give the first results of `top`, that order, and whether it
         has all sort keys. A nested loop keeps the order of its outer side, so the sort may lie below joins."""
         node = top
@@ -262,13 +277,13 @@ class Scans:
         is_sorted = any(each["ressortgroupref"] != "0" for each in query["targetlist"] or ())
         return [] if is_sorted and node[""] not in ("SEQSCAN", "HASHJOIN") else self.drivers(top), [], True
 
-    def _as_column_of(self, scan: int, origin: Origin) -> Origin:
+    def _as_column_of(self, scan: int, origin: ColumnSource) -> ColumnSource:
         """PostgreSQL may sort by either of two columns that an inner join makes equal."""
         theirs = [each.source for each in self.scans[origin.scan].equal if each.column == origin.column]
         ours = [each.column for each in self.scans[scan].equal if each.source == (origin.scan, origin.column)]
-        return next((Origin(scan, column) for column in ours if (scan, column) in theirs), origin)
+        return next((ColumnSource(scan, column) for column in ours if (scan, column) in theirs), origin)
 
-    def _order(self, sort: Node) -> tuple[int, list[Order]]:
+    def _order(self, sort: Node) -> tuple[int, list[SortKey]]:
         """Returns the leading sort keys that are columns of one scan."""
         scan, order = -1, []
         fields = (sort[name] for name in ("sortColIdx", "sortOperators", "collations", "nullsFirst"))
@@ -282,7 +297,7 @@ class Scans:
             if sign not in ("<", ">") or column.type not in types.NATIVE.values():
                 break
             scan = origin.scan
-            order.append(Order(origin.column, sign == ">", nulls_first == "true"))
+            order.append(SortKey(origin.column, sign == ">", nulls_first == "true"))
         return scan, order
 
     def drivers(self, node: Node) -> list[int]:
@@ -307,7 +322,7 @@ def _bare(expression: Node) -> Node:
     return expression
 
 
-def _has_one_value(equal: Equal) -> bool:
+def _has_one_value(equal: EqualityFilter) -> bool:
     computed = 0 if equal.computed is None else 1 + equal.computed.current.count(",")
     return equal.column >= 0 and len(equal.constants) + computed == 1
 
@@ -322,6 +337,8 @@ def _fails_for_all_rows(scope: Scope, part: Node) -> bool:
     return bool(items) and not any(item.may_fail and item.uses_row for item in items)
 
 
-def _with(known: dict[str, Origin], ids: list[str] | None, origins: list[Origin | None]) -> dict[str, Origin]:
+def _with(
+    known: dict[str, ColumnSource], ids: list[str] | None, origins: list[ColumnSource | None]
+) -> dict[str, ColumnSource]:
     given = dict(zip(map(str, tree.numbers(ids)), origins, strict=False))
     return {id: origin for id, origin in {**known, **given}.items() if origin is not None}

@@ -1,7 +1,7 @@
 """Defines the computations between two reads of a gathered statement.
 
-Each is plain data with a `run` method. The gateway runs it on its event loop if its `size` is small, and in a helper
-process otherwise (nodes/gateway/gathering.py).
+Each is plain data with a `run` method. The gateway runs it on its event loop if its `size` is small, and in a worker
+process otherwise (nodes/gateway/execution/gathering.py).
 """
 
 from __future__ import annotations
@@ -11,33 +11,33 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from nodes.sql import types
-from nodes.sql.binding import MAX_KEYS
+from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.gather import indexes, reads, rows
-from nodes.sql.gather.reads import Asker, Parts, Reading, Wanted
-from nodes.sql.gather.rows import Packed, Row
-from nodes.sql.plan import Equal, Order, Scan, Stored, Texts
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, RowFilter
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
 from nodes.sql.schema import TableDef
+from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
 from txstore.protocol.requests import Value
 
 VALUE_BYTES = 20  # the size that a value counts as
 
 
-class Locate(msgspec.Struct, array_like=True, tag="locate"):
-    """Returns the Reading for a scan. `sources` has the table and the rows of each scan that restricts this one.
-    The next six fields are as in `Wanted`. With a `shard`, it reads only there, and uses no index, because the
+class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
+    """Returns the ReadPlan for a scan. `sources` has the table and the rows of each scan that restricts this one.
+    The next six fields are as in `RowFilter`. With a `shard`, it reads only there, and uses no index, because the
     entries of an index are on other shards than their rows."""
 
-    answer: ClassVar[Any] = Reading
+    answer: ClassVar[Any] = ReadPlan
 
-    asker: Asker
-    stored: Stored
+    read_context: ReadContext
+    stored: IndexedTable
     scan: Scan
     values: list[Any]
     parameters: list[str]
-    sources: dict[int, tuple[TableDef, Packed]] = {}
-    order: list[Order] = []
+    sources: dict[int, tuple[TableDef, PackedRows]] = {}
+    order: list[SortKey] = []
     limit: int = 0
     is_whole: bool = True
     after: dict[str, list[Any]] | None = None
@@ -51,22 +51,24 @@ class Locate(msgspec.Struct, array_like=True, tag="locate"):
         packed = [each for _, packed in self.sources.values() for each in packed]
         return VALUE_BYTES * sum(map(len, lists)) + sum(map(len, [*packed, *self.scan.conjuncts]))
 
-    def run(self, _: object = None) -> Reading:
+    def run(self, _: object = None) -> ReadPlan:
         scan, equal = self.scan, []
         for each in scan.equal:
             if (values := self._values(each)) is not None:
                 found = dict.fromkeys(types.comparable(each.type, value) for value in values if value is not None)
                 equal.append(([each.compared], [(value,) for value in found]))
         ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
-        wanted = Wanted(equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_whole, self.after)
-        wanted.last, wanted.only = self.last, self.only
+        row_filter = RowFilter(
+            equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_whole, self.after
+        )
+        row_filter.last, row_filter.only = self.last, self.only
         if not self.shard:
-            return reads.find(self.asker, self.stored, wanted)
-        reading = reads.find(self.asker, Stored(self.stored.table), wanted)
-        reading.parts = {shard: fragments for shard, fragments in reading.parts.items() if shard == self.shard}
-        return reading
+            return reads.find(self.read_context, self.stored, row_filter)
+        read_plan = reads.find(self.read_context, IndexedTable(self.stored.table), row_filter)
+        read_plan.parts = {shard: fragments for shard, fragments in read_plan.parts.items() if shard == self.shard}
+        return read_plan
 
-    def _values(self, equal: Equal) -> Sequence[Value] | None:
+    def _values(self, equal: EqualityFilter) -> Sequence[Value] | None:
         """Returns None if the values are not known."""
         if equal.source is not None:
             source = self.sources.get(equal.source[0])
@@ -79,20 +81,20 @@ class Locate(msgspec.Struct, array_like=True, tag="locate"):
                 if is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type)
                 else None
             )
-        if equal.computed is not None and equal.computed.current.count(",") > MAX_KEYS:
+        if equal.computed is not None and equal.computed.current.count(",") > MAX_LOCKED_KEYS:
             return None
         return equal.constants + (self._compute(equal.computed) if equal.computed is not None else [])
 
-    def _compute(self, texts: Texts) -> list[Value]:
-        return Compute(texts, self.values).run()
+    def _compute(self, texts: ShardSql) -> list[Value]:
+        return ComputeValues(texts, self.values).run()
 
 
-class Compute(msgspec.Struct, array_like=True, tag="compute"):
+class ComputeValues(msgspec.Struct, array_like=True, tag="compute"):
     """Evaluates expressions over the parameters of a statement."""
 
     answer: ClassVar[Any] = list[Any]
 
-    texts: Texts
+    texts: ShardSql
     values: list[Any]
 
     @property
@@ -104,54 +106,56 @@ class Compute(msgspec.Struct, array_like=True, tag="compute"):
         return evaluate(self.texts.current, scalars)
 
 
-class Follow(msgspec.Struct, array_like=True, tag="follow"):
+class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
     """Returns the fragments that read the rows to which some entries of an index point."""
 
-    answer: ClassVar[Any] = Parts
+    answer: ClassVar[Any] = FragmentsByShard
 
-    asker: Asker
+    read_context: ReadContext
     table: TableDef
     index: TableDef
-    entries: Packed
-    only: tuple[int, ...] = ()  # see `Wanted`
+    entries: PackedRows
+    only: tuple[int, ...] = ()  # see `RowFilter`
 
     @property
     def size(self) -> int:
         return sum(map(len, self.entries))
 
-    def run(self, _: object = None) -> Parts:
+    def run(self, _: object = None) -> FragmentsByShard:
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
-        return reads.by_keys(self.asker, self.table, keys, self.only)
+        return reads.by_keys(self.read_context, self.table, keys, self.only)
 
 
-class Again(msgspec.Struct, array_like=True, tag="again"):
+class RereadRows(msgspec.Struct, array_like=True, tag="again"):
     """Returns the fragments that read these rows again by their keys."""
 
-    answer: ClassVar[Any] = Parts
+    answer: ClassVar[Any] = FragmentsByShard
 
-    asker: Asker
+    read_context: ReadContext
     table: TableDef
-    packed: Packed
+    packed: PackedRows
 
     @property
     def size(self) -> int:
         return sum(map(len, self.packed))
 
-    def run(self, _: object = None) -> Parts:
+    def run(self, _: object = None) -> FragmentsByShard:
         return reads.by_keys(
-            self.asker, self.table, [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
+            self.read_context,
+            self.table,
+            [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)],
         )
 
 
-class Cut(msgspec.Struct, array_like=True, tag="cut"):
+class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
     """Keeps only the rows that certainly come first, when each shard has sent its first `limit` rows. Unless the order
     `is_whole`, the rows that equal the last one are dropped too, because others like them may be missing."""
 
     answer: ClassVar[Any] = bytes
 
     table: TableDef
-    packed: Packed
-    order: list[Order]
+    packed: PackedRows
+    order: list[SortKey]
     is_whole: bool
     limit: int
 
@@ -169,11 +173,11 @@ class Cut(msgspec.Struct, array_like=True, tag="cut"):
             found = [row for row in found if [self._sort_key(order, row) for order in self.order] != last]
         return rows.pack(found)
 
-    def _sort_key(self, order: Order, row: Row) -> bytes:
+    def _sort_key(self, order: SortKey, row: Row) -> bytes:
         return sort_key(self.table, order, types.comparable(self.table.columns[order.column].type, row[order.column]))
 
 
-def sort_key(table: TableDef, order: Order, compared: Value) -> bytes:
+def sort_key(table: TableDef, order: SortKey, compared: Value) -> bytes:
     """Returns bytes that sort like a comparable value. The caller reverses a descending order."""
     is_least = compared is None and order.nulls_first != order.is_descending
     return b"" if is_least else indexes.encode(table.columns[order.column].type, compared)

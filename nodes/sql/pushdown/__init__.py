@@ -1,1 +1,1 @@
-"""The fast path: translates simple statements over one table to the SQL of the shards (docs/architecture/8-sql.md)."""
+"""Pushdown: translates simple statements over one table to the SQL of the shards (docs/architecture/8-sql.md)."""

@@ -14,19 +14,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
-from nodes.sql import tree, types
-from nodes.sql.plan import Texts
+from nodes.sql import tree
+from nodes.sql.plan import ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.schema import BOOLEAN, NUMERIC, TIMESTAMPTZ, TableDef, literal
 from nodes.sql.tree import Node
-from nodes.sql.values import moments, numerics
+from nodes.sql.values import datetimes, numerics, types
 from nodes.sql.values.functions import evaluate
 from txstore.errors import StoreError
 from txstore.protocol.requests import TimeSettings, Value
 
-MAX_DEPTH, MOST_LENGTH = 100, 100_000  # the engine limits the depth, and repeated operands could double the text
+MAX_DEPTH, MAX_SQL_LENGTH = 100, 100_000  # the engine limits the depth, and repeated operands could double the text
 BYTEWISE = ("0", "100", "950", "951")  # the ids of the collations that compare as the engine does
-NOTHING: Any = object()  # means "not a constant", because None is the constant NULL
+NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
 
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 _NUMBERED = re.compile(r"\?(\d+)")
@@ -38,7 +38,7 @@ class Untranslatable(Exception):
     """The engine cannot evaluate this as PostgreSQL does."""
 
 
-class Names(Protocol):
+class OidResolver(Protocol):
     """Looks up the names behind the ids in a tree. `times` are the settings of its statement."""
 
     times: TimeSettings
@@ -48,13 +48,13 @@ class Names(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Typed:
+class TypedExpr:
     """Holds an expression's SQL, which needs no parentheses, and its type. `parameter` and `column` are positions, or
     -1. Unless it `uses_row`, its value is known before any row is read."""
 
     type: str
     sql: str
-    constant: Value = NOTHING
+    constant: Value = NOT_CONSTANT
     parameter: int = -1
     column: int = -1
     uses_row: bool = False
@@ -63,7 +63,7 @@ class Typed:
     @property
     def is_source(self) -> bool:
         """Returns whether this is a constant or a parameter, whose value has a place in the pool."""
-        return self.constant is not NOTHING or self.parameter >= 0
+        return self.constant is not NOT_CONSTANT or self.parameter >= 0
 
     @property
     def compared(self) -> str:
@@ -72,37 +72,37 @@ class Typed:
             raise Untranslatable
         if self.type != NUMERIC:
             return self.sql
-        return f"pg_numeric_key({self.sql})" if self.constant is NOTHING else literal(numerics.key(self.constant))
+        return f"pg_numeric_key({self.sql})" if self.constant is NOT_CONSTANT else literal(numerics.key(self.constant))
 
 
-def constant(type: str, value: Value) -> Typed:
-    return Typed(type, literal(value), constant=value)
+def constant(type: str, value: Value) -> TypedExpr:
+    return TypedExpr(type, literal(value), constant=value)
 
 
-def derived(type: str, sql: str, *parts: Typed, may_fail: bool = False) -> Typed:
+def derived(type: str, sql: str, *parts: TypedExpr, may_fail: bool = False) -> TypedExpr:
     """Returns an expression over `parts`. It is evaluated at once if they are all constants."""
-    if len(sql) > MOST_LENGTH:
+    if len(sql) > MAX_SQL_LENGTH:
         raise Untranslatable
-    if parts and all(part.constant is not NOTHING for part in parts):
+    if parts and all(part.constant is not NOT_CONSTANT for part in parts):
         try:
             return constant(type, evaluate(sql)[0])
         except StoreError:
             raise Untranslatable from None  # PostgreSQL knows whether the error counts
     uses_row = any(part.uses_row for part in parts)
-    return Typed(type, sql, uses_row=uses_row, may_fail=may_fail or any(part.may_fail for part in parts))
+    return TypedExpr(type, sql, uses_row=uses_row, may_fail=may_fail or any(part.may_fail for part in parts))
 
 
-def _refuse_folding(items: Sequence[Typed], deciding: Value = None) -> None:
+def _refuse_folding(items: Sequence[TypedExpr], deciding: Value = None) -> None:
     """PostgreSQL never evaluates an operand that may fail if another one, which is constant, decides the result."""
     if any(item.may_fail for item in items) and any(item.constant == deciding for item in items):
         raise Untranslatable
 
 
-def joined(word: str, items: Sequence[str]) -> str:
+def joined(keyword: str, items: Sequence[str]) -> str:
     """Joins conditions in a balanced way, so that a long list does not exceed the engine's depth."""
     if len(items) > 20:
-        items = [joined(word, items[: len(items) // 2]), joined(word, items[len(items) // 2 :])]
-    return items[0] if len(items) == 1 else f"({f' {word} '.join(items)})"
+        items = [joined(keyword, items[: len(items) // 2]), joined(keyword, items[len(items) // 2 :])]
+    return items[0] if len(items) == 1 else f"({f' {keyword} '.join(items)})"
 
 
 def last_parameter(sql: str) -> int:
@@ -110,8 +110,8 @@ def last_parameter(sql: str) -> int:
     return max((int(number) for number in _NUMBERED.findall(_QUOTED.sub("", sql))), default=0)
 
 
-def texts(sql: str) -> Texts:
-    return Texts(sql, values=last_parameter(sql))
+def shard_sql(sql: str) -> ShardSql:
+    return ShardSql(sql, values=last_parameter(sql))
 
 
 def conjuncts(node: Node | list[Node] | None) -> list[Node]:
@@ -125,18 +125,18 @@ class Scope:
     """Translates expressions over the range table entry `source`, which is `table`. The transaction's time follows the
     `parameters`; it is not available if that is -1. `special` may translate a node before the usual rules do."""
 
-    def __init__(self, names: Names, table: TableDef | None, parameters: int, source: str = "1") -> None:
+    def __init__(self, names: OidResolver, table: TableDef | None, parameters: int, source: str = "1") -> None:
         self.names = names
         self.times = names.times
         self.table = table
         self.parameters = parameters
-        self.special: Callable[[Node], Typed | None] = lambda node: None
+        self.special: Callable[[Node], TypedExpr | None] = lambda node: None
         self._source = source
         self.visible = [] if table is None else table.visible
-        self._subjects: list[Typed] = []  # the operands of the enclosing `CASE x WHEN`
+        self._subjects: list[TypedExpr] = []  # the operands of the enclosing `CASE x WHEN`
         self._depth = 0
 
-    def translate(self, node: Node) -> Typed:
+    def translate(self, node: Node) -> TypedExpr:
         rule = _RULES.get(node[""])
         if self._depth > MAX_DEPTH or node.get("inputcollid", "0") not in BYTEWISE:
             raise Untranslatable
@@ -149,7 +149,7 @@ class Scope:
             raise Untranslatable
         return found
 
-    def equality(self, node: Node) -> tuple[Typed, list[Typed]] | None:
+    def equality(self, node: Node) -> tuple[TypedExpr, list[TypedExpr]] | None:
         """Returns the expression over the row and its possible values, if the condition is `x = a` or `x IN (a, b)`."""
         is_list = node[""] == "SCALARARRAYOPEXPR" and node["useOr"] == "true"
         if not (is_list or node[""] == "OPEXPR") or self.names.operator(node["opno"]) != "=":
@@ -160,18 +160,18 @@ class Scope:
             one, others = others[0], [one]
         return (one, others) if one.uses_row and not any(other.uses_row for other in others) else None
 
-    def column_at(self, position: int) -> Typed:
+    def column_at(self, position: int) -> TypedExpr:
         assert self.table is not None, "only a table has columns"
         column = self.table.columns[position]
-        return Typed(column.type, column.sql, column=position, uses_row=True)
+        return TypedExpr(column.type, column.sql, column=position, uses_row=True)
 
-    def _column(self, node: Node) -> Typed | None:
+    def _column(self, node: Node) -> TypedExpr | None:
         is_plain = node["varlevelsup"] == node["varreturningtype"] == "0" and int(node["varattno"]) > 0
         if not is_plain or node["varno"] != self._source or node["varcollid"] not in BYTEWISE:
             return None
         return self.column_at(self.visible[int(node["varattno"]) - 1])
 
-    def _constant(self, node: Node) -> Typed | None:
+    def _constant(self, node: Node) -> TypedExpr | None:
         type, datum = types.NATIVE.get(int(node["consttype"]), ""), node.get("datum")
         try:
             return (
@@ -180,20 +180,20 @@ class Scope:
         except StoreError:
             return None
 
-    def _parameter(self, node: Node) -> Typed | None:
+    def _parameter(self, node: Node) -> TypedExpr | None:
         type, number = types.NATIVE.get(int(node["paramtype"])), int(node["paramid"])
-        return Typed(type, f"?{number}", parameter=number - 1) if type and node["paramkind"] == "0" else None
+        return TypedExpr(type, f"?{number}", parameter=number - 1) if type and node["paramkind"] == "0" else None
 
-    def _relabel(self, node: Node) -> Typed | None:
+    def _relabel(self, node: Node) -> TypedExpr | None:
         item = self.translate(node["arg"])
         is_same = types.family(item.type) == types.family(types.NATIVE.get(int(node["resulttype"]), "?"))
         return item if is_same and node["resultcollid"] in BYTEWISE else None
 
-    def _to_text(self, node: Node) -> Typed | None:
+    def _to_text(self, node: Node) -> TypedExpr | None:
         is_text = types.NATIVE.get(int(node["resulttype"])) in types.TEXTS
         return self._call("text", node["resulttype"], [node["arg"]]) if is_text else None
 
-    def _operator(self, node: Node) -> Typed | None:
+    def _operator(self, node: Node) -> TypedExpr | None:
         name = self.names.operator(node["opno"])
         if name not in operators.COMPARISONS:
             *others, last = node["args"]
@@ -204,22 +204,25 @@ class Scope:
         left, right = map(self.translate, node["args"])
         return self._compare(left, "IS NOT" if node[""] == "DISTINCTEXPR" else name, right)
 
-    def _compare(self, left: Typed, operator: str, right: Typed) -> Typed:
+    def _compare(self, left: TypedExpr, operator: str, right: TypedExpr) -> TypedExpr:
         if types.family(left.type) != types.family(right.type):
             raise Untranslatable
         _refuse_folding((left, right))
         return derived(BOOLEAN, f"({left.compared} {operator} {right.compared})", left, right)
 
-    def _function(self, node: Node) -> Typed | None:
+    def _function(self, node: Node) -> TypedExpr | None:
         name = self.names.function(node["funcid"])
         if name in ("now", "current_timestamp") and self.parameters >= 0 and not node["args"]:
-            return Typed(TIMESTAMPTZ, f"?{self.parameters + 1}", parameter=self.parameters)
+            return TypedExpr(TIMESTAMPTZ, f"?{self.parameters + 1}", parameter=self.parameters)
         if name in ("numeric", "varchar") and node["funcformat"] == "0":
             return None  # only a cast certainly passes a valid length
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
-    def _call(self, name: str, result: str, arguments: list[Node]) -> Typed | None:
-        items, type = [_span(each) or self.translate(each) for each in arguments], types.NATIVE.get(int(result), "")
+    def _call(self, name: str, result: str, arguments: list[Node]) -> TypedExpr | None:
+        items, type = (
+            [_fixed_interval(each) or self.translate(each) for each in arguments],
+            types.NATIVE.get(int(result), ""),
+        )
         constants = [item.constant for item in items]
         template = operators.template(name, [item.type for item in items], constants, type, self.times)
         _refuse_folding(items)
@@ -229,7 +232,7 @@ class Scope:
             return None
         return derived(type, template.format(*[item.sql for item in items]), *items, may_fail="pg_" in template)
 
-    def _list(self, node: Node) -> list[Typed]:
+    def _list(self, node: Node) -> list[TypedExpr]:
         """Returns the elements of an array. NULL, which matches nothing, may be left out of a constant."""
         if node[""] == "ARRAYCOERCEEXPR" and node["elemexpr"][""] == "RELABELTYPE":
             return self._list(node["arg"])
@@ -245,16 +248,18 @@ class Scope:
             raise Untranslatable from None
         return [constant(type, value) for value in values]
 
-    def _in(self, node: Node) -> Typed | None:
-        word = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get((self.names.operator(node["opno"]), node["useOr"]))
+    def _in(self, node: Node) -> TypedExpr | None:
+        keyword = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get(
+            (self.names.operator(node["opno"]), node["useOr"])
+        )
         left, items = self.translate(node["args"][0]), self._list(node["args"][1])
-        if word is None or any(types.family(item.type) != types.family(left.type) for item in items):
+        if keyword is None or any(types.family(item.type) != types.family(left.type) for item in items):
             return None
         return derived(
-            BOOLEAN, f"({left.compared} {word} ({', '.join([item.compared for item in items])}))", left, *items
+            BOOLEAN, f"({left.compared} {keyword} ({', '.join([item.compared for item in items])}))", left, *items
         )
 
-    def _boolean(self, node: Node) -> Typed:
+    def _boolean(self, node: Node) -> TypedExpr:
         items = [self.translate(argument) for argument in node["args"]]
         if node["boolop"] == "not":
             return derived(BOOLEAN, f"(NOT {items[0].sql})", *items)
@@ -266,14 +271,14 @@ class Scope:
             return derived(BOOLEAN, f"(CASE{firsts} ELSE {rest} END)", *items)
         return derived(BOOLEAN, joined(node["boolop"].upper(), [item.sql for item in items]), *items)
 
-    def _test(self, node: Node) -> Typed | None:
+    def _test(self, node: Node) -> TypedExpr | None:
         item = self.translate(node["arg"])
         if node[""] == "BOOLEANTEST":
             return derived(BOOLEAN, f"({item.sql} {_BOOLEAN_TESTS[int(node['booltesttype'])]})", item)
         test = "IS NULL" if node["nulltesttype"] == "0" else "IS NOT NULL"
         return derived(BOOLEAN, f"({item.sql} {test})", item) if node["argisrow"] == "false" else None
 
-    def _case(self, node: Node) -> Typed | None:
+    def _case(self, node: Node) -> TypedExpr | None:
         self._subjects += [self.translate(node["arg"])] if node["arg"] else []
         items = [self.translate(when[part]) for when in node["args"] for part in ("expr", "result")]
         if node["arg"]:
@@ -282,7 +287,7 @@ class Scope:
         otherwise, type = self.translate(node["defresult"]), types.NATIVE.get(int(node["casetype"]))
         return derived(type, f"(CASE{whens} ELSE {otherwise.sql} END)", *items, otherwise) if type else None
 
-    def _coalesce(self, node: Node) -> Typed | None:
+    def _coalesce(self, node: Node) -> TypedExpr | None:
         items, type = [self.translate(each) for each in node["args"]], types.NATIVE.get(int(node["coalescetype"]))
         is_usable = len(items) < MAX_DEPTH
         return (
@@ -291,25 +296,25 @@ class Scope:
             else None
         )
 
-    def _nullif(self, node: Node) -> Typed:
+    def _nullif(self, node: Node) -> TypedExpr:
         left, right = map(self.translate, node["args"])
         sql = f"(CASE WHEN {self._compare(left, '=', right).sql} THEN NULL ELSE {left.sql} END)"
         return derived(left.type, sql, left, right)
 
 
-def _span(node: Node) -> Typed | None:
+def _fixed_interval(node: Node) -> TypedExpr | None:
     """Returns a constant interval without months, which can be added to a time."""
     if node.get("consttype") != _INTERVAL or "datum" not in node:
         return None
     micros, days, months = struct.unpack("<qii", node["datum"])
     return (
         None
-        if months or abs(days) + abs(micros) / moments.DAY > 1e6
-        else Typed(operators.SPAN, literal(micros + days * moments.DAY), constant=(days, micros))
+        if months or abs(days) + abs(micros) / datetimes.DAY > 1e6
+        else TypedExpr(operators.FIXED_INTERVAL, literal(micros + days * datetimes.DAY), constant=(days, micros))
     )
 
 
-_RULES: dict[str, Callable[[Scope, Node], Typed | None]] = {
+_RULES: dict[str, Callable[[Scope, Node], TypedExpr | None]] = {
     "VAR": Scope._column,
     "CONST": Scope._constant,
     "PARAM": Scope._parameter,

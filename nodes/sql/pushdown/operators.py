@@ -24,12 +24,12 @@ from nodes.sql.schema import (
     UUID,
     literal,
 )
-from nodes.sql.types import BITS, INTEGERS, MOMENTS, family
-from nodes.sql.values.moments import DAY, INFINITE
+from nodes.sql.values.datetimes import DAY, INFINITE
+from nodes.sql.values.types import BITS, DATETIMES, INTEGERS, family
 from txstore.protocol.requests import TimeSettings
 
 COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
-SPAN = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
+FIXED_INTERVAL = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
 
 _ARITHMETIC = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide"}
 _UNITS = {"second": 1_000_000, "minute": 60_000_000, "hour": 3_600_000_000, "day": DAY}
@@ -68,14 +68,14 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
     ("upper", TEXT): "upper({0})",
     **{(name, TEXT, BIGINT): "pg_substring_from({0}, {1})" for name in ("substr", "substring")},
     **{(name, TEXT, BIGINT, BIGINT): "pg_substring({0}, {1}, {2})" for name in ("substr", "substring")},
-    **{("+", type, SPAN): "pg_moment_shifted({0}, {1})" for type in MOMENTS},
-    **{("-", type, SPAN): "pg_moment_shifted({0}, -{1})" for type in MOMENTS},
+    **{("+", type, FIXED_INTERVAL): "pg_moment_shifted({0}, {1})" for type in DATETIMES},
+    **{("-", type, FIXED_INTERVAL): "pg_moment_shifted({0}, -{1})" for type in DATETIMES},
     # Casts have the name of their result type.
     ("int8", BIGINT): _SAME,
     ("int4", BOOLEAN): _SAME,
     ("bool", BIGINT): "({0} <> 0)",
-    **{(name, type): f"pg_{word}_to_{name}({{0}})" for name in ("int4", "int8")
-       for type, word in ((DOUBLE, "double"), (NUMERIC, "numeric"))},
+    **{(name, type): f"pg_{keyword}_to_{name}({{0}})" for name in ("int4", "int8")
+       for type, keyword in ((DOUBLE, "double"), (NUMERIC, "numeric"))},
     ("float8", BIGINT): "CAST({0} AS REAL)",
     ("float8", NUMERIC): "pg_text_to_double({0})",
     ("numeric", BIGINT): _AS_TEXT,
@@ -102,7 +102,7 @@ def template(name: str, types: Sequence[str], constants: Sequence[Any], result: 
         return _SAME
     if key in _INTEGER_RESULTS and result in INTEGERS:
         return f"pg_int{BITS[result] // 8}({_INTEGER_RESULTS[key]})"
-    if name == "date_trunc" and len(types) == 2 and types[1] in MOMENTS and constants[0] in _UNITS:
+    if name == "date_trunc" and len(types) == 2 and types[1] in DATETIMES and constants[0] in _UNITS:
         return _floor(_UNITS[constants[0]]).replace("{0}", "{1}")
     return _TEMPLATES.get(key)
 
@@ -110,10 +110,10 @@ def template(name: str, types: Sequence[str], constants: Sequence[Any], result: 
 def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str | None:
     local = f"pg_to_local({{0}}, {zone})"
     day = _floor(DAY).replace("{0}", local)
-    if key in (("+", TIMESTAMPTZ, SPAN), ("-", TIMESTAMPTZ, SPAN)):  # a day may have 23 or 25 hours
+    if key in (("+", TIMESTAMPTZ, FIXED_INTERVAL), ("-", TIMESTAMPTZ, FIXED_INTERVAL)):  # a day may have 23 or 25 hours
         days, rest = (each if key[0] == "+" else -each for each in constants[1])
-        moment = f"pg_from_local(pg_moment_shifted({local}, {days * DAY}), {zone})" if days else "{0}"
-        return f"pg_moment_shifted({moment}, {rest})"
+        timestamp = f"pg_from_local(pg_moment_shifted({local}, {days * DAY}), {zone})" if days else "{0}"
+        return f"pg_moment_shifted({timestamp}, {rest})"
     if key == ("date_trunc", TEXT, TIMESTAMPTZ) and constants[0] == "day":
         return f"pg_from_local({day}, {zone})".replace("{0}", "{1}")
     casts: dict[tuple[str, ...], str] = {

@@ -29,10 +29,10 @@ NAMES: dict[str, Double] = {"NaN": NAN, "Infinity": math.inf, "-Infinity": -math
 
 _NUMBER = re.compile(r"[+-]?(?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][+-]?[0-9]++)?")
 _SPECIAL = re.compile(r"([+-]?)(nan|inf|infinity)", re.IGNORECASE)
-_FOREIGN = re.compile(r"[+-]?(?:0x|nan\()", re.IGNORECASE)
+_UNSUPPORTED = re.compile(r"[+-]?(?:0x|nan\()", re.IGNORECASE)
 _FIXED_DIGITS = 15  # PostgreSQL writes 1e+15 and above with an exponent
 _MIN_REAL_EXPONENT = -125
-_ROUNDINGS = [Context(digits, way) for digits in range(1, 18) for way in (ROUND_HALF_EVEN, ROUND_UP)]
+_ROUNDINGS = [Context(digits, rounding) for digits in range(1, 18) for rounding in (ROUND_HALF_EVEN, ROUND_UP)]
 _MAX_AVERAGED = 1e145
 _UNIT_BITS = 1074  # every double is an integer multiple of 2**-1074
 
@@ -46,19 +46,19 @@ def text_to_double(text: str | None) -> Double | None:
     """Parses as PostgreSQL does. Raises 22P02 for bad syntax, and 22003 for overflow or underflow."""
     if text is None:
         return None
-    word = text.strip(SPACES)
-    special = _SPECIAL.fullmatch(word)
+    trimmed = text.strip(SPACES)
+    special = _SPECIAL.fullmatch(trimmed)
     if special is not None:
         value = math.nan if special[2].lower() == "nan" else math.inf
         return stored(-value if special[1] == "-" else value)
-    if _NUMBER.fullmatch(word) is None:
-        if _FOREIGN.match(word):
+    if _NUMBER.fullmatch(trimmed) is None:
+        if _UNSUPPORTED.match(trimmed):
             raise NotSupported(f"the number {text!r:.60}")
         raise SqlError("22P02", f'invalid input syntax for type double precision: "{text}"')
-    value = float(word)
-    mantissa = word.lower().partition("e")[0]
+    value = float(trimmed)
+    mantissa = trimmed.lower().partition("e")[0]
     if math.isinf(value) or (value == 0 and mantissa.strip("+-0.")):
-        raise SqlError("22003", f'"{word}" is out of range for type double precision')
+        raise SqlError("22003", f'"{trimmed}" is out of range for type double precision')
     return value
 
 
@@ -66,7 +66,7 @@ def double_to_text(value: Double | None) -> str | None:
     """Returns the shortest text that parses back to the same number."""
     if value is None or isinstance(value, str):
         return value
-    return formatted(rare_digits(value, 53) or value, _FIXED_DIGITS)
+    return formatted(shortest_decimal(value, 53) or value, _FIXED_DIGITS)
 
 
 def formatted(number: float | Decimal, fixed_digits: int) -> str:
@@ -89,7 +89,7 @@ def formatted(number: float | Decimal, fixed_digits: int) -> str:
     return f"{minus}{whole}.{rest}" if rest else minus + whole
 
 
-def rare_digits(number: float, bits: int) -> Decimal | None:
+def shortest_decimal(number: float, bits: int) -> Decimal | None:
     """Returns the shortest decimal that is closer to `number` than to any other float of so many `bits`, or None where
     plain rounding finds it. Rounding also takes one that lies halfway between two large floats, such as 2e23, and it
     overlooks that a power of two has more room above than below."""
@@ -98,7 +98,7 @@ def rare_digits(number: float, bits: int) -> Decimal | None:
         return None
     exact, room = abs(Fraction(number)), Fraction(2) ** (exponent - bits - 1)
     low, high = exact - (room / 2 if fraction == 0.5 else room), exact + room
-    return next(each for way in _ROUNDINGS if low < (each := way.create_decimal(number)).copy_abs() < high)
+    return next(each for rounding in _ROUNDINGS if low < (each := rounding.create_decimal(number)).copy_abs() < high)
 
 
 def _arithmetic(operation: Callable[[float, float], float]) -> Callable[[Any, Any], Double | None]:

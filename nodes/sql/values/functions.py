@@ -12,45 +12,48 @@ from typing import Any
 
 import apsw
 
-from nodes.sql.patience import HERE, Patience
-from nodes.sql.values import binaries, doubles, moments, numerics, patterns, references, semantics
+from nodes.sql.time_budget import LOOP_BUDGET, TimeBudget
+from nodes.sql.values import binaries, datetimes, doubles, foreign_keys, numerics, patterns, semantics
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **semantics.SCALARS,
     **doubles.SCALARS,
     **numerics.SCALARS,
-    **moments.SCALARS,
+    **datetimes.SCALARS,
     **binaries.SCALARS,
     **patterns.SCALARS,
-    **references.SCALARS,
+    **foreign_keys.SCALARS,
 }
 
 # These take the same time for all arguments, and most transfers call them.
-QUICK = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_modulo", "pg_absolute"))
+CONSTANT_TIME = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_modulo", "pg_absolute"))
 TRUSTED = "pg_trusted()"
 
 _local = threading.local()
 
 
-def register(connection: apsw.Connection, patience: Patience, is_trusting: Callable[..., Any] = lambda: False) -> None:
-    """Registers all functions. Except for the QUICK ones, each checks the time budget `patience` before it runs.
+def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Callable[..., Any] = lambda: False) -> None:
+    """Registers all functions. Except for the QUICK ones, each checks the time budget `budget` before it runs.
 
-    TRUSTED returns `is_trusting()`, which is true while rows are written that have already been checked. A CHECK
+    TRUSTED returns `skips_checks()`, which is true while rows are written that have already been checked. A CHECK
     constraint that may be slow tests TRUSTED first (nodes/storage/sqlite/layout.py).
     """
     for name, (arguments, function) in SCALARS.items():
-        called = function if name in QUICK else _patient(function, patience)
+        called = function if name in CONSTANT_TIME else _with_budget(function, budget)
         connection.create_scalar_function(name, called, arguments, deterministic=True)
-    connection.create_scalar_function(TRUSTED.removesuffix("()"), is_trusting, 0, deterministic=True)
-    for state, aggregates in ((doubles.ExactSum, doubles.AGGREGATES), (numerics.Running, numerics.AGGREGATES)):
+    connection.create_scalar_function(TRUSTED.removesuffix("()"), skips_checks, 0, deterministic=True)
+    for state, aggregates in (
+        (doubles.ExactSum, doubles.AGGREGATES),
+        (numerics.NumericAccumulator, numerics.AGGREGATES),
+    ):
         for name, (step, end) in aggregates.items():
             connection.create_aggregate_function(name, _factory(state, step, end), 1)
     connection.create_collation(numerics.COLLATION, numerics.compare)
 
 
-def _patient(function: Callable[..., Any], patience: Patience) -> Callable[..., Any]:
+def _with_budget(function: Callable[..., Any], budget: TimeBudget) -> Callable[..., Any]:
     def call(*values: Any) -> Any:
-        patience.look(values)
+        budget.check(values)
         return function(*values)
 
     return call
@@ -60,17 +63,17 @@ def _factory(state: Callable[[], Any], step: Callable[..., None], end: Callable[
     return lambda: (state(), step, end)
 
 
-def scratch() -> apsw.Connection:
+def scratch_connection() -> apsw.Connection:
     """Returns this thread's empty database, in which the gateway evaluates expressions and merges rows."""
     connection: apsw.Connection | None = getattr(_local, "connection", None)
     if connection is None:
         connection = _local.connection = apsw.Connection(":memory:")
-        register(connection, HERE)
+        register(connection, LOOP_BUDGET)
     return connection
 
 
 def evaluate(expressions: str, params: Sequence[Any] = ()) -> list[Any]:
     """Returns the values of comma-separated `expressions` in the engine's dialect, or raises their error."""
-    row = scratch().execute(f"SELECT {expressions}", tuple(params)).fetchone()
+    row = scratch_connection().execute(f"SELECT {expressions}", tuple(params)).fetchone()
     assert row is not None, "a SELECT without FROM and WHERE gives one row"
     return list(row)

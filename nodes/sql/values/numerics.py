@@ -1,7 +1,7 @@
 """Implements PostgreSQL's NUMERIC.
 
-The engine holds a NUMERIC as text, with every digit that PostgreSQL shows, and compares it by its sort `key`. Gateways
-of version 0.2.0 use the same key through the collation `pg_numeric`. A NULL argument gives NULL.
+The engine holds a NUMERIC as text, with every digit that PostgreSQL shows, and compares it by its sort `key`. Legacy
+CHECK constraints use the same key through the collation `pg_numeric`. A NULL argument gives NULL.
 
 *Invariants*: every operation yields the same number of decimal places as in PostgreSQL (`dscale`). No number exceeds
 MAX_DIGITS, which keeps operations cheap and stays below Python's limit of 4,300 digits.
@@ -26,7 +26,7 @@ MAX_DIGITS = 4_000  # counts the digits on both sides of the point
 _MIN_SIGNIFICANT_DIGITS, _MAX_QUOTIENT_SCALE, _DIGITS_IN_GROUP = 16, 1_000, 4
 _CONSTANT = re.compile(r"([0-9]*+)(?:\.([0-9]*+))?(?:[eE]([+-]?[0-9]++))?")
 _TOO_LONG = 10**MAX_DIGITS
-_MIDDLE = 500_000  # a bias that makes every exponent in a sort key six digits long
+_EXPONENT_BIAS = 500_000  # a bias that makes every exponent in a sort key six digits long
 NAN = "NaN"
 SPECIAL = {"-Infinity": ",", "Infinity": "3", NAN: "4"}  # with their sort keys
 _EXACT = Context(MAX_PREC, ROUND_HALF_UP, traps=[])
@@ -196,13 +196,13 @@ def text_to_numeric(text: str | None) -> str | None:
     """Parses as PostgreSQL does. Raises 22P02."""
     if text is None:
         return None
-    word = text.strip(SPACES)
-    digits = word[1:] if word[:1] in ("+", "-") else word
+    trimmed = text.strip(SPACES)
+    digits = trimmed[1:] if trimmed[:1] in ("+", "-") else trimmed
     if _CONSTANT.fullmatch(digits) is None or not any(c.isdigit() for c in digits.partition("e")[0].partition("E")[0]):
         if digits.lower() in ("nan", "inf", "infinity"):
-            return NAN if digits.lower() == "nan" else str(Decimal(word))
+            return NAN if digits.lower() == "nan" else str(Decimal(trimmed))
         raise SqlError("22P02", f'invalid input syntax for type numeric: "{text}"')
-    return negate(constant_text(digits)) if word[0] == "-" else constant_text(digits)
+    return negate(constant_text(digits)) if trimmed[0] == "-" else constant_text(digits)
 
 
 def double_to_numeric(value: Double | None) -> str | None:
@@ -224,7 +224,7 @@ def key(value: str | None) -> str | None:
     digits = (whole + rest).lstrip("0")
     if not digits:
         return "0"
-    size = f"{_MIDDLE + len(digits) - len(rest)}{digits.rstrip('0')}"
+    size = f"{_EXPONENT_BIAS + len(digits) - len(rest)}{digits.rstrip('0')}"
     return f"-{size.translate(_COMPLEMENT)}~" if value[0] == "-" else f"1{size}"
 
 
@@ -234,7 +234,7 @@ def compare(left: str, right: str) -> int:
     return (one > other) - (one < other)
 
 
-def unless_equal(left: str | None, right: str | None) -> str | None:
+def nullif(left: str | None, right: str | None) -> str | None:
     """Implements NULLIF."""
     return None if key(left) == key(right) else left
 
@@ -249,7 +249,7 @@ def fit(value: str | None, precision: int, scale: int) -> str | None:
     return f"{rounded:f}"
 
 
-class Running:
+class NumericAccumulator:
     """Keeps the sum, or else the least or the greatest value, of an aggregate."""
 
     def __init__(self) -> None:
@@ -272,9 +272,9 @@ class Running:
 
 
 AGGREGATES = {
-    "pg_numeric_sum": (Running.add, Running.result),
-    "pg_numeric_min": (Running.least, Running.result),
-    "pg_numeric_max": (Running.greatest, Running.result),
+    "pg_numeric_sum": (NumericAccumulator.add, NumericAccumulator.result),
+    "pg_numeric_min": (NumericAccumulator.least, NumericAccumulator.result),
+    "pg_numeric_max": (NumericAccumulator.greatest, NumericAccumulator.result),
 }
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_numeric_add": (2, _operation(_sum, _EXACT.add)),
@@ -290,7 +290,7 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     "pg_double_to_numeric": (1, double_to_numeric),
     "pg_numeric_fit": (3, fit),
     "pg_numeric_key": (1, key),
-    "pg_numeric_nullif": (2, unless_equal),
+    "pg_numeric_nullif": (2, nullif),
     "pg_exact_sum": (2, exact_sum),
     "pg_average": (2, average),
 }

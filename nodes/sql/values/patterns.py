@@ -19,10 +19,10 @@ from txstore.errors import NotSupported, TooLarge
 MAX_PATTERN = 100_000  # characters
 _MAX_STEPS = 50_000_000  # characters compared in failed matches, per text; measured: 0.1 s
 _STEPS_OF_A_PIECE = 100  # the fixed cost of comparing one piece, in characters
-_KEPT_LENGTH = 1_000  # longer patterns are not cached, because 512 of them would use too much memory
+_MAX_CACHED_LENGTH = 1_000  # longer patterns are not cached, because 512 of them would use too much memory
 
 
-class Run(NamedTuple):
+class PatternRun(NamedTuple):
     """`pieces` is the run split at `_`. A search starts with the longest piece, `anchor`, at the offset `before`."""
 
     pieces: list[str]
@@ -55,9 +55,9 @@ class Run(NamedTuple):
 class Pattern(NamedTuple):
     """`last` is None if the pattern has no `%`. In `middle`, a run without `_` is a plain string."""
 
-    first: Run
-    middle: list[str | Run]
-    last: Run | None
+    first: PatternRun
+    middle: list[str | PatternRun]
+    last: PatternRun | None
 
     def matches(self, text: str) -> bool:
         at = self.first.length
@@ -78,10 +78,10 @@ class Pattern(NamedTuple):
         return True
 
 
-def _run(pieces: list[str]) -> Run:
+def _run(pieces: list[str]) -> PatternRun:
     anchor = max(pieces, key=len)
     place = pieces.index(anchor)
-    return Run(pieces, sum(map(len, pieces)) + len(pieces) - 1, anchor, sum(map(len, pieces[:place])) + place)
+    return PatternRun(pieces, sum(map(len, pieces)) + len(pieces) - 1, anchor, sum(map(len, pieces[:place])) + place)
 
 
 def _pieces(pattern: str, escape: str) -> list[list[str]]:
@@ -111,7 +111,7 @@ def split(pattern: str, escape: str) -> Pattern:
     return Pattern(_run(first), middle, _run(rest[-1]) if rest else None)
 
 
-_split_and_kept = lru_cache(maxsize=512)(split)
+_split_cached = lru_cache(maxsize=512)(split)
 
 
 def like(text: str | None, pattern: str | None, escape: str | None) -> int | None:
@@ -122,7 +122,7 @@ def like(text: str | None, pattern: str | None, escape: str | None) -> int | Non
         raise SqlError("22025", "invalid escape string")
     if len(pattern) > MAX_PATTERN:
         raise TooLarge(f"a LIKE pattern of more than {MAX_PATTERN} characters")
-    found = _split_and_kept(pattern, escape) if len(pattern) <= _KEPT_LENGTH else split(pattern, escape)
+    found = _split_cached(pattern, escape) if len(pattern) <= _MAX_CACHED_LENGTH else split(pattern, escape)
     return int(found.matches(text))
 
 

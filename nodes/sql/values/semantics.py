@@ -1,7 +1,7 @@
 """Implements PostgreSQL's behaviour where SQLite's differs. The functions are pure, and a NULL argument gives NULL.
 
 `nodes.sql.pushdown.operators` emits calls of them, and `functions.py` registers them with each connection. They raise
-`SqlError` with PostgreSQL's sqlstate. `doubles`, `numerics`, `moments`, `binaries` and `patterns` (LIKE) have more.
+`SqlError` with PostgreSQL's sqlstate. `doubles`, `numerics`, `datetimes`, `binaries` and `patterns` (LIKE) have more.
 
 *Invariant*: no function returns a value that PostgreSQL would not return.
 *Left out*: locales (text is in the C locale).
@@ -105,10 +105,10 @@ def text_to_boolean(text: str | None) -> int | None:
     """Accepts 1, 0, and unique prefixes of true, false, yes, no, on and off."""
     if text is None:
         return None
-    word = text.strip(SPACES).lower()
-    if word in ("1", "on") or (word and ("true".startswith(word) or "yes".startswith(word))):
+    trimmed = text.strip(SPACES).lower()
+    if trimmed in ("1", "on") or (trimmed and ("true".startswith(trimmed) or "yes".startswith(trimmed))):
         return 1
-    if word in ("0", "of", "off") or (word and ("false".startswith(word) or "no".startswith(word))):
+    if trimmed in ("0", "of", "off") or (trimmed and ("false".startswith(trimmed) or "no".startswith(trimmed))):
         return 0
     raise SqlError("22P02", f'invalid input syntax for type boolean: "{text}"')
 

@@ -4,12 +4,22 @@ SQLite's checksum VFS ends each page with a checksum, and verifies it on every r
 causes an error (errors.py), never a wrong row. Cached pages are not verified again, so statements cost the same,
 and a commit takes 5 % more CPU time. SQLite verifies pages in the write-ahead log only when it recovers that log.
 
-*Invariants*: a user's statement runs only in the sandbox, and its result stays within the limits of docs/operations.md.
-A process has many small files, so caches are small and grow only with use.
+*Invariants*: a user's statement runs only in the sandbox, and its result stays within the limits of
+docs/reference/limits.md. A process has many small files, so caches are small and grow only with use.
+
+The sandbox limits what a user's statement may access on a SQLite connection, and how long it may run.
+
+A closed sandbox allows reading `t{id}_{shape}` tables and their histories, and writing the current tables that the
+fragment names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a
+statement only when it prepares it. That suffices as long as users and the engine never share a prepared statement, so
+users' statements carry the flag USER_TEXT.
+
+*Left out*: allowed functions, which the planner checks, and memory limits.
 """
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -18,24 +28,77 @@ from typing import Any
 import apsw
 import apsw.sqlite_extra
 
-from nodes.sql.patience import Patience, TakesLong
 from nodes.sql.sizes import COUNT_BYTES
+from nodes.sql.time_budget import BudgetExceeded, TimeBudget
 from nodes.sql.values import functions
-from nodes.storage.sqlite.errors import BROKEN, FAULTS, failure
-from nodes.storage.sqlite.sandbox import USER_TEXT, Sandbox
-from txstore.errors import ReplicaStopped, StoreDamaged, TooLarge, fault
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, failure
+from txstore.errors import ReplicaStopped, StoreDamaged, TooLarge, internal_error
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
+
+USER_TEXT = apsw.SQLITE_PREPARE_PERSISTENT
+PROGRESS_STEPS = 500  # SQLite's virtual machine runs several million steps per second
+
+NO_TABLES: Sequence[tuple[int, int]] = ()
+
+_CURRENT = re.compile(r"t(\d+)_\d+")
+_READABLE = re.compile(r"t\d+_\d+(__history|__seen)?")  # the last one exists only in a worker's memory
+_RESERVED = re.compile(r"(sqlite|engine|pragma)_", re.IGNORECASE)
+_WRITES = frozenset((apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE))
+_HARMLESS = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION))
+
+
+class Sandbox:
+    """Acts as a connection's authorizer, and interrupts a statement when `budget` runs out."""
+
+    __slots__ = ("_writable", "closed", "budget")
+
+    def __init__(self, connection: apsw.Connection, budget: TimeBudget) -> None:
+        self.budget = budget
+        self._writable = NO_TABLES
+        self.closed = False
+        connection.set_progress_handler(budget.is_exhausted, PROGRESS_STEPS)
+        connection.authorizer = self._authorize
+
+    def close(self, writable: Sequence[tuple[int, int]]) -> None:
+        """Restricts the next statements. They may write only the `writable` tables, given as (id, version)."""
+        self._writable = writable
+        self.closed = True
+
+    def open(self) -> None:
+        """Lifts the restrictions for the engine's own statements."""
+        self.closed = False
+
+    def _authorize(
+        self, action: int, first: str | None, second: str | None, database: str | None, inner: str | None
+    ) -> int:
+        if not self.closed or action in _HARMLESS:
+            return apsw.SQLITE_OK
+        if action == apsw.SQLITE_READ and _readable(first or "", second or ""):
+            return apsw.SQLITE_OK
+        if action in _WRITES and database == "main" and second != "_ts" and self._may_write(first or ""):
+            return apsw.SQLITE_OK
+        return apsw.SQLITE_DENY
+
+    def _may_write(self, name: str) -> bool:
+        current = _CURRENT.fullmatch(name)
+        return current is not None and any(int(current[1]) == table for table, _ in self._writable)
+
+
+def _readable(table: str, column: str) -> bool:
+    """SQLite reports the column "" for a source whose columns are not read, and for common table expressions."""
+    return _READABLE.fullmatch(table) is not None or (column == "" and _RESERVED.match(table) is None)
+
 
 RESULT_ROWS, RESULT_BYTES = 10_000, MAX_MESSAGE_BYTES
 
-_STATEMENTS_KEPT = 256
+_STATEMENT_CACHE_SIZE = 256
 _WRITER_CACHE_KIB, _READER_CACHE_KIB = 4_096, 1_024
 _CHECKPOINT_PAGES = 4_000  # 16 MiB of WAL: a checkpoint syncs, so it should be rare
 _WAL_KEPT_BYTES = 32 << 20
 _BUSY_MS = 5_000
 _VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values that no result could carry
 _SHORT_VALUE_BYTES = 64 << 10  # applies under a time budget, because copying or comparing a value cannot be interrupted
-_OWN_BYTES = 256 << 20  # the engine itself must handle log entries of any length
+_INTERNAL_VALUE_BYTES = 256 << 20  # the engine itself must handle log entries of any length
 _CHECKSUM_BYTES = 8
 
 apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # applies to every file that this process opens later
@@ -43,9 +106,9 @@ apsw.sqlite_extra.load(apsw.Connection(":memory:"), "cksumvfs")  # applies to ev
 
 class SqliteConnection:
     """Wraps the apsw connection `db`. `execute` runs the engine's own statements on a reused cursor. While
-    `is_trusting` is set, potentially slow CHECK constraints are skipped, because the rows have already passed them."""
+    `skips_checks` is set, potentially slow CHECK constraints are skipped, because the rows have already passed them."""
 
-    __slots__ = ("counted_bytes", "cursor", "db", "execute", "is_trusting", "limit", "patience", "sandbox")
+    __slots__ = ("counted_bytes", "cursor", "db", "execute", "skips_checks", "limit", "budget", "sandbox")
 
     def __init__(self, db: apsw.Connection, clock: Callable[[], float]) -> None:
         db.set_busy_timeout(_BUSY_MS)
@@ -57,14 +120,14 @@ class SqliteConnection:
         # (measured: an INSERT with a sub-select takes 40 us instead of 6).
         db.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         db.limit(apsw.SQLITE_LIMIT_ATTACHED, 0)
-        db.limit(apsw.SQLITE_LIMIT_LENGTH, _OWN_BYTES)
+        db.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
         self.db = db
-        self.is_trusting = False
-        self.patience = Patience(clock)
-        functions.register(db, self.patience, lambda: self.is_trusting)
+        self.skips_checks = False
+        self.budget = TimeBudget(clock)
+        functions.register(db, self.budget, lambda: self.skips_checks)
         self.counted_bytes = 0  # by the current statement
         db.create_scalar_function(COUNT_BYTES, self._count_bytes, 2)
-        self.sandbox = Sandbox(db, self.patience)
+        self.sandbox = Sandbox(db, self.budget)
         self.cursor = db.cursor()
         self.execute = self.cursor.execute
         self.limit = db.limit
@@ -81,41 +144,43 @@ class SqliteConnection:
         """Returns all rows of one of the engine's own queries. Raises ReplicaStopped if the file cannot be read."""
         try:
             return list(self.execute(sql, params))
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error) from error
 
-    def read_patiently(self, sql: str, params: Sequence[Any]) -> list[Any]:
-        """Runs one of the engine's own queries over users' rows. Like `run`, it raises TakesLong if it exceeds
-        `patience`, but its result may have any size."""
-        self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.patience.is_limited else _OWN_BYTES)
+    def read_within_budget(self, sql: str, params: Sequence[Any]) -> list[Any]:
+        """Runs one of the engine's own queries over users' rows. Like `run`, it raises BudgetExceeded if it exceeds
+        `budget`, but its result may have any size."""
+        self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _INTERNAL_VALUE_BYTES)
         try:
             return list(self.db.execute(sql, params))
         except (apsw.InterruptError, apsw.TooBigError) as error:
-            raise TakesLong from error
+            raise BudgetExceeded from error
         finally:
-            self.limit(apsw.SQLITE_LIMIT_LENGTH, _OWN_BYTES)
+            self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
 
-    def run(self, sql: str, params: Any, writable: Sequence[tuple[int, int]], *, anew: bool = False) -> list[list[Any]]:
-        """Runs a user's statement. Raises one of FAULTS if it fails, TooLarge for an oversized result, and TakesLong if
-        it exceeds `patience`. `anew` bypasses the statement cache, because a cached statement keeps reading the tables
-        that its names referred to when it was prepared."""
+    def run(
+        self, sql: str, params: Any, writable: Sequence[tuple[int, int]], *, reprepare: bool = False
+    ) -> list[list[Any]]:
+        """Runs a user's statement. Raises one of FAULTS if it fails, TooLarge for an oversized result, and
+        BudgetExceeded if it exceeds `budget`. `reprepare` bypasses the statement cache, because a cached statement
+        keeps reading the tables that its names referred to when it was prepared."""
         self.sandbox.close(writable)
         self.counted_bytes = 0
-        self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.patience.is_limited else _VALUE_BYTES)
+        self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _VALUE_BYTES)
         try:
-            return collected(self.execute(sql, params, prepare_flags=USER_TEXT, can_cache=not anew))
+            return collect_rows(self.execute(sql, params, prepare_flags=USER_TEXT, can_cache=not reprepare))
         except BaseException as error:
             # A new cursor keeps the remains of the failed statement away from the next one.
             self.cursor.close(True)
             self.cursor = self.db.cursor()
             self.execute = self.cursor.execute
-            if self.patience.is_limited and isinstance(error, (apsw.InterruptError, apsw.TooBigError)):
-                raise TakesLong from error
-            if isinstance(error, Exception) and not isinstance(error, (*FAULTS, TakesLong)):
-                raise fault(error) from error  # one of our SQL functions raised it
+            if self.budget.is_limited and isinstance(error, (apsw.InterruptError, apsw.TooBigError)):
+                raise BudgetExceeded from error
+            if isinstance(error, Exception) and not isinstance(error, (*STATEMENT_ERRORS, BudgetExceeded)):
+                raise internal_error(error) from error  # one of our SQL functions raised it
             raise
         finally:
-            self.limit(apsw.SQLITE_LIMIT_LENGTH, _OWN_BYTES)
+            self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
             self.sandbox.closed = False
 
     def close(self) -> None:
@@ -126,13 +191,13 @@ def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = F
     """Opens a replica's file, or an in-memory database. Raises ReplicaStopped if the file cannot be read."""
     flags = apsw.SQLITE_OPEN_READWRITE | (0 if reader else apsw.SQLITE_OPEN_CREATE)
     try:
-        db = apsw.Connection(str(path or ":memory:"), flags=flags, statementcachesize=_STATEMENTS_KEPT)
-    except BROKEN as error:
+        db = apsw.Connection(str(path or ":memory:"), flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
+    except STORAGE_ERRORS as error:
         raise failure(error, path) from error
     try:
         if not reader:
             if path is not None:
-                keep_checksums(db)
+                enable_checksums(db)
             db.pragma("journal_mode", "wal")
             db.pragma("synchronous", "NORMAL")
             db.pragma("journal_size_limit", _WAL_KEPT_BYTES)
@@ -140,31 +205,31 @@ def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = F
         db.pragma("cache_size", -(_READER_CACHE_KIB if reader else _WRITER_CACHE_KIB))
         db.pragma("query_only", reader)
         if reader:
-            demand_checksums(db)
-    except (*BROKEN, ReplicaStopped) as error:
+            require_checksums(db)
+    except (*STORAGE_ERRORS, ReplicaStopped) as error:
         db.close(True)
         raise failure(error, path) from error
     return SqliteConnection(db, clock)
 
 
-def keep_checksums(db: apsw.Connection) -> None:
+def enable_checksums(db: apsw.Connection) -> None:
     """Enables checksums for a new file."""
     db.reserve_bytes(reserve=_CHECKSUM_BYTES)
 
 
-def demand_checksums(db: apsw.Connection, schema: str = "main") -> None:
+def require_checksums(db: apsw.Connection, schema: str = "main") -> None:
     """Raises StoreDamaged if checksums are not verified, which means that the file's header is damaged."""
     if db.pragma("checksum_verification", schema=schema) != "1":
         raise StoreDamaged("its store is damaged: its header says that it has no checksums")
 
 
-def open_beside(path: Path) -> SqliteConnection:
+def open_attached(path: Path) -> SqliteConnection:
     """Opens an in-memory database with a replica's file attached read-only as `store`."""
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
-    db = apsw.Connection(":memory:", flags=flags, statementcachesize=_STATEMENTS_KEPT)
+    db = apsw.Connection(":memory:", flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
     db.execute("ATTACH ? AS store", (f"{path.absolute().as_uri()}?mode=ro",))
     db.execute(f"PRAGMA store.cache_size = -{_WRITER_CACHE_KIB}")
-    demand_checksums(db, "store")
+    require_checksums(db, "store")
     return SqliteConnection(db, time.monotonic)
 
 
@@ -173,7 +238,7 @@ def too_many_bytes() -> TooLarge:
     return TooLarge("the statement needs too many bytes of rows on one shard at once: split it", detail={"changes": 0})
 
 
-def collected(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
+def collect_rows(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
     """Collects the rows of a result. Raises TooLarge if there are too many rows or bytes."""
     rows: list[list[Any]] = []
     size = 0
@@ -183,8 +248,8 @@ def collected(found: Iterable[Sequence[Any]]) -> list[list[Any]]:
             kind = value.__class__
             size += _size(value) if kind is str else len(value) if kind is bytes else NUMBER_BYTES
         if len(rows) > RESULT_ROWS or size > RESULT_BYTES:
-            words = f"a result has at most {RESULT_ROWS} rows and {RESULT_BYTES} bytes, on each shard and altogether"
-            raise TooLarge(f"{words} (groups, distinct values and the rows before an OFFSET count): ask for less")
+            message = f"a result has at most {RESULT_ROWS} rows and {RESULT_BYTES} bytes, on each shard and altogether"
+            raise TooLarge(f"{message} (groups, distinct values and the rows before an OFFSET count): ask for less")
     return rows
 
 

@@ -1,6 +1,7 @@
-"""Stores a coordinator group's decisions, unacknowledged commits, client keys and marks.
+"""Stores a coordinator group's decisions, unacknowledged commits, idempotency keys and watermarks.
 
-nodes/core/txn/decisions.py writes in batches to keep decisions cheap. Newer entries are only in the log and in memory.
+nodes/core/txn/coordinator/state.py writes in batches to keep decisions cheap. Newer entries are only in the log and in
+memory.
 
 *Invariants*: a batch advances the applied slot past all its entries. See also store.py.
 """
@@ -11,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from nodes.core.engine import HomeMarks
+from nodes.core.engine import CoordinatorWatermarks
 from nodes.storage.sqlite.store import SqliteStore
 from txstore.protocol import ids
 
@@ -32,11 +33,11 @@ class SqliteDecisions(SqliteStore):
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         super().__init__(path, _TABLES, clock)
 
-    def marks(self) -> HomeMarks:
-        ((reserved, forgotten),) = self._main.read("SELECT reserved, forgotten FROM marks")
-        return HomeMarks(reserved, forgotten)
+    def watermarks(self) -> CoordinatorWatermarks:
+        ((reserved, outcome_horizon),) = self._main.read("SELECT reserved, forgotten FROM marks")
+        return CoordinatorWatermarks(reserved, outcome_horizon)
 
-    def undone(self) -> Iterator[tuple[bytes, bytes]]:
+    def unacknowledged(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the id and record of each unacknowledged commit, ordered by id."""
         sql = "SELECT txn, record FROM undone JOIN decision USING (txn) ORDER BY txn"
         return iter(self._main.read(sql))
@@ -55,13 +56,17 @@ class SqliteDecisions(SqliteStore):
         return max(ids.time_of(txn or b""), date or 0)
 
     def put(
-        self, decided: Iterable[tuple[bytes, bytes]], begun: Iterable[bytes], done: Iterable[bytes], marks: HomeMarks
+        self,
+        decided: Iterable[tuple[bytes, bytes]],
+        begun: Iterable[bytes],
+        done: Iterable[bytes],
+        watermarks: CoordinatorWatermarks,
     ) -> None:
         """Writes new decisions. `begun` lists the unacknowledged ones, and `done` older ones now acknowledged."""
-        self._many("INSERT INTO decision VALUES (?, ?)", decided)
-        self._many("INSERT INTO undone VALUES (?)", ((txn,) for txn in begun))
-        self._many("DELETE FROM undone WHERE txn = ?", ((txn,) for txn in done))
-        self._apply("UPDATE marks SET reserved = ?, forgotten = ?", (marks.reserved, marks.forgotten))
+        self._apply_many("INSERT INTO decision VALUES (?, ?)", decided)
+        self._apply_many("INSERT INTO undone VALUES (?)", ((txn,) for txn in begun))
+        self._apply_many("DELETE FROM undone WHERE txn = ?", ((txn,) for txn in done))
+        self._apply("UPDATE marks SET reserved = ?, forgotten = ?", (watermarks.reserved, watermarks.outcome_horizon))
 
     def key(self, key: bytes) -> bytes | None:
         for (record,) in self._main.read("SELECT record FROM client_key WHERE key = ?", (key,)):
@@ -69,21 +74,21 @@ class SqliteDecisions(SqliteStore):
         return None
 
     def put_keys(self, records: Iterable[tuple[bytes, int, bytes]]) -> None:
-        self._many("INSERT OR REPLACE INTO client_key VALUES (?, ?, ?)", records)
+        self._apply_many("INSERT OR REPLACE INTO client_key VALUES (?, ?, ?)", records)
 
-    def forget(self, most: int) -> bool:
-        forgotten = self.marks().forgotten
-        bound = (forgotten + 1).to_bytes(8, "big")  # ids begin with their time
+    def collect_garbage(self, limit: int) -> bool:
+        outcome_horizon = self.watermarks().outcome_horizon
+        bound = (outcome_horizon + 1).to_bytes(8, "big")  # ids begin with their time
         decisions = "SELECT txn FROM decision WHERE txn < ? ORDER BY txn LIMIT ?"
         keys = "SELECT key FROM client_key WHERE date <= ? ORDER BY date LIMIT ?"
         try:
             self.begin()
-            self._apply(f"DELETE FROM decision WHERE txn IN ({decisions})", (bound, most))
+            self._apply(f"DELETE FROM decision WHERE txn IN ({decisions})", (bound, limit))
             removed = self._main.db.changes()
-            self._apply(f"DELETE FROM client_key WHERE key IN ({keys})", (forgotten, most))
+            self._apply(f"DELETE FROM client_key WHERE key IN ({keys})", (outcome_horizon, limit))
             removed = max(removed, self._main.db.changes())
             self.commit()
         except BaseException:
             self.rollback()
             raise
-        return removed >= most
+        return removed >= limit

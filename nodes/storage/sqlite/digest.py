@@ -1,7 +1,7 @@
 """Computes a digest of rows as of a timestamp, so that replicas can be compared.
 
-Current and historical versions are hashed in key order, each with its `_ts`. A table that is not laid out counts as
-empty, because replicas lay out tables at different times.
+Current and historical versions are hashed in key order, each with its `_ts`. A table that is not materialized counts as
+empty, because replicas materialize tables at different times.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from collections.abc import Sequence
 
 import msgspec
 
-from nodes.core.digests import Digest, TablePart
+from nodes.core.engine import Digest, TableRange
 from nodes.sql.schema import quote
 from nodes.storage.sqlite.connection import SqliteConnection
-from nodes.storage.sqlite.spills import seen_at
+from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import SnapshotTooOld
 
-PART_ROWS, PART_BYTES = 2_000, 1 << 20  # measured: 5 ms of a helper's CPU time
+PART_ROWS, PART_BYTES = 2_000, 1 << 20  # measured: 5 ms of a worker's CPU time
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def digest_at(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) -> Digest:
+def digest_at(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
     """Returns the digest of up to PART_ROWS rows. Raises SnapshotTooOld below the horizon, or apsw.Error."""
     connection.execute("BEGIN")
     try:
@@ -34,12 +34,12 @@ def digest_at(connection: SqliteConnection, tables: Sequence[TablePart], ts: int
         connection.execute("ROLLBACK")
 
 
-def _digest(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) -> Digest:
+def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
     found, rows, size = hashlib.blake2b(digest_size=16), 0, 0
     for index, table in enumerate(tables):
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
-        width, at = len(table.keys), seen_at(connection, table.table, ts)
+        width, at = len(table.keys), read_timestamp(connection, table.table, ts)
         for row in connection.execute(_rows_of(table), (at, PART_ROWS - rows, *table.after)):
             encoded = _encode((table.table, row))
             found.update(encoded)
@@ -49,12 +49,12 @@ def _digest(connection: SqliteConnection, tables: Sequence[TablePart], ts: int) 
     return Digest(found.digest(), len(tables))
 
 
-def _rows_of(table: TablePart) -> str:
+def _rows_of(table: TableRange) -> str:
     """Returns a query whose rows begin with their key. It takes the timestamp, a row limit, and `table.after`."""
     keys = ", ".join(map(quote, table.keys))
     listed = ", ".join([keys, "_ts", *map(quote, table.columns)])
-    marks = ", ".join(f"?{number + 3}" for number in range(len(table.after)))
-    behind = f" AND ({keys}) > ({marks})" if marks else ""
+    placeholders = ", ".join(f"?{number + 3}" for number in range(len(table.after)))
+    behind = f" AND ({keys}) > ({placeholders})" if placeholders else ""
     order = ", ".join(str(number + 1) for number in range(len(table.keys)))
     return (
         f"SELECT {listed} FROM {quote(table.physical)} WHERE _ts <= ?1{behind} UNION ALL "

@@ -1,11 +1,11 @@
 """Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
 
 One connection both applies and evaluates, so its page cache stays warm. A second one serves snapshot reads of a file.
-Statements that exceed their budget run in a helper process, on a view of the same file (view.py).
+Statements that exceed their budget run in a worker process, on a view of the same file (view.py).
 
 All evaluations between two applies share one local transaction that never commits, which keeps their pages cached.
 (Measured: an UPDATE by key takes 3 us this way, and 9 us in its own transaction.) That transaction also ends after DDL,
-which makes SQLite prepare every statement again, and after CHANGES_TOGETHER rows: rolled-back pages count as dirty, and
+which makes SQLite prepare every statement again, and after MAX_DIRTY_ROWS rows: rolled-back pages count as dirty, and
 once they fill the cache SQLite writes and syncs at every step. Each evaluation releases its own savepoint, because
 rolling back to a lasting savepoint rewrites every page changed since its creation (20 us).
 
@@ -20,25 +20,22 @@ from pathlib import Path
 
 import apsw
 
-from nodes.core.digests import Digest, TablePart
-from nodes.core.engine import Evaluation, Marks, Spilled
-from nodes.sql.patience import TakesLong
-from nodes.sql.schema import Ddl, Fragment, Image, Lifetime, ShardRows, Since, TableDef
-from nodes.storage.images import Change, net_images
-from nodes.storage.sqlite import catalog, empty, spills
-from nodes.storage.sqlite import tables as sqlite_tables
-from nodes.storage.sqlite.connection import SqliteConnection, open_file
+from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
+from nodes.sql.schema import Ddl, FeedScan, Fragment, Image, ShardRows, TableDef, TableLifetime, as_change
+from nodes.sql.time_budget import BudgetExceeded
+from nodes.storage.sqlite import spills
+from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection, open_file
 from nodes.storage.sqlite.digest import digest_at
-from nodes.storage.sqlite.errors import BROKEN, FAULTS, describe, failure
-from nodes.storage.sqlite.feed import FeedReader
-from nodes.storage.sqlite.install import install, stage
-from nodes.storage.sqlite.sandbox import NOTHING
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, failure
+from nodes.storage.sqlite.feed import ChangeScanner
+from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
+from nodes.storage.sqlite.layout import Layout
 from nodes.storage.sqlite.store import SqliteStore
-from nodes.storage.sqlite.tables import SqliteTables
+from nodes.storage.sqlite.tables import CATALOG_DDL, SqliteTables, catalog_at, connection_for, connection_with_empty
 from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 
 MAX_IMAGES = 10_000
-CHANGES_TOGETHER = 256  # rows; each may touch a few of the thousand pages that the cache holds
+MAX_DIRTY_ROWS = 256  # rows; each may touch a few of the thousand pages that the cache holds
 
 _ENGINE_TABLES = """
 CREATE TABLE engine_prepared (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
@@ -49,8 +46,8 @@ CREATE TABLE engine_marks (one INTEGER PRIMARY KEY CHECK (one = 1), late INTEGER
 INSERT INTO engine_marks VALUES (1, 0, 0, 0);
 """
 _OUTCOMES = {False: "engine_outcome", True: "engine_home_outcome"}
-_PUT_OUTCOME = {home: f"INSERT OR REPLACE INTO {table} VALUES (?, ?)" for home, table in _OUTCOMES.items()}
-_OUTCOME = {home: f"SELECT record FROM {table} WHERE txn = ?" for home, table in _OUTCOMES.items()}
+_PUT_OUTCOME = {kind: f"INSERT OR REPLACE INTO {table} VALUES (?, ?)" for kind, table in _OUTCOMES.items()}
+_OUTCOME = {kind: f"SELECT record FROM {table} WHERE txn = ?" for kind, table in _OUTCOMES.items()}
 
 
 READS_SCHEMA = "SELECT horizon FROM engine_marks"
@@ -66,16 +63,16 @@ class SqliteEngine(SqliteStore):
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         self._reader: SqliteConnection | None = None  # opened by the first read
-        self._changes: list[Change] = []
+        self._changes: list[PreUpdate] = []
         self._touched = 0  # rows changed in the evaluations' current local transaction
-        super().__init__(path, sqlite_tables.DDL + _ENGINE_TABLES, clock)
+        super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
 
     def _load(self) -> None:
         super()._load()
         self._tables = SqliteTables(self._main)
-        ((late, home, horizon),) = self._main.read("SELECT late, home, horizon FROM engine_marks")
-        self._marks = Marks(late, home, horizon, self._largest_ts)
-        self._committed = self._marks
+        (stored,) = self._main.read("SELECT late, home, horizon FROM engine_marks")
+        self._watermarks = Watermarks(stored[0], stored[1], stored[2], self._largest_ts)
+        self._committed = self._watermarks
 
     # -- catalog
     @property
@@ -93,28 +90,28 @@ class SqliteEngine(SqliteStore):
         return self._tables.named.get(name)
 
     def tables_at(self, ts: int) -> list[TableDef]:
-        return catalog.tables_at(self._main, ts, {(each.id, each.version): each for each in self.tables()})
+        return catalog_at(self._main, ts, {(each.id, each.version): each for each in self.tables()})
 
-    def lifetimes(self) -> list[Lifetime]:
+    def lifetimes(self) -> list[TableLifetime]:
         return self._tables.lifetimes()
 
     def defined_at(self, table: int) -> int:
         return self._tables.defined_at(table)
 
     def check_version(self, table: int, version: int, ts: int) -> bool:
-        if ts < self._marks.horizon and not self._tables.defined_at(table):
+        if ts < self._watermarks.horizon and not self._tables.defined_at(table):
             raise SnapshotTooOld(f"the snapshot at {ts} is too old: its table is no longer kept; read at a later time")
         return self._tables.check_version(table, version, ts)
 
     # -- apply
     def commit(self) -> None:
         super().commit()
-        self._committed = self._marks
+        self._committed = self._watermarks
         self._tables.keep()
 
     def rollback(self) -> None:
         super().rollback()
-        self._marks = self._committed
+        self._watermarks = self._committed
         self._tables.restore()
 
     def install(self, images: Sequence[Image], commit_ts: int) -> None:
@@ -137,25 +134,25 @@ class SqliteEngine(SqliteStore):
             raise self._fail(error) from error
 
     def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None:
-        self._many("INSERT OR REPLACE INTO engine_prepared VALUES (?, ?)", records)
+        self._apply_many("INSERT OR REPLACE INTO engine_prepared VALUES (?, ?)", records)
 
     def drop_prepared(self, txns: Iterable[bytes]) -> None:
-        self._many("DELETE FROM engine_prepared WHERE txn = ?", ((txn,) for txn in txns))
+        self._apply_many("DELETE FROM engine_prepared WHERE txn = ?", ((txn,) for txn in txns))
 
     def prepared(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields all prepared transactions, ordered by id."""
         return iter(self._main.read("SELECT txn, record FROM engine_prepared ORDER BY txn"))
 
-    def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], at_home: bool) -> None:
+    def put_outcomes(self, records: Iterable[tuple[bytes, bytes]], is_commit_group: bool) -> None:
         """Replaces existing records. The state machine ensures that only the first outcome counts."""
-        self._many(_PUT_OUTCOME[at_home], records)
+        self._apply_many(_PUT_OUTCOME[is_commit_group], records)
 
-    def outcome(self, txn: bytes, at_home: bool) -> bytes | None:
-        for (record,) in self._main.read(_OUTCOME[at_home], (txn,)):
+    def outcome(self, txn: bytes, is_commit_group: bool) -> bytes | None:
+        for (record,) in self._main.read(_OUTCOME[is_commit_group], (txn,)):
             return bytes(record)
         return None
 
-    def home_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
+    def own_outcomes_before(self, txn: bytes) -> list[tuple[bytes, bytes]]:
         return self._records_before(_OUTCOMES[True], txn)
 
     def newest_outcome(self) -> bytes:
@@ -164,16 +161,16 @@ class SqliteEngine(SqliteStore):
         return bytes(newest or b"")
 
     @property
-    def marks(self) -> Marks:
-        return self._marks
+    def watermarks(self) -> Watermarks:
+        return self._watermarks
 
-    def set_marks(self, marks: Marks) -> None:
-        assert self._applying, "marks are moved between begin and commit"
-        seldom = (marks.late, marks.home, marks.horizon)
-        if seldom != (self._marks.late, self._marks.home, self._marks.horizon):
-            self._apply("UPDATE engine_marks SET late = ?, home = ?, horizon = ?", seldom)
-        self._newest_ts = marks.largest_ts  # written with the applied slot
-        self._marks = marks
+    def set_watermarks(self, watermarks: Watermarks) -> None:
+        assert self._applying, "watermarks are moved between begin and commit"
+        rarely_changed = (watermarks.txn_horizon, watermarks.outcome_horizon, watermarks.horizon)
+        if rarely_changed != (self._watermarks.txn_horizon, self._watermarks.outcome_horizon, self._watermarks.horizon):
+            self._apply("UPDATE engine_marks SET late = ?, home = ?, horizon = ?", rarely_changed)
+        self._newest_ts = watermarks.largest_ts  # written with the applied slot
+        self._watermarks = watermarks
 
     # -- spills
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
@@ -181,13 +178,13 @@ class SqliteEngine(SqliteStore):
         layout = self._tables.layouts[images[0].table]
         self._step(lambda: spills.hide(self._main, layout, txn, number, images, ts))
 
-    def unspill(self, txn: bytes, number: int) -> None:
+    def undo_spill(self, txn: bytes, number: int) -> None:
         self._step(lambda: spills.undo(self._main, self._tables.layouts, txn, number))
 
-    def reveal(self, txn: bytes, commit_ts: int) -> None:
-        self._step(lambda: spills.reveal(self._main, txn, commit_ts))
+    def publish_spills(self, txn: bytes, commit_ts: int) -> None:
+        self._step(lambda: spills.publish_spills(self._main, txn, commit_ts))
 
-    def spilled(self) -> dict[bytes, Spilled]:
+    def spilled(self) -> dict[bytes, SpillInfo]:
         return spills.spilled(self._main)
 
     def _step(self, step: Callable[[], None]) -> None:
@@ -197,36 +194,37 @@ class SqliteEngine(SqliteStore):
         except (apsw.Error, ReplicaStopped) as error:
             raise self._fail(error) from error
 
-    # -- forget
-    def forget(self, most: int) -> bool:
-        """Deletes only data below the marks, so no reader can observe when that happens."""
-        assert not self._applying, "nothing is forgotten between begin and commit"
-        left = most
+    # -- garbage collection
+    def collect_garbage(self, limit: int) -> bool:
+        """Deletes only data below the watermarks, so no reader can observe when that happens."""
+        assert not self._applying, "no garbage is collected between begin and commit"
+        left = limit
         try:
             self.begin()
-            for sql, bound in self._forgotten():
+            for sql, bound in self._expired_outcomes():
                 if left > 0:
                     self._apply(sql, (bound, left))
                     left -= self._main.db.changes()
-            is_more = left <= 0 or self._forget_rows(left)
+            is_more = left <= 0 or self._prune_rows(left)
             self.commit()
         except BaseException:
             self.rollback()
             raise
         return is_more
 
-    def _forget_rows(self, most: int) -> bool:
+    def _prune_rows(self, limit: int) -> bool:
         try:
-            horizon = self._marks.horizon
-            return self._tables.forget(horizon, most) or spills.forget(self._main, horizon)
+            horizon = self._watermarks.horizon
+            return self._tables.collect_garbage(horizon, limit) or spills.collect_garbage(self._main, horizon)
         except apsw.Error as error:
             raise self._fail(error) from error
 
-    def _forgotten(self) -> Iterator[tuple[str, bytes]]:
+    def _expired_outcomes(self) -> Iterator[tuple[str, bytes]]:
         """Yields each DELETE for expired outcomes with its id bound. Its second parameter is a row limit."""
-        marks = self._marks
-        for at_home, table in _OUTCOMES.items():
-            oldest_kept = (marks.home if at_home else marks.late) + 1  # ids begin with their time
+        watermarks = self._watermarks
+        for is_commit_group, table in _OUTCOMES.items():
+            # Ids begin with their time.
+            oldest_kept = (watermarks.outcome_horizon if is_commit_group else watermarks.txn_horizon) + 1
             chosen = f"SELECT txn FROM {table} WHERE txn < ? ORDER BY txn LIMIT ?"
             yield f"DELETE FROM {table} WHERE txn IN ({chosen})", oldest_kept.to_bytes(8, "big")
 
@@ -239,7 +237,7 @@ class SqliteEngine(SqliteStore):
         main, changes = self._main, self._changes
         statement, rows = -1, []
         try:
-            self._lay_out(fragments, earlier)
+            self._materialize(fragments, earlier)
             if not main.db.in_transaction:
                 main.execute("BEGIN")
                 list(main.execute(READS_SCHEMA))
@@ -247,37 +245,37 @@ class SqliteEngine(SqliteStore):
             main.execute("SAVEPOINT evaluation")
             if earlier:
                 stage(main, self._tables.layouts, earlier)
-            main.patience.begin(budget_ms)
+            main.budget.begin(budget_ms)
             main.db.preupdate_hook(self._on_change)
             for fragment in fragments:
                 statement = fragment.statement
                 rows.append(self._run(fragment))
             return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, earlier))
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             self.rollback()  # the savepoint may no longer exist
             raise failure(error, self.path) from error
-        except FAULTS as error:
+        except STATEMENT_ERRORS as error:
             return Evaluation([], [], describe(error, self._tables.by_name, statement))
         finally:
             main.db.preupdate_hook(None)
             self._touched += len(changes) + len(earlier)
             changes.clear()
-            main.patience.end()
+            main.budget.end()
             main.sandbox.open()
             self._end_evaluation()
 
-    def _lay_out(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> None:
+    def _materialize(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> None:
         """Creates the SQLite tables that an evaluation needs. This applies no entry, so it commits on its own."""
-        if missing := self._tables.not_laid_out(fragments, earlier):
+        if missing := self._tables.unmaterialized(fragments, earlier):
             self._roll_back()
             self._main.execute("BEGIN IMMEDIATE")
-            self._tables.lay_out(missing)
+            self._tables.materialize(missing)
             self._main.execute("COMMIT")
             self._tables.keep()
 
     def _end_evaluation(self) -> None:
         """Undoes the evaluation. Some errors have already rolled back the whole local transaction."""
-        if self._touched >= CHANGES_TOGETHER:
+        if self._touched >= MAX_DIRTY_ROWS:
             self._roll_back()
         elif self._main.db.in_transaction:
             self._main.execute("ROLLBACK TO evaluation; RELEASE evaluation")
@@ -288,21 +286,19 @@ class SqliteEngine(SqliteStore):
     def _run(self, fragment: Fragment) -> ShardRows:
         """Runs one fragment of an evaluation. Raises one of FAULTS if the statement fails."""
         if fragment.ddl is not None:
-            self._main.db.preupdate_hook(None)  # changes to SQLite's own tables must not become images
-            if self._tables.attempt(fragment.ddl):
-                self._touched = CHANGES_TOGETHER
-            self._main.db.preupdate_hook(self._on_change)
+            for table in as_change(fragment.ddl).put:
+                connection_with_empty(Layout(table))  # raises if SQLite refuses the definition
         if not fragment.sql:
             return ShardRows([], 0)
         if fragment.writes:
             rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
             count = self._main.db.changes()
         else:
-            rows = self._main.run(fragment.sql, fragment.params, NOTHING)
+            rows = self._main.run(fragment.sql, fragment.params, NO_TABLES)
             count = len(rows)
         check_counts(fragment, count, self._changes)
-        if self._main.patience.is_over():
-            raise TakesLong
+        if self._main.budget.is_exhausted():
+            raise BudgetExceeded
         return ShardRows(rows, count)
 
     # -- read
@@ -314,19 +310,19 @@ class SqliteEngine(SqliteStore):
         try:
             if self._reader is None:
                 self._reader = self._main if self.path is None else open_file(self.path, self._clock, reader=True)
-            return read_at(self._reader, fragment, ts, self._tables.is_laid_out, budget_ms)
-        except BROKEN as error:
+            return read_at(self._reader, fragment, ts, self._tables.is_materialized, budget_ms)
+        except STORAGE_ERRORS as error:
             raise failure(error, self.path) from error
-        except FAULTS as error:
+        except STATEMENT_ERRORS as error:
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
 
-    def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
-        """Uses the main connection. Only the simulator calls this, because it has no helper processes."""
+    def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
+        """Uses the main connection. Only the simulator calls this, because it has no worker processes."""
         assert not self._applying, "nothing is read between begin and commit"
         self._roll_back()
         try:
             return digest_at(self._main, tables, ts)
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error, self.path) from error
 
     def close(self) -> None:
@@ -344,7 +340,7 @@ def read_at(
     budget_ms: float = 0,
 ) -> ShardRows:
     """Reads a snapshot in its own local transaction, and lets FAULTS and BROKEN errors through. `has` says whether a
-    table is certainly laid out in the file. The budget covers only the user's statement."""
+    table is certainly materialized in the file. The budget covers only the user's statement."""
     try:
         connection.execute("BEGIN")
         # The horizon is read in the same local transaction as the rows, so pruning cannot come between them.
@@ -352,13 +348,13 @@ def read_at(
         if fragment.since is not None:
             return _changes_at(connection, fragment, fragment.since, ts, horizon, budget_ms)
         if fragment.tables and ts < horizon:
-            words = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
-            raise SnapshotTooOld(words, statement=fragment.statement)
-        params = [*fragment.params, *[spills.seen_at(connection, table, ts) for table, _ in fragment.tables]]
+            message = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
+            raise SnapshotTooOld(message, statement=fragment.statement)
+        params = [*fragment.params, *[spills.read_timestamp(connection, table, ts) for table, _ in fragment.tables]]
         is_here = all(has(table) for table, _ in fragment.tables)
-        holder = connection if is_here else empty.holder_of(fragment, connection)
-        with holder.patience.lasting(budget_ms):
-            rows = holder.run(fragment.snapshot_sql, params, NOTHING)
+        holder = connection if is_here else connection_for(fragment, connection)
+        with holder.budget.limited_to(budget_ms):
+            rows = holder.run(fragment.snapshot_sql, params, NO_TABLES)
         return ShardRows(rows, len(rows))
     finally:
         if connection.db.in_transaction:
@@ -366,19 +362,19 @@ def read_at(
 
 
 def _changes_at(
-    connection: SqliteConnection, fragment: Fragment, since: Since, ts: int, horizon: int, budget_ms: float
+    connection: SqliteConnection, fragment: Fragment, since: FeedScan, ts: int, horizon: int, budget_ms: float
 ) -> ShardRows:
-    """Returns one row, which has the result of `FeedReader.read`."""
+    """Returns one row, which has the result of `ChangeScanner.read`."""
     if since.ts < horizon:
-        words = f"the position {since.ts} is too old, because history is kept from {horizon} on"
-        raise SnapshotTooOld(f"{words}: read the whole table again, and follow it from that snapshot")
-    if empty.holder_of(fragment, connection) is not connection:
+        message = f"the position {since.ts} is too old, because history is kept from {horizon} on"
+        raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")
+    if connection_for(fragment, connection) is not connection:
         return ShardRows([[[], 0]], 1)
-    with connection.patience.lasting(budget_ms):
-        return ShardRows([list(FeedReader(connection, fragment.tables[0][0], since).read(ts))], 1)
+    with connection.budget.limited_to(budget_ms):
+        return ShardRows([list(ChangeScanner(connection, fragment.tables[0][0], since).read(ts))], 1)
 
 
-def check_counts(fragment: Fragment, count: int, changes: Sequence[Change]) -> None:
+def check_counts(fragment: Fragment, count: int, changes: Sequence[PreUpdate]) -> None:
     """Raises TooLarge for too many changes, or ExpectationFailed if `count` differs from `expect_rows`."""
     if len(changes) > MAX_IMAGES:
         raise TooLarge(

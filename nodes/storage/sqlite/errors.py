@@ -13,7 +13,7 @@ import apsw
 
 from nodes.core.engine import StoreBlocked
 from nodes.sql.schema import BIGINT, INDEX, INT, TableDef
-from nodes.sql.types import word
+from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import BOOL, CHECK, REAL, Layout
 from txstore.errors import (
     BadRequest,
@@ -27,10 +27,10 @@ from txstore.errors import (
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 # SQL that a client sent can raise these: SQLite's errors, our functions' StoreErrors, and values that do not bind.
-FAULTS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
+STATEMENT_ERRORS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
 
 # These are never the client's fault.
-BROKEN = (
+STORAGE_ERRORS = (
     apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError, apsw.NoMemError,
     apsw.ReadOnlyError, apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.PermissionsError,
     apsw.ConnectionClosedError,
@@ -111,22 +111,22 @@ def _translate(error: Exception, layouts: Mapping[str, Layout]) -> StoreError:
 def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> StoreError:
     """Parses messages such as `UNIQUE constraint failed: t7_1.id`, `NOT NULL constraint failed: t7_1.x`, `CHECK
     constraint failed: t7_1/2` and `cannot store REAL value in INTEGER column t7_1.x`."""
-    words = str(error)
-    place = words.partition(" column " if words.startswith("cannot store") else ": ")[2]
+    message = str(error)
+    place = message.partition(" column " if message.startswith("cannot store") else ": ")[2]
     layout = layouts.get(place.partition("/")[0].partition(".")[0])
     if layout is None:
-        return StoreError(f"an unknown constraint failed: {words}", sqlstate="XX000")
+        return StoreError(f"an unknown constraint failed: {message}", sqlstate="XX000")
     table = layout.table
     column = next((each.name for each in table.columns if each.physical == place.partition(".")[2]), "")
-    if words.startswith("UNIQUE"):
+    if message.startswith("UNIQUE"):
         name = table.key_name or _primary_key_name(table.name)
         return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
-    if words.startswith("NOT NULL"):
+    if message.startswith("NOT NULL"):
         message = f'null value in column "{column}" of relation "{table.name}" violates not-null constraint'
         return _violation(table, "23502", message, column=column)
-    if words.startswith("CHECK"):
+    if message.startswith("CHECK"):
         return _check(layout, place)
-    return _wrong_type(table, column, words.split()[2])
+    return _wrong_type(table, column, message.split()[2])
 
 
 def _check(layout: Layout, physical: str) -> StoreError:
@@ -142,8 +142,8 @@ def _check(layout: Layout, physical: str) -> StoreError:
 
 def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
     """A REAL in an integer column always means an overflow, because SQLite turns integers over 64 bits into REAL."""
-    expected = next((word(each.type) for each in table.columns if each.name == column), "")
-    if stored == "REAL" and expected in (word(INT), word(BIGINT)):
+    expected = next((display_name(each.type) for each in table.columns if each.name == column), "")
+    if stored == "REAL" and expected in (display_name(INT), display_name(BIGINT)):
         return BadRequest(f"{expected} out of range", sqlstate="22003")
     given = {"INTEGER": "integer", "TEXT": "text", "REAL": "double precision", "BLOB": "bytea"}.get(stored, stored)
     message = f'column "{column}" is of type {expected} but expression is of type {given}'

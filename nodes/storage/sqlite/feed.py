@@ -11,20 +11,20 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodes.sql.feed import PAGE_BYTES
-from nodes.sql.patience import COPIED_HERE, TakesLong
-from nodes.sql.schema import ALL_CHANGES, DELETES, FIRST_ROWS, LAST_ROWS, Since
+from nodes.sql.schema import ALL_CHANGES, DELETES, FIRST_ROWS, LAST_ROWS, FeedScan
+from nodes.sql.time_budget import MAX_COPIED_ON_LOOP, BudgetExceeded
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import COMMITTED
 from nodes.storage.sqlite.spills import hidden_between
 
-Changed = tuple[int, int, list[Any]]
+ChangedKey = tuple[int, int, list[Any]]
 """Holds the timestamp before a change, its commit timestamp, and its key."""
 
 
-class FeedReader:
-    """Works within a local transaction that has read the horizon, on a table that is laid out."""
+class ChangeScanner:
+    """Works within a local transaction that has read the horizon, on a table that is materialized."""
 
-    def __init__(self, connection: SqliteConnection, table: int, since: Since) -> None:
+    def __init__(self, connection: SqliteConnection, table: int, since: FeedScan) -> None:
         self._connection, self._table, self._since = connection, table, since
         self._keys, self._history = ", ".join(since.keys), f"{since.table}__history"
         columns = ", ".join(["_ts", *since.columns])
@@ -35,21 +35,21 @@ class FeedReader:
 
     def read(self, ts: int) -> tuple[list[list[Any]], int]:
         """Returns the first changes up to `ts`, each as [commit timestamp, key, before, after, bytes], and the commit
-        timestamp of the next one, or 0. Raises TakesLong."""
+        timestamp of the next one, or 0. Raises BudgetExceeded."""
         found: list[list[Any]] = []
-        total, patience = 0, self._connection.patience
+        total, budget = 0, self._connection.budget
         for earlier, commit_ts, key in (
             self._all(ts) if self._since.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
         ):
             is_first = not found or commit_ts == found[0][0]
-            if len(found) == self._since.limit or total >= (PAGE_BYTES if is_first else self._since.most_bytes):
+            if len(found) == self._since.limit or total >= (PAGE_BYTES if is_first else self._since.max_bytes):
                 return found, commit_ts
             before, after = self._change(earlier, commit_ts, key)
             size = _size(key) + _size(before or ()) + _size(after or ())
             found.append([commit_ts, key, before, after, size])
             total += size
-            if patience.is_limited and (total > COPIED_HERE or patience.is_over()):
-                raise TakesLong
+            if budget.is_limited and (total > MAX_COPIED_ON_LOOP or budget.is_exhausted()):
+                raise BudgetExceeded
         return found, 0
 
     def _change(self, earlier: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
@@ -63,11 +63,11 @@ class FeedReader:
             return (None, None) if part == DELETES else (before, after)
         return (before, None) if part == DELETES else (None, after)
 
-    def _all(self, ts: int) -> Iterator[Changed]:
+    def _all(self, ts: int) -> Iterator[ChangedKey]:
         """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
         since, keys = self._since, self._keys
         commit_ts = ts if since.part == FIRST_ROWS else ts + 1
-        rest = f" AND ({keys}) > ({self._marks()})" if since.key else ""
+        rest = f" AND ({keys}) > ({self._placeholders()})" if since.key else ""
         parts = [
             f"SELECT {keys} FROM {since.table} WHERE _ts <= ?1{rest}",
             f"SELECT {keys} FROM {self._history} WHERE _ts <= ?1 AND +_end > ?2{rest}",
@@ -76,7 +76,7 @@ class FeedReader:
             for row in self._first(parts, len(since.keys), [ts, ts, *since.key]):
                 yield ts, commit_ts, list(row)
 
-    def _changed(self, ts: int) -> Iterator[Changed]:
+    def _changed(self, ts: int) -> Iterator[ChangedKey]:
         after = self._since.ts
         for begin, end in hidden_between(self._connection, self._table, after, ts):
             yield from self._committed(after, begin - 1)
@@ -86,7 +86,7 @@ class FeedReader:
             after = end
         yield from self._committed(after, ts)
 
-    def _committed(self, after: int, until: int) -> list[Changed]:
+    def _committed(self, after: int, until: int) -> list[ChangedKey]:
         """Finds the keys through the indexes of the timestamps."""
         since, keys = self._since, self._keys
         sources = [
@@ -96,17 +96,17 @@ class FeedReader:
         ]
         parts = []
         for ts, source in sources[-1:] if since.part == DELETES else sources:
-            rest = f" AND ({ts}, {keys}) > ({since.ts + 1}, {self._marks()})" if since.key else ""
+            rest = f" AND ({ts}, {keys}) > ({since.ts + 1}, {self._placeholders()})" if since.key else ""
             parts.append(f"SELECT {ts}, {keys} FROM {source} AND {ts} > ?1 AND {ts} <= ?2{rest}")
         rows = self._first(parts, 1 + len(since.keys), [after, until, *since.key])
         return [(row[0] - 1, row[0], list(row[1:])) for row in rows]
 
-    def _spilled(self, begin: int, end: int) -> list[Changed]:
+    def _spilled(self, begin: int, end: int) -> list[ChangedKey]:
         """Each page reads the index entries of the whole transaction, but never the rest of the table."""
         since = self._since
         keys = ", ".join([f"+{key}" for key in since.keys])  # this keeps SQLite from walking along the primary key
         key = since.key if end == since.ts + 1 else []
-        rest = f" AND ({keys}) > ({self._marks()})" if key else ""
+        rest = f" AND ({keys}) > ({self._placeholders()})" if key else ""
         superseded = "_end >= ?1 AND _ts <= ?2 AND (_ts >= ?1 OR _end <= ?2)"
         parts = [
             f"SELECT {keys} FROM {since.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{rest}",
@@ -115,18 +115,18 @@ class FeedReader:
         parts = parts[-1:] if since.part == DELETES else parts
         return [(begin - 1, end, list(row)) for row in self._first(parts, len(since.keys), [begin, end, *key])]
 
-    def _marks(self) -> str:
+    def _placeholders(self) -> str:
         return ", ".join([f"?{number}" for number in range(3, 3 + len(self._since.key))])
 
     def _first(self, parts: list[str], width: int, params: list[Any]) -> list[Any]:
         """Returns the first distinct rows of these queries, one more than a page has."""
         first = f"ORDER BY {', '.join(map(str, range(1, width + 1)))} LIMIT {self._since.limit + 1}"
-        return self._connection.read_patiently(
+        return self._connection.read_within_budget(
             " UNION ".join([f"SELECT * FROM ({part} {first})" for part in parts]) + f" {first}", params
         )
 
     def _row_at(self, ts: int, key: list[Any]) -> list[Any] | None:
-        found = self._connection.read_patiently(self._version, [ts, *key])
+        found = self._connection.read_within_budget(self._version, [ts, *key])
         return list(found[0][1:]) if found else None
 
 

@@ -19,14 +19,15 @@ import msgspec
 
 from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef, literal, quote
 from nodes.sql.sizes import bytes_sql
-from nodes.sql.types import FLOATS, STORED_AS_INTEGERS
 from nodes.sql.values.functions import TRUSTED
+from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
 
 RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
 COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
-SMALL_BYTES, SMALL_KEPT, LARGE_KEPT = 4 << 10, 10_000, 50  # a layout takes a few times the bytes of its definition
+# A layout takes a few times the bytes of its definition.
+SMALL_BYTES, SMALL_CACHE_SIZE, LARGE_CACHE_SIZE = 4 << 10, 10_000, 50
 
-# A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/doubles.py).
+# A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/values/doubles.py).
 _STORED_AS = {**dict.fromkeys((*STORED_AS_INTEGERS, BOOLEAN), "INTEGER"), **dict.fromkeys(FLOATS, "ANY"), BYTEA: "BLOB"}
 
 
@@ -136,12 +137,12 @@ def layout_of(definition: bytes) -> Layout:
     return _small_layout_of(definition) if len(definition) <= SMALL_BYTES else _large_layout_of(definition)
 
 
-@lru_cache(maxsize=SMALL_KEPT)
+@lru_cache(maxsize=SMALL_CACHE_SIZE)
 def _small_layout_of(definition: bytes) -> Layout:
     return Layout(msgspec.msgpack.decode(definition, type=TableDef))
 
 
-@lru_cache(maxsize=LARGE_KEPT)
+@lru_cache(maxsize=LARGE_CACHE_SIZE)
 def _large_layout_of(definition: bytes) -> Layout:
     return Layout(msgspec.msgpack.decode(definition, type=TableDef))
 
@@ -155,9 +156,9 @@ def _key_reader(positions: tuple[int, ...]) -> Callable[[Sequence[Any]], tuple[A
 
 
 def _column_ddl(column: ColumnDef, not_null: bool) -> str:
-    words = [column.sql, _STORED_AS.get(column.type, "TEXT")]
+    parts = [column.sql, _STORED_AS.get(column.type, "TEXT")]
     if not_null:
-        words.append("NOT NULL")
-    if column.has_default if column.before is None else column.older_value is not None:
-        words.append(f"DEFAULT {literal(column.older_value)}")
-    return " ".join(words)
+        parts.append("NOT NULL")
+    if column.has_default if column.before is None else column.missing_value is not None:
+        parts.append(f"DEFAULT {literal(column.missing_value)}")
+    return " ".join(parts)

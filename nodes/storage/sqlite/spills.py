@@ -16,14 +16,14 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from nodes.core.engine import Spilled
+from nodes.core.engine import SpillInfo
 from nodes.sql.schema import Image
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped
 
 OPEN = (1 << 63) - 1
-FORGOTTEN_AT_ONCE = 20  # spills, each with hundreds of keys
+GC_BATCH_SPILLS = 20  # spills, each with hundreds of keys
 
 _TABLES = """
 CREATE TABLE engine_hidden (table_id INTEGER NOT NULL, txn BLOB NOT NULL, begin INTEGER NOT NULL, end INTEGER NOT NULL,
@@ -35,7 +35,7 @@ _HIDDEN_FROM = "SELECT begin FROM engine_hidden WHERE table_id = ?1 AND begin <=
 _OPEN_TABLES = """
 SELECT txn, table_id, (SELECT max(number) FROM engine_spills WHERE txn = hidden.txn) FROM engine_hidden AS hidden
 WHERE end = ? ORDER BY txn, table_id"""
-_FORGET_SPILLS = """
+_DELETE_SPILLS = """
 DELETE FROM engine_spills WHERE rowid IN (
     SELECT rowid FROM engine_spills WHERE txn IN (SELECT txn FROM engine_hidden WHERE end <= ?) LIMIT ?)"""
 
@@ -45,7 +45,7 @@ def _has_tables(connection: SqliteConnection) -> bool:
     return bool(connection.db.table_exists(None, "engine_hidden"))
 
 
-def seen_at(connection: SqliteConnection, table: int, ts: int) -> int:
+def read_timestamp(connection: SqliteConnection, table: int, ts: int) -> int:
     """Returns the timestamp at which a snapshot at `ts` reads the table. Call it in the local transaction that reads
     the rows, after its first statement."""
     found = list(connection.execute(_HIDDEN_FROM, (table, ts))) if _has_tables(connection) else None
@@ -53,15 +53,16 @@ def seen_at(connection: SqliteConnection, table: int, ts: int) -> int:
 
 
 def hidden_between(connection: SqliteConnection, table: int, after: int, until: int) -> list[tuple[int, int]]:
-    """Returns the table's intervals that end after one timestamp and begin by another, in order. See `seen_at`."""
+    """Returns the table's intervals that end after one timestamp and begin by another, in order. See
+    `read_timestamp`."""
     sql = "SELECT begin, end FROM engine_hidden WHERE table_id = ? AND end > ? AND begin <= ? ORDER BY begin"
     return list(connection.execute(sql, (table, after, until))) if _has_tables(connection) else []
 
 
-def spilled(connection: SqliteConnection) -> dict[bytes, Spilled]:
-    found: dict[bytes, Spilled] = {}
+def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
+    found: dict[bytes, SpillInfo] = {}
     for txn, table, count in connection.read(_OPEN_TABLES, (OPEN,)) if _has_tables(connection) else ():
-        found.setdefault(txn, Spilled(count)).tables.add(table)
+        found.setdefault(txn, SpillInfo(count)).tables.add(table)
     return found
 
 
@@ -76,7 +77,7 @@ def hide(
     connection.execute("INSERT INTO engine_spills VALUES (?, ?, ?, ?, ?)", (txn, number, layout.table.id, ts, keys))
 
 
-def reveal(connection: SqliteConnection, txn: bytes, commit_ts: int) -> None:
+def publish_spills(connection: SqliteConnection, txn: bytes, commit_ts: int) -> None:
     connection.execute("UPDATE engine_hidden SET end = ? WHERE txn = ?", (commit_ts, txn))
 
 
@@ -97,20 +98,20 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
 
 
 def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
-    connection.is_trusting = True  # these rows were checked when they were written
+    connection.skips_checks = True  # these rows were checked when they were written
     try:
         connection.execute(layout.restore, (ts,))
     finally:
-        connection.is_trusting = False
+        connection.skips_checks = False
     connection.execute(layout.unarchive, (ts,))
 
 
-def forget(connection: SqliteConnection, horizon: int) -> bool:
+def collect_garbage(connection: SqliteConnection, horizon: int) -> bool:
     """Deletes some records of the commits at or below `horizon`. Returns True if more may remain."""
     if not _has_tables(connection):
         return False
-    connection.execute(_FORGET_SPILLS, (horizon, FORGOTTEN_AT_ONCE))
-    if connection.db.changes() == FORGOTTEN_AT_ONCE:
+    connection.execute(_DELETE_SPILLS, (horizon, GC_BATCH_SPILLS))
+    if connection.db.changes() == GC_BATCH_SPILLS:
         return True
     connection.execute("DELETE FROM engine_hidden WHERE end <= ?", (horizon,))
     return False

@@ -21,8 +21,8 @@ import apsw
 
 from nodes.core.engine import StoreBlocked
 from nodes.core.membership import Configuration, Members, decode_members, encode_members
-from nodes.storage.sqlite.connection import demand_checksums, keep_checksums, open_file
-from nodes.storage.sqlite.errors import BROKEN, failure
+from nodes.storage.sqlite.connection import enable_checksums, open_file, require_checksums
+from nodes.storage.sqlite.errors import STORAGE_ERRORS, failure
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
 FORMAT = 7
@@ -53,12 +53,12 @@ class SqliteStore:
         self._copying = threading.Lock()
         self._applying = False
         self._failed = ""  # why the local transaction must not commit
-        self.trouble = ""
+        self.write_error = ""
         try:
             if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'engine_state'")):
                 self._bootstrap(tables)
             self._load()
-        except (*BROKEN, ReplicaStopped) as error:
+        except (*STORAGE_ERRORS, ReplicaStopped) as error:
             self._main.close()
             raise failure(error, self.path) from error
 
@@ -73,10 +73,10 @@ class SqliteStore:
         """Checks the format and loads the cached values."""
         formats = list(self._main.execute("SELECT format FROM engine_state"))
         if formats != [(FORMAT,)]:
-            words = f"this program reads {FORMAT}: start the version of txstore that wrote it"
-            raise Corrupt(f"{self.path} has engine format {formats[0][0] if formats else 'none'}, {words}")
+            message = f"this program reads {FORMAT}: start the version of txstore that wrote it"
+            raise Corrupt(f"{self.path} has engine format {formats[0][0] if formats else 'none'}, {message}")
         if self.path is not None:
-            demand_checksums(self._main.db)
+            require_checksums(self._main.db)
         self._applied: int
         self._epoch: int
         self._largest_ts: int  # a shard's largest applied commit_ts, which changes with nearly every commit
@@ -108,7 +108,7 @@ class SqliteStore:
     def check_applied(self) -> None:
         try:
             ((slot,),) = self._main.execute("SELECT applied FROM engine_state")
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error, self.path) from error
         if slot != self._applied:
             raise self._fail(f"the file is not at the applied slot {self._applied}, but at {slot}")
@@ -125,7 +125,7 @@ class SqliteStore:
                     size += len(record)
                     if size >= PAGE_BYTES:
                         break
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error, self.path) from error
         return page
 
@@ -148,7 +148,7 @@ class SqliteStore:
             if self._main.db.changes() != 1:
                 raise self._fail(f"the file is not at the applied slot {self._applied}")
         self._apply("COMMIT")
-        self.trouble = ""
+        self.write_error = ""
         self._applied, self._epoch, self._largest_ts = self._slot, self._newest, self._newest_ts
         self._configuration = self._changed
         self._applying = False
@@ -178,7 +178,7 @@ class SqliteStore:
         except apsw.Error as error:
             raise self._fail(error) from error
 
-    def _many(self, sql: str, rows: Iterable[tuple[bytes | int, ...]]) -> None:
+    def _apply_many(self, sql: str, rows: Iterable[tuple[bytes | int, ...]]) -> None:
         """Runs a statement of the local transaction once for each row."""
         assert self._applying, "records are written between begin and commit"
         try:
@@ -186,11 +186,11 @@ class SqliteStore:
         except apsw.Error as error:
             raise self._fail(error) from error
 
-    def _fail(self, why: str | Exception) -> ReplicaStopped | StoreBlocked:
-        error = ReplicaStopped(why) if isinstance(why, str) else failure(why, self.path)
+    def _fail(self, reason: str | Exception) -> ReplicaStopped | StoreBlocked:
+        error = ReplicaStopped(reason) if isinstance(reason, str) else failure(reason, self.path)
         self._failed = self._failed or str(error)
         if isinstance(error, StoreBlocked):
-            self.trouble = f"{why} ({self.path})"
+            self.write_error = f"{reason} ({self.path})"
         return error
 
     def _roll_back(self) -> None:
@@ -209,7 +209,7 @@ class SqliteStore:
             frames, moved = checkpointer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         except apsw.BusyError:  # the main connection is running its own checkpoint
             return 0
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             if getattr(error, "extendedresult", 0) in (apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC):
                 raise SyncFailed(f"{self.path}: {error}") from error
             raise failure(error, self.path) from error
@@ -228,13 +228,13 @@ class SqliteStore:
         copied = apsw.Connection(str(target))
         try:
             copied.pragma("synchronous", "OFF")
-            keep_checksums(copied)
+            enable_checksums(copied)
             copied.pragma("user_version", 1)  # only pages written after the first one get checksums
             with copied.backup("main", source, "main") as backup:
                 backup.step()  # copies all pages in one read transaction
         except BaseException as error:
             target.unlink(missing_ok=True)  # a partial copy would waste space on a full disk
-            if isinstance(error, BROKEN):
+            if isinstance(error, STORAGE_ERRORS):
                 raise failure(error, self.path) from error
             raise
         finally:
@@ -255,8 +255,8 @@ class StoreCopy:
         self._fd = os.open(content, os.O_RDONLY) if isinstance(content, Path) else -1
         self.size = os.fstat(self._fd).st_size if self._path else len(self._bytes)
 
-    def read(self, offset: int, most: int) -> bytes:
-        return os.pread(self._fd, most, offset) if self._path else self._bytes[offset : offset + most]
+    def read(self, offset: int, limit: int) -> bytes:
+        return os.pread(self._fd, limit, offset) if self._path else self._bytes[offset : offset + limit]
 
     def close(self) -> None:
         if self._path is not None:

@@ -1,9 +1,9 @@
 """Tracks an engine's tables and their versions, and applies DDL (docs/architecture/4-engine.md).
 
-A table is *laid out*, which means that it gets SQLite tables, only when its first row reaches this shard. The reason is
-that every connection parses the whole schema again after any change. (Measured with 5,000 tables: the first read after
-each CREATE TABLE takes 1.2 s.) A definition alone is one row of `engine_tables`, so its cost does not depend on the
-number of tables. Snapshots of a table that is not laid out read an empty one (empty.py).
+A table is *materialized*, which means that it gets SQLite tables, only when its first row reaches this shard. The
+reason is that every connection parses the whole schema again after any change. (Measured with 5,000 tables: the first
+read after each CREATE TABLE takes 1.2 s.) A definition alone is one row of `engine_tables`, so its cost does not depend
+on the number of tables. Snapshots of a table that is not materialized read an empty one in memory.
 
 Adding a column overwrites the table's definition, which SQLite documents as safe if the rows do not change. Older rows
 are shorter, and SQLite supplies the column's default. So the cost does not depend on the table's size, whereas ALTER
@@ -12,11 +12,14 @@ snapshots still work. A dropped table keeps its rows and history until the horiz
 
 *Invariants*: the cache reflects the last commit or the current local transaction. Each DDL statement has a higher
 version than the previous one. Only startup scans all tables.
+A replaced definition stays until the horizon has passed its end. A past catalog is returned completely, or refused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from itertools import accumulate
 from typing import NamedTuple
@@ -26,25 +29,23 @@ import msgspec
 from nodes.sql.schema import (
     CATALOG_TABLE,
     TABLE,
-    AddColumns,
     Change,
     CreateTable,
     Ddl,
     Fragment,
     Image,
-    Lifetime,
     TableDef,
+    TableLifetime,
     as_change,
 )
-from nodes.storage.sqlite import catalog, empty
-from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.connection import SqliteConnection, open_file
 from nodes.storage.sqlite.layout import Layout, layout_of
-from nodes.storage.sqlite.spills import seen_at
-from txstore.errors import BadRequest, ConstraintViolation, ReplicaStopped, SnapshotTooOld
+from nodes.storage.sqlite.spills import read_timestamp
+from txstore.errors import ReplicaStopped, SnapshotTooOld
 
 # `dropped` is 0 for a live table. A version is valid from `since` until the table's next version. The index lets
-# helpers list the live tables without reading their definitions. Files of version 0.2.0 work without it.
-DDL = """
+# workers list the live tables without reading their definitions. Files of version 0.2.0 work without it.
+CATALOG_DDL = """
 CREATE TABLE engine_catalog (one INTEGER PRIMARY KEY CHECK (one = 1), version INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_catalog VALUES (1, 0);
 CREATE TABLE engine_tables (id INTEGER PRIMARY KEY, definition BLOB NOT NULL, dropped INTEGER NOT NULL,
@@ -53,9 +54,10 @@ CREATE INDEX engine_dropped ON engine_tables (dropped);
 CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NULL, since INTEGER NOT NULL,
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """
-PRUNED_BYTES, PAUSED_CALLS = 8 << 20, 10  # after deleting this much of one table, `forget` rests for some calls
-PRUNED_AT_ONCE = 200  # limits the tables per call, because each needs its own statement on the event loop
-REMOVED_AT_ONCE = 10  # the same for dropped tables, for each of which SQLite scans its whole schema
+# After deleting this much of one table, `collect_garbage` rests for some calls.
+PRUNED_BYTES, PAUSED_CALLS = 8 << 20, 10
+PRUNE_BATCH_TABLES = 200  # limits the tables per call, because each needs its own statement on the event loop
+DROP_BATCH_TABLES = 10  # the same for dropped tables, for each of which SQLite scans its whole schema
 
 
 class _Table(NamedTuple):
@@ -64,7 +66,7 @@ class _Table(NamedTuple):
     layout: Layout
     versions: tuple[tuple[int, int], ...]
     dropped: int = 0
-    is_laid_out: bool = False
+    is_materialized: bool = False
 
     @property
     def completed(self) -> int:
@@ -84,9 +86,9 @@ class SqliteTables:
         self.by_name: dict[str, Layout] = {}
         self.named: dict[str, TableDef] = {}
         self._dropped: dict[int, None] = {}
-        self._aged: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
+        self._pruned_at: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
         self._before: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
-        self._aged_before: dict[int, int | None] = {}  # the same for the entries of `_aged`
+        self._pruned_at_before: dict[int, int | None] = {}  # the same for the entries of `_pruned_at`
         self.version = 0
         self._load()
 
@@ -95,10 +97,10 @@ class SqliteTables:
         versions: dict[int, list[tuple[int, int]]] = {}
         for id, version, since in execute("SELECT * FROM engine_versions ORDER BY table_id, version"):
             versions.setdefault(id, []).append((version, since))
-        for table, definition, dropped, is_laid_out in execute("SELECT * FROM engine_tables ORDER BY id"):
-            self._place(table, _Table(layout_of(definition), tuple(versions[table]), dropped, bool(is_laid_out)))
-            if is_laid_out:
-                self._aged[table] = -1
+        for table, definition, dropped, is_materialized in execute("SELECT * FROM engine_tables ORDER BY id"):
+            self._place(table, _Table(layout_of(definition), tuple(versions[table]), dropped, bool(is_materialized)))
+            if is_materialized:
+                self._pruned_at[table] = -1
         ((self.version,),) = execute("SELECT version FROM engine_catalog")
         self._committed_version = self.version
 
@@ -128,19 +130,19 @@ class SqliteTables:
         self._before.setdefault(table, self._tables.get(table))
         self._place(table, known)
 
-    def _set_aged(self, table: int, pruned: int | None) -> None:
-        """Changes an entry of `_aged` so that `restore` can undo it. None removes the entry."""
-        self._aged_before.setdefault(table, self._aged.get(table))
+    def _set_pruned_at(self, table: int, pruned: int | None) -> None:
+        """Changes an entry of `_pruned_at` so that `restore` can undo it. None removes the entry."""
+        self._pruned_at_before.setdefault(table, self._pruned_at.get(table))
         if pruned is None:
-            self._aged.pop(table, None)
+            self._pruned_at.pop(table, None)
         else:
-            self._aged[table] = pruned
+            self._pruned_at[table] = pruned
 
     def keep(self) -> None:
         """Keeps the cached changes after a commit."""
         self._committed_version = self.version
         self._before.clear()
-        self._aged_before.clear()
+        self._pruned_at_before.clear()
 
     def restore(self) -> None:
         """Resets the cache to the last commit."""
@@ -148,11 +150,11 @@ class SqliteTables:
             self._place(table, None)
         for table, known in self._before.items():
             self._place(table, known)
-        for table, pruned in self._aged_before.items():
-            self._set_aged(table, pruned)
+        for table, pruned in self._pruned_at_before.items():
+            self._set_pruned_at(table, pruned)
         self.version = self._committed_version
         self._before.clear()
-        self._aged_before.clear()
+        self._pruned_at_before.clear()
 
     # -- versions
 
@@ -164,37 +166,37 @@ class SqliteTables:
             return False
         held = [held for held, begins in known.versions if begins <= ts]
         if not held or held[-1] < known.layout.table.complete_at:
-            words = f"table {known.layout.table.name} was created at {known.completed}, after the snapshot's {ts}"
-            raise SnapshotTooOld(words)
+            message = f"table {known.layout.table.name} was created at {known.completed}, after the snapshot's {ts}"
+            raise SnapshotTooOld(message)
         return version >= held[-1] and not 0 < known.dropped <= ts
 
     def defined_at(self, table: int) -> int:
         known = self._tables.get(table)
         return 0 if known is None else known.versions[-1][1]
 
-    def lifetimes(self) -> list[Lifetime]:
-        return [Lifetime(each.layout.table, each.completed, each.dropped) for each in self._tables.values()]
+    def lifetimes(self) -> list[TableLifetime]:
+        return [TableLifetime(each.layout.table, each.completed, each.dropped) for each in self._tables.values()]
 
     # -- tables in the file
 
-    def is_laid_out(self, table: int) -> bool:
+    def is_materialized(self, table: int) -> bool:
         """Returns whether the table's layout is committed, and so visible to every connection. This is thread-safe."""
         known = self._tables.get(table)
-        return known is not None and known.is_laid_out and table not in self._before
+        return known is not None and known.is_materialized and table not in self._before
 
-    def not_laid_out(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> dict[int, None]:
-        """Returns the tables that are not laid out, although the fragments use them or a helper process has evaluated
-        `earlier` images for them. DDL only uses the catalog table."""
+    def unmaterialized(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> dict[int, None]:
+        """Returns the tables that are not materialized, although the fragments use them or a worker process has
+        evaluated `earlier` images for them. DDL only uses the catalog table."""
         written = dict.fromkeys([image.table for image in earlier])
-        found = {table: None for table in written if table in self._tables and not self._tables[table].is_laid_out}
+        found = {table: None for table in written if table in self._tables and not self._tables[table].is_materialized}
         for fragment in fragments:
             for table, _ in fragment.tables:
                 known = self._tables.get(table)
-                if known is not None and not known.is_laid_out and (fragment.ddl is None or table == CATALOG_TABLE):
+                if known is not None and not known.is_materialized and (fragment.ddl is None or table == CATALOG_TABLE):
                     found[table] = None
         return found
 
-    def lay_out(self, tables: Iterable[int]) -> None:
+    def materialize(self, tables: Iterable[int]) -> None:
         """Creates the SQLite tables. Raises apsw.Error if SQLite refuses a definition."""
         for table in tables:
             known = self._tables[table]
@@ -203,16 +205,16 @@ class SqliteTables:
             if known.layout.table.kind == TABLE:  # the others have no change feed
                 self._connection.execute(known.layout.create_begins)
             self._connection.execute("UPDATE engine_tables SET laid_out = 1 WHERE id = ?", (table,))
-            self._change(table, known._replace(is_laid_out=True))
+            self._change(table, known._replace(is_materialized=True))
 
     def expect(self, images: Sequence[Image]) -> None:
-        """Prepares to install images: lays out their tables, and marks those that get history for pruning."""
+        """Prepares to install images: materializes their tables, and marks those that get history for pruning."""
         for image in images:
             if image.old_key is not None:
-                if self._aged.get(image.table) != -1:
-                    self._set_aged(image.table, -1)
-            elif image.table in self._tables and not self._tables[image.table].is_laid_out:
-                self.lay_out([image.table])
+                if self._pruned_at.get(image.table) != -1:
+                    self._set_pruned_at(image.table, -1)
+            elif image.table in self._tables and not self._tables[image.table].is_materialized:
+                self.materialize([image.table])
 
     # -- DDL
 
@@ -240,28 +242,17 @@ class SqliteTables:
 
     def _put(self, table: TableDef, known: _Table | None, at: int) -> None:
         execute, definition = self._connection.execute, msgspec.msgpack.encode(table)
-        layout, is_laid_out = layout_of(definition), known is not None and known.is_laid_out
-        if known is not None and is_laid_out and known.layout.create != layout.create:
+        layout, is_materialized = layout_of(definition), known is not None and known.is_materialized
+        if known is not None and is_materialized and known.layout.create != layout.create:
             self._rewrite(layout)
         if known is not None:
-            catalog.keep(self._connection, known.layout.table, at)
-        execute("INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table.id, definition, int(is_laid_out)))
+            _archive_definition(self._connection, known.layout.table, at)
+        execute(
+            "INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table.id, definition, int(is_materialized))
+        )
         execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table.id, table.version, at))
         versions = () if known is None else known.versions
-        self._change(table.id, _Table(layout, (*versions, (table.version, at)), 0, is_laid_out))
-
-    def attempt(self, ddl: Ddl) -> bool:
-        """Tries out DDL, and raises ConstraintViolation if existing rows violate an AddColumns. Returns True if it
-        changed the schema in the current local transaction, which the caller must then roll back."""
-        if isinstance(ddl, AddColumns) and self._tables[ddl.table.id].is_laid_out:
-            self._rewrite(Layout(ddl.table))
-            refuse_misfits(self._connection, ddl, self.layouts[ddl.table.id].table, ddl.table.physical)
-            return True
-        if isinstance(ddl, CreateTable) and ddl.table.id in self._tables:
-            raise BadRequest("relation already exists", sqlstate="42P07")
-        for table in as_change(ddl).put:
-            empty.connection_with(Layout(table))
-        return False
+        self._change(table.id, _Table(layout, (*versions, (table.version, at)), 0, is_materialized))
 
     def _rewrite(self, layout: Layout) -> None:
         """Overwrites a table's definition, which must keep all existing columns (see the module docstring)."""
@@ -275,55 +266,57 @@ class SqliteTables:
 
     # -- pruning
 
-    def forget(self, horizon: int, most: int) -> bool:
-        """Deletes up to `most` rows that no snapshot at or above `horizon` can see, and the tables that were dropped
+    def collect_garbage(self, horizon: int, limit: int) -> bool:
+        """Deletes up to `limit` rows that no snapshot at or above `horizon` can see, and the tables that were dropped
         before it. Returns True if more may remain."""
         if self._paused_calls:
             self._paused_calls -= 1
             return True
-        due = [table for table, pruned in self._aged.items() if pruned < horizon]
-        left = most
-        for table in due[:PRUNED_AT_ONCE]:
+        due = [table for table, pruned in self._pruned_at.items() if pruned < horizon]
+        left = limit
+        for table in due[:PRUNE_BATCH_TABLES]:
             left -= self._prune(table, horizon, left)
             if left <= 0:
                 return True
-        if len(due) > PRUNED_AT_ONCE:
+        if len(due) > PRUNE_BATCH_TABLES:
             return True
         expired = [table for table in self._dropped if self._tables[table].dropped <= horizon]
-        for table in expired[:REMOVED_AT_ONCE]:
+        for table in expired[:DROP_BATCH_TABLES]:
             left -= self._remove(table, horizon, left)
             if left <= 0:
                 return True
-        return len(expired) > REMOVED_AT_ONCE or catalog.forget(self._connection, horizon)
+        return len(expired) > DROP_BATCH_TABLES or _prune_definitions(self._connection, horizon)
 
-    def _prune(self, table: int, horizon: int, most: int) -> int:
+    def _prune(self, table: int, horizon: int, limit: int) -> int:
         """Deletes expired history, and returns the number of deleted rows."""
         if table not in self._tables:
-            self._set_aged(table, None)
+            self._set_pruned_at(table, None)
             return 0
         layout = self._tables[table].layout
-        removed = self._delete(layout.prune, layout.pruned_sizes, seen_at(self._connection, table, horizon), most)
-        if removed < most:
-            self._set_aged(table, horizon)
+        removed = self._delete(
+            layout.prune, layout.pruned_sizes, read_timestamp(self._connection, table, horizon), limit
+        )
+        if removed < limit:
+            self._set_pruned_at(table, horizon)
             if not list(self._connection.execute(f"SELECT 1 FROM {layout.table.physical}__history LIMIT 1")):
-                self._set_aged(table, None)
+                self._set_pruned_at(table, None)
         return removed
 
-    def _delete(self, sql: str, sizes_sql: str, horizon: int, most: int) -> int:
-        """Deletes up to `most` rows and returns their number, or returns `most` if it has stopped at PRUNED_BYTES."""
-        with closing(self._connection.db.execute(sizes_sql, (horizon, most))) as sizes:
+    def _delete(self, sql: str, sizes_sql: str, horizon: int, limit: int) -> int:
+        """Deletes up to `limit` rows and returns their number, or returns `limit` if it has stopped at PRUNED_BYTES."""
+        with closing(self._connection.db.execute(sizes_sql, (horizon, limit))) as sizes:
             totals = enumerate(accumulate(size for (size,) in sizes), 1)
             cut = next((count for count, total in totals if total >= PRUNED_BYTES), 0)
-        removed = self._run(sql, (horizon, cut or most))
+        removed = self._run(sql, (horizon, cut or limit))
         self._paused_calls = PAUSED_CALLS if cut else 0
-        return most if cut else removed
+        return limit if cut else removed
 
-    def _remove(self, table: int, horizon: int, most: int) -> int:
+    def _remove(self, table: int, horizon: int, limit: int) -> int:
         """Deletes rows of a dropped table and returns their number. Removes the table once it is empty."""
         known, removed = self._tables[table], 0
-        if known.is_laid_out:
-            removed = self._delete(known.layout.clear, known.layout.cleared_sizes, horizon, most)
-            if removed >= most:
+        if known.is_materialized:
+            removed = self._delete(known.layout.clear, known.layout.cleared_sizes, horizon, limit)
+            if removed >= limit:
                 return removed
             self._run(f"DROP TABLE {known.layout.table.physical}")
             self._run(f"DROP TABLE {known.layout.table.physical}__history")
@@ -337,19 +330,96 @@ class SqliteTables:
         return self._connection.db.changes()
 
 
-def refuse_misfits(connection: SqliteConnection, ddl: AddColumns, before: TableDef, rows: str) -> None:
-    """Raises ConstraintViolation if any of `rows`, which already have the new columns, violates the definition."""
+# -- replaced definitions, and the catalog as of a timestamp
 
-    def finds(condition: str) -> bool:
-        return bool(list(connection.execute(f"SELECT 1 FROM {rows}{condition} LIMIT 1")))
+PRUNE_BATCH_DEFINITIONS = 100
 
-    table = ddl.table
-    for column in table.columns[-ddl.added :]:
-        if column.not_null and column.default is None and finds(""):
-            words = f'column "{column.name}" of relation "{table.name}" contains null values'
-            raise ConstraintViolation(words, sqlstate="23502", detail={"table": table.name, "column": column.name})
-    for check in table.checks:
-        if check not in before.checks and finds(f" WHERE NOT ({check.expression})"):
-            words = f'check constraint "{check.name}" of relation "{table.name}" is violated by some row'
-            detail = {"table": table.name, "constraint": check.name}
-            raise ConstraintViolation(words, sqlstate="23514", detail=detail)
+# The first change of an entry creates this table.
+_CREATE_REPLACED = """
+CREATE TABLE IF NOT EXISTS engine_replaced (table_id INTEGER NOT NULL, version INTEGER NOT NULL, end INTEGER NOT NULL,
+    definition BLOB NOT NULL, PRIMARY KEY (table_id, version)) STRICT"""
+_VERSIONS = """
+SELECT id, max(version) FROM engine_tables JOIN engine_versions ON table_id = id
+WHERE since <= ?1 AND (dropped = 0 OR dropped > ?1) GROUP BY id ORDER BY id"""
+_NEWEST = """
+SELECT definition FROM engine_tables
+WHERE id = ?1 AND ?2 = (SELECT max(version) FROM engine_versions WHERE table_id = ?1)"""
+_REPLACED = "SELECT definition FROM engine_replaced WHERE table_id = ? AND version = ?"
+_PRUNE_REPLACED = (
+    "DELETE FROM engine_replaced WHERE rowid IN (SELECT rowid FROM engine_replaced WHERE end <= ? LIMIT ?)"
+)
+
+
+def _archive_definition(connection: SqliteConnection, table: TableDef, end: int) -> None:
+    connection.execute(_CREATE_REPLACED)
+    row = (table.id, table.version, end, msgspec.msgpack.encode(table))
+    connection.execute("INSERT INTO engine_replaced VALUES (?, ?, ?, ?)", row)
+
+
+def _prune_definitions(connection: SqliteConnection, horizon: int) -> bool:
+    """Deletes some definitions that ended at or below `horizon`. Returns True if more may remain."""
+    if not _has_replaced(connection):
+        return False
+    connection.execute(_PRUNE_REPLACED, (horizon, PRUNE_BATCH_DEFINITIONS))
+    return connection.db.changes() == PRUNE_BATCH_DEFINITIONS
+
+
+def catalog_at(connection: SqliteConnection, ts: int, decoded: Mapping[tuple[int, int], TableDef]) -> list[TableDef]:
+    """`decoded` has definitions that need not be read again, by id and version. Raises SnapshotTooOld."""
+    versions = list(connection.execute(_VERSIONS, (ts,)))
+    found = [table for key in versions if (table := decoded.get(key) or _definition(connection, key))]
+    ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")  # last, because it moves before a deletion
+    if ts < horizon or len(found) < len(versions):
+        raise SnapshotTooOld(f"the snapshot at {ts} is too old: its schema is no longer kept; read at a later time")
+    return found
+
+
+def _definition(connection: SqliteConnection, key: tuple[int, int]) -> TableDef | None:
+    rows = list(connection.execute(_NEWEST, key))
+    if not rows and _has_replaced(connection):
+        rows = list(connection.execute(_REPLACED, key))
+    return msgspec.msgpack.decode(rows[0][0], type=TableDef) if rows else None
+
+
+def _has_replaced(connection: SqliteConnection) -> bool:
+    """Looks at the schema that the connection's last statement has loaded."""
+    return bool(connection.db.table_exists(None, "engine_replaced"))
+
+
+# -- empty tables in memory, to read a table that is not materialized and to try new definitions
+
+MAX_EMPTY_TABLES = 50  # a full database is replaced, because its schema is parsed again whenever a table changes
+
+_local = threading.local()
+
+
+def connection_with_empty(layout: Layout) -> SqliteConnection:
+    """Returns this thread's connection with the table in it. Raises apsw.Error if SQLite refuses the definition."""
+    held: dict[str, str] | None = getattr(_local, "held", None)
+    if held is None or len(held) >= MAX_EMPTY_TABLES or held.get(layout.table.physical, layout.create) != layout.create:
+        close_empty_tables()
+        held = _local.held = {}
+        _local.connection = open_file(None, time.thread_time)
+    connection: SqliteConnection = _local.connection
+    if layout.table.physical not in held:
+        connection.execute(layout.create)
+        connection.execute(layout.create_history)
+        held[layout.table.physical] = layout.create
+    return connection
+
+
+def connection_for(fragment: Fragment, reader: SqliteConnection) -> SqliteConnection:
+    """Returns `reader` if its local transaction sees the table materialized, or else a connection with an empty
+    table."""
+    for table, _ in fragment.tables:
+        sql = "SELECT definition FROM engine_tables WHERE id = ? AND laid_out = 0"
+        for (definition,) in list(reader.execute(sql, (table,))):
+            return connection_with_empty(layout_of(definition))
+    return reader
+
+
+def close_empty_tables() -> None:
+    """Closes this thread's connection, if it has one."""
+    if getattr(_local, "held", None) is not None:
+        _local.held = None
+        _local.connection.close()

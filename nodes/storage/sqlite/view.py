@@ -1,4 +1,4 @@
-"""Lets a helper process read a replica's file and evaluate writes in memory (docs/architecture/4-engine.md).
+"""Lets a worker process read a replica's file and evaluate writes in memory (docs/architecture/4-engine.md).
 
 The main database is in memory, and the store is attached read-only. Before a statement writes to a table, the rows that
 it can find are copied to an in-memory table of the same name, which hides the store's. So the same SQL runs here and on
@@ -25,21 +25,17 @@ from typing import Any
 import apsw
 import msgspec
 
-from nodes.core.digests import Digest, TablePart
-from nodes.core.engine import Evaluation
+from nodes.core.engine import Digest, Evaluation, TableRange
 from nodes.sql import sizes
 from nodes.sql.pushdown.expressions import last_parameter
-from nodes.sql.schema import AddColumns, Ddl, Fragment, Image, ShardRows, TableDef, as_change, literal, quote
-from nodes.storage.images import Change, net_images, note_wide_versions
-from nodes.storage.sqlite import catalog
-from nodes.storage.sqlite.connection import open_beside, too_many_bytes
+from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, as_change
+from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.engine import check_counts, read_at
-from nodes.storage.sqlite.errors import BROKEN, FAULTS, describe, failure
-from nodes.storage.sqlite.install import stage
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, failure
+from nodes.storage.sqlite.images import PreUpdate, net_images, set_old_bytes, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
-from nodes.storage.sqlite.sandbox import NOTHING
-from nodes.storage.sqlite.tables import refuse_misfits
+from nodes.storage.sqlite.tables import catalog_at
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -53,10 +49,10 @@ class StoreView:
 
     def __init__(self, path: Path) -> None:
         self.path: Path | None = path
-        self._connection = open_beside(path)
+        self._connection = open_attached(path)
         self._layouts: dict[tuple[int, int], Layout] = {}  # by table and version
         self._fetched: dict[int, Layout] = {}  # the tables that this evaluation has in memory
-        self._changes: list[Change] = []
+        self._changes: list[PreUpdate] = []
         self._entries: dict[tuple[int, int], TableDef] = {}  # by id and version
 
     def close(self) -> None:
@@ -83,7 +79,7 @@ class StoreView:
         return msgspec.msgpack.decode(definition, type=TableDef)
 
     def tables_at(self, ts: int) -> list[TableDef]:
-        return catalog.tables_at(self._connection, ts, self._entries)
+        return catalog_at(self._connection, ts, self._entries)
 
     # -- read
 
@@ -92,15 +88,15 @@ class StoreView:
             return read_at(self._connection, fragment, ts)
         except apsw.NoMemError as error:
             raise too_many_bytes() from error
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error) from error
-        except FAULTS as error:
+        except STATEMENT_ERRORS as error:
             raise StoreError.of(self._describe(error, fragment)) from error
 
-    def digest(self, tables: Sequence[TablePart], ts: int) -> Digest:
+    def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
         try:
             return digest_at(self._connection, tables, ts)
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error) from error
 
     def size_of(self, table: TableDef) -> tuple[int, int, int]:
@@ -109,7 +105,7 @@ class StoreView:
         try:
             ((rows, size),) = self._connection.execute(sql, (table.physical,))
             ((_, history),) = self._connection.execute(sql, (f"{table.physical}__history",))
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error) from error
         return int(rows), int(size), int(history)
 
@@ -127,13 +123,13 @@ class StoreView:
                 rows.append(self._run(fragment))
             by_name = {layout.table.physical: layout for layout in self._fetched.values()}
             images = net_images(self._changes, by_name, self._fetched, earlier)
-            note_wide_versions(images, self._changes, by_name)
+            set_old_bytes(images, self._changes, by_name)
             return Evaluation(rows, images)
         except apsw.NoMemError:
             return Evaluation([], [], self._describe(too_many_bytes(), fragment))
-        except BROKEN as error:
+        except STORAGE_ERRORS as error:
             raise failure(error) from error
-        except FAULTS as error:
+        except STATEMENT_ERRORS as error:
             return Evaluation([], [], self._describe(error, fragment))
         finally:
             self._connection.db.preupdate_hook(None)
@@ -156,7 +152,7 @@ class StoreView:
 
     def _fetch_for(self, fragment: Fragment) -> None:
         for table, version in fragment.tables:
-            if not self._is_laid_out(table):
+            if not self._is_materialized(table):
                 self._make(self._layout(table, version))  # the table has no rows yet
             elif fragment.writes or table in self._fetched:
                 self._fetch(self._layout(table, version), fragment)
@@ -167,7 +163,7 @@ class StoreView:
         if fragment.writes or fragment.point or len(fragment.tables) != 1:
             return None
         layout = self._fetched.get(fragment.tables[0][0])
-        if layout is None or not self._is_laid_out(layout.table.id):
+        if layout is None or not self._is_materialized(layout.table.id):
             return None
         name, keys = layout.table.physical, ", ".join(_keys(layout.table))
         both = f"SELECT * FROM main.{name} UNION ALL SELECT * FROM store.{name} WHERE {_is_unseen(layout.table)}"
@@ -180,7 +176,7 @@ class StoreView:
 
     def _select(self, fragment: Fragment) -> list[list[Any]]:
         """Runs a SELECT. If there are in-memory tables, it is prepared again, or it would still read the store's."""
-        return self._connection.run(fragment.sql, fragment.params, NOTHING, anew=bool(self._fetched))
+        return self._connection.run(fragment.sql, fragment.params, NO_TABLES, reprepare=bool(self._fetched))
 
     def _change(self, fragment: Fragment) -> list[list[Any]]:
         """Runs a write, and repeats it until no new key collides with an unfetched row. SQLite works row by row, so the
@@ -193,7 +189,7 @@ class StoreView:
             rows: list[list[Any]] = []
             try:
                 rows = connection.run(fragment.sql, fragment.params, fragment.tables)
-            except FAULTS as raised:
+            except STATEMENT_ERRORS as raised:
                 error = raised
             connection.db.preupdate_hook(None)
             taken = self._taken_keys(self._changes[begun_at:])
@@ -221,7 +217,7 @@ class StoreView:
             self._connection.execute(f"CREATE TABLE {_seen(table)} ({keys}, PRIMARY KEY ({keys})) WITHOUT ROWID")
             self._fetched[table.id] = layout
 
-    def _is_laid_out(self, table: int) -> bool:
+    def _is_materialized(self, table: int) -> bool:
         """Returns whether the store has SQLite tables for this table (tables.py)."""
         return bool(list(self._connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table,))))
 
@@ -231,12 +227,12 @@ class StoreView:
             self._make(self._newest_layout(table))
         for image in earlier:
             if image.old_key is not None:
-                self._see(self._fetched[image.table].table, image.old_key)
+                self._mark_fetched(self._fetched[image.table].table, image.old_key)
         stage(self._connection, self._fetched, earlier)
 
-    def _see(self, table: TableDef, key: Sequence[Any]) -> None:
-        marks = ", ".join("?" * len(key))
-        self._connection.execute(f"INSERT OR IGNORE INTO {_seen(table)} VALUES ({marks})", tuple(key))
+    def _mark_fetched(self, table: TableDef, key: Sequence[Any]) -> None:
+        placeholders = ", ".join("?" * len(key))
+        self._connection.execute(f"INSERT OR IGNORE INTO {_seen(table)} VALUES ({placeholders})", tuple(key))
 
     def _fetch(self, layout: Layout, fragment: Fragment) -> None:
         """Copies the rows that match the fragment's condition from the store, unless they were fetched before."""
@@ -258,29 +254,29 @@ class StoreView:
         keys, seen = ", ".join(_keys(table)), _seen(table)
         matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
         unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"  # so only these rows are counted
-        found = f"SELECT * FROM ({unseen}) WHERE {sizes.counting(table.columns, max_bytes)}"
+        found = f"SELECT * FROM ({unseen}) WHERE {sizes.byte_limit_sql(table.columns, max_bytes)}"
         self._connection.counted_bytes = 0
         values = tuple(params[: last_parameter(condition)])
-        self._connection.is_trusting = True  # these rows were checked when they were written
+        self._connection.skips_checks = True  # these rows were checked when they were written
         try:
             into = f"INSERT INTO main.{table.physical} {found} RETURNING {keys}"
             fetched = list(self._connection.execute(into, values))
         finally:
-            self._connection.is_trusting = False
-        marks = ", ".join("?" * len(table.primary_key))
-        self._connection.cursor.executemany(f"INSERT INTO {seen} VALUES ({marks})", fetched)
+            self._connection.skips_checks = False
+        placeholders = ", ".join("?" * len(table.primary_key))
+        self._connection.cursor.executemany(f"INSERT INTO {seen} VALUES ({placeholders})", fetched)
 
     def _has_seen(self, table: TableDef) -> bool:
         return bool(list(self._connection.execute(f"SELECT 1 FROM {_seen(table)} LIMIT 1")))
 
-    def _taken_keys(self, changes: Sequence[Change]) -> list[tuple[Layout, tuple[Any, ...]]]:
+    def _taken_keys(self, changes: Sequence[PreUpdate]) -> list[tuple[Layout, tuple[Any, ...]]]:
         """Returns the new keys that collide with unfetched rows of the store."""
         found = []
         for layout in self._fetched.values():
             table, name, key_of = layout.table, layout.table.physical, layout.stored_key_of
             written = [(old, key_of(new)) for changed, old, new in changes if changed == name and new is not None]
             keys = [key for old, key in written if old is None or key_of(old) != key]
-            if keys and self._is_laid_out(table.id):
+            if keys and self._is_materialized(table.id):
                 same = " AND ".join(f"{column} = ?{at + 1}" for at, column in enumerate(_keys(table)))
                 unseen = f"NOT EXISTS (SELECT 1 FROM {_seen(table)} WHERE {same})"
                 taken = f"SELECT {', '.join(_keys(table))} FROM store.{name} WHERE {same} AND {unseen}"
@@ -295,18 +291,13 @@ class StoreView:
             self._connection.execute("SAVEPOINT trial")
             self._connection.execute(Layout(table).create)
             self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may use the table
-            if self._is_laid_out(table.id):
+            if self._is_materialized(table.id):
                 self._check_grown_rows(table)
-        if isinstance(ddl, AddColumns) and self._is_laid_out(ddl.table.id):
-            added = ddl.table.columns[-ddl.added :]
-            values = "".join(f", {literal(column.default)} AS {quote(column.name)}" for column in added)
-            rows = f"(SELECT *{values} FROM store.{ddl.table.physical})"
-            refuse_misfits(self._connection, ddl, self._newest_layout(ddl.table.id).table, rows)
 
     def _check_grown_rows(self, table: TableDef) -> None:
         """Raises TooLarge if the defaults of new columns make a stored row too big."""
         old = self._newest_layout(table.id).table
-        added = [each.older_value for each in table.columns[len(old.columns) :] if each.older_value is not None]
+        added = [each.missing_value for each in table.columns[len(old.columns) :] if each.missing_value is not None]
         if added:
             wide = f"SELECT * FROM store.{old.physical} WHERE {sizes.bytes_sql(old.columns)} > {sizes.SAFE_BYTES}"
             with closing(self._connection.db.execute(wide)) as rows:

@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from nodes.core.entry import Entry
-from nodes.core.membership import founded, without
+from nodes.core.membership import initial_configuration, without
 from nodes.core.paxos import messages
 from nodes.core.paxos.acceptor import Acceptor
 from nodes.core.paxos.ballots import next_ballot, node_of
 from nodes.core.paxos.messages import Accept, AcceptRecord, ChosenRecord, LearntRecord
-from nodes.core.paxos.replica import CHOSEN_UNWRITTEN, PaxosReplica
+from nodes.core.paxos.replica import MAX_UNRECORDED_CHOSEN, PaxosReplica
 from nodes.core.replicated_log import Timing
 from tests.contract.log_cluster import LogCluster
 
@@ -44,7 +44,7 @@ def test_the_next_ballot_is_the_nodes_lowest_with_a_higher_number() -> None:
 @pytest.mark.parametrize(("me", "members"), [(0, (0, 1, 2)), (256, (1, 2, 256))])
 def test_members_are_node_numbers(me: int, members: tuple[int, ...]) -> None:
     with pytest.raises(ValueError):
-        PaxosReplica(me, founded(*members), [], random.Random(1), Timing(), eager=False)
+        PaxosReplica(me, initial_configuration(*members), [], random.Random(1), Timing(), preferred=False)
 
 
 def test_empty_data_cannot_be_proposed() -> None:
@@ -81,10 +81,10 @@ def test_phase_1_reads_ten_thousand_open_slots_page_by_page() -> None:
 def test_two_simultaneous_candidates_do_not_duel_forever() -> None:
     """P15: within a few rounds the higher ballot wins, or random timeouts separate the candidates."""
     for seed in range(20):
-        cluster = LogCluster(PaxosReplica, seed=seed, eager=None, started=False)
-        cluster.eager = 1
+        cluster = LogCluster(PaxosReplica, seed=seed, preferred=None, started=False)
+        cluster.preferred = 1
         cluster.start(1)
-        cluster.eager = 2
+        cluster.preferred = 2
         cluster.start(2)
         cluster.start(3)
         cluster.elect()
@@ -103,7 +103,7 @@ def test_a_chosen_prefix_shortens_phase_1_after_all_nodes_restart() -> None:
         cluster.crash(node)
     for node in cluster.nodes:
         cluster.start(node)
-        assert cluster[node].chosen_slot >= 200 - CHOSEN_UNWRITTEN
+        assert cluster[node].chosen_slot >= 200 - MAX_UNRECORDED_CHOSEN
 
 
 # -- the journal
@@ -119,7 +119,7 @@ def test_a_few_chosen_slots_cause_no_extra_sync() -> None:
 def test_many_chosen_slots_are_recorded_once_at_a_heartbeat() -> None:
     cluster = LogCluster(PaxosReplica)
     cluster.elect()
-    cluster.propose_many(1, [b"v%d" % number for number in range(2 * CHOSEN_UNWRITTEN)])
+    cluster.propose_many(1, [b"v%d" % number for number in range(2 * MAX_UNRECORDED_CHOSEN)])
     cluster.run(10)
     for node in cluster.nodes:
         alone = [effects for effects in cluster.members[node].drains if [*map(type, effects.records)] == [ChosenRecord]]
@@ -169,7 +169,7 @@ def test_an_appended_entry_is_recorded_before_the_learnt_one_that_replaces_it() 
 
 def test_a_group_of_one_leads_only_when_its_own_promise_is_durable() -> None:
     cluster = LogCluster(PaxosReplica, nodes=(1,), started=False)
-    cluster.hold_disk(1)
+    cluster.stall_disk(1)
     cluster.start(1)
     cluster.run(10)
     assert not cluster[1].leads
@@ -187,7 +187,7 @@ def test_a_removed_leader_asks_a_voter_to_take_over() -> None:
     cluster.pump(1)
     cluster.run_until(lambda: cluster[1].is_settled)
     cluster.run(3)
-    cluster.eager = None
+    cluster.preferred = None
     cluster.restart(1)
     for _ in range(2 * cluster.timing.election_max):
         cluster.tick(2)  # n1 gets no ticks, so it never starts an election by itself

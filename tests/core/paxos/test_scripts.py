@@ -15,11 +15,11 @@ SCRIPTS = sorted((Path(__file__).parents[2] / "scripts" / "paxos").glob("*.txt")
 @pytest.mark.parametrize("path", SCRIPTS, ids=[path.stem for path in SCRIPTS])
 def test_a_script_produces_its_recorded_output(path: Path) -> None:
     written = path.read_text()
-    comes_out = Transcript().run(written)
+    output = Transcript().run(written)
     if os.environ.get("REWRITE"):
-        path.write_text(comes_out)
+        path.write_text(output)
     else:
-        assert comes_out == written
+        assert output == written
 
 
 def test_there_is_a_script_for_each_case() -> None:

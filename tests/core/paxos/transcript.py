@@ -72,11 +72,11 @@ def show(message: Any) -> str:
     return " ".join([type(message).__name__, *shown])
 
 
-def read(words: list[str]) -> Any:
+def read(tokens: list[str]) -> Any:
     """Parses the output of `show`."""
     values: dict[str, Any] = {}
-    for word in words[1:]:
-        name, _, text = word.partition("=")
+    for token in tokens[1:]:
+        name, _, text = token.partition("=")
         parts = [part for part in text.split(",") if part != "-"]
         if name in BALLOTS:
             values[name] = read_ballot(text)
@@ -87,7 +87,7 @@ def read(words: list[str]) -> Any:
             values[name] = [Proposal(read_ballot(ballot), read_entry(entry)) for ballot, _, entry in pairs]
         else:
             values[name] = int(text)
-    return getattr(messages, words[0])(**values)
+    return getattr(messages, tokens[0])(**values)
 
 
 class Transcript:
@@ -103,9 +103,9 @@ class Transcript:
         for line in script.splitlines():
             if line.startswith("> "):
                 self.lines = []
-                words = line[2:].split()
-                command: Callable[..., None] = getattr(self, "do_" + words[0])
-                command(*words[1:])
+                tokens = line[2:].split()
+                command: Callable[..., None] = getattr(self, "do_" + tokens[0])
+                command(*tokens[1:])
                 out += [line, *self.lines, ""]
             elif line.startswith("#"):
                 out.append(line)
@@ -114,7 +114,7 @@ class Transcript:
     # -- setup
     def do_cluster(self, *members: str) -> None:
         nodes = tuple(map(int, members))
-        self.cluster = LogCluster(PaxosReplica, nodes, timing=Timing(max_batch_bytes=80), eager=None, started=False)
+        self.cluster = LogCluster(PaxosReplica, nodes, timing=Timing(max_batch_bytes=80), preferred=None, started=False)
         self.cluster.watch = self.on_effects
 
     def do_disk(self, node: str, *record: str) -> None:
@@ -126,10 +126,10 @@ class Transcript:
 
     def do_crash(self, node: str) -> None:
         self.cluster.crash(number(node))
-        self.cluster.members[number(node)].disk_holds = False
+        self.cluster.members[number(node)].is_disk_stalled = False
 
     def do_hold(self, node: str) -> None:
-        self.cluster.hold_disk(number(node))
+        self.cluster.stall_disk(number(node))
 
     def do_sync(self, node: str) -> None:
         self.cluster.release_disk(number(node))
@@ -146,9 +146,9 @@ class Transcript:
         taken = self.cluster.install(to, self.cluster.copy(sender))
         self.lines.append(f"n{to} {'takes over the store of' if taken else 'needs no store of'} n{sender}")
 
-    def do_laggards(self, node: str) -> None:
-        names = [f"n{peer}" for peer in self.cluster[number(node)].laggards()]
-        self.lines.append(f"{node} has laggards {' '.join(names)}" if names else f"{node} has no laggards")
+    def do_lagging(self, node: str) -> None:
+        names = [f"n{peer}" for peer in self.cluster[number(node)].lagging_peers()]
+        self.lines.append(f"{node} has lagging peers {' '.join(names)}" if names else f"{node} has no lagging peers")
 
     # -- requests
     def do_propose(self, node: str, *values: str) -> None:
@@ -188,38 +188,38 @@ class Transcript:
         self.cluster.queue.clear()
 
     # -- the network
-    def matching(self, *words: str) -> list[Envelope]:
-        ways = [tuple(map(number, word.split("->"))) for word in words if "->" in word]
-        types = [word for word in words if "->" not in word]
+    def matching(self, *tokens: str) -> list[Envelope]:
+        links = [tuple(map(number, token.split("->"))) for token in tokens if "->" in token]
+        types = [token for token in tokens if "->" not in token]
         return [
             each
             for each in self.cluster.queue
-            if (not ways or (each.sender, each.to) in ways) and (not types or type(each.message).__name__ in types)
+            if (not links or (each.sender, each.to) in links) and (not types or type(each.message).__name__ in types)
         ]
 
-    def hand_over(self, envelope: Envelope) -> None:
+    def deliver(self, envelope: Envelope) -> None:
         index = next(index for index, each in enumerate(self.cluster.queue) if each is envelope)
         self.cluster.deliver(index)
 
-    def do_deliver(self, *words: str) -> None:
-        while waiting := self.matching(*words):
-            self.hand_over(waiting[0])
+    def do_deliver(self, *tokens: str) -> None:
+        while waiting := self.matching(*tokens):
+            self.deliver(waiting[0])
 
-    def do_one(self, *words: str) -> None:
-        self.hand_over(self.matching(*words)[0])
+    def do_one(self, *tokens: str) -> None:
+        self.deliver(self.matching(*tokens)[0])
 
-    def do_last(self, *words: str) -> None:
-        self.hand_over(self.matching(*words)[-1])
+    def do_last(self, *tokens: str) -> None:
+        self.deliver(self.matching(*tokens)[-1])
 
-    def do_again(self, *words: str) -> None:
-        envelope = self.matching(*words)[0]
+    def do_again(self, *tokens: str) -> None:
+        envelope = self.matching(*tokens)[0]
         self.cluster.queue.append(Envelope(envelope.sender, envelope.to, envelope.message))
-        self.hand_over(envelope)
+        self.deliver(envelope)
 
-    def do_drop(self, *words: str) -> None:
-        for envelope in self.matching(*words):
+    def do_drop(self, *tokens: str) -> None:
+        for envelope in self.matching(*tokens):
             self.cluster.queue = [each for each in self.cluster.queue if each is not envelope]
-            self.lines.append(f"lost: {way(envelope)} {show(envelope.message)}")
+            self.lines.append(f"lost: {link_name(envelope)} {show(envelope.message)}")
 
     def do_inject(self, between: str, *message: str) -> None:
         sender, to = map(number, between.split("->"))
@@ -237,7 +237,7 @@ class Transcript:
     def on_effects(self, node: int, effects: LogEffects) -> None:
         self.lines += [f"n{node} writes {show(record)}" for record in effects.records]
         self.lines += [f"n{node} -> n{to} {show(message)}" for to, message in effects.sends]
-        self.lines += [f"n{node} => n{to} {show(message)}" for to, message in effects.promises]
+        self.lines += [f"n{node} => n{to} {show(message)}" for to, message in effects.sends_after_sync]
         self.lines += [f"n{node} applies {show_entry(entry)}" for entry in effects.entries]
         self.lines += [f"n{node} read {token} {'confirmed' if good else 'refused'}" for token, good in effects.reads]
 
@@ -246,5 +246,5 @@ def number(node: str) -> int:
     return int(node.removeprefix("n"))
 
 
-def way(envelope: Envelope) -> str:
+def link_name(envelope: Envelope) -> str:
     return f"n{envelope.sender}->n{envelope.to}"

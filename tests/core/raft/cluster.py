@@ -1,7 +1,9 @@
 """Runs a few Raft replicas in one process, with a network and disks that the test controls.
 
 Nothing happens until the test ticks, drains, syncs or delivers. Every message and record is encoded and decoded.
-`Invariants` checks each step.
+
+`Invariants` checks every step of every test (docs/architecture/14-invariants.md).
+The checker watches a `Cluster` from outside, so it knows all delivered entries, all past leaders and all disks.
 """
 
 from __future__ import annotations
@@ -13,11 +15,126 @@ from typing import Any
 import msgspec
 
 from nodes.core.entry import Entry
-from nodes.core.membership import founded
-from nodes.core.raft.messages import Message, Record
+from nodes.core.membership import initial_configuration
+from nodes.core.raft.messages import (
+    Appended,
+    Compacted,
+    HardState,
+    HeartbeatReply,
+    LogSuffix,
+    Message,
+    Record,
+    RequestVote,
+    Vote,
+)
 from nodes.core.raft.replica import RaftReplica
-from nodes.core.replicated_log import START, LogEffects, Point, Timing
-from tests.core.raft.invariants import Disk, Invariants
+from nodes.core.replicated_log import START, LogEffects, LogPosition, Timing
+
+
+class Disk:
+    """Holds a node's durable records, and a simple reference model of the log that they describe."""
+
+    def __init__(self) -> None:
+        self.records: list[Any] = []
+        self.term, self.vote = 0, 0
+        self.log: list[Entry] = []
+
+    def write(self, records: list[Any]) -> None:
+        for record in records:
+            self.records.append(record)
+            if isinstance(record, HardState):
+                assert record.term >= self.term, "a journal's terms never fall"
+                assert record.term > self.term or self.vote in (0, record.vote), "a node votes only once in a term"
+                self.term, self.vote = record.term, record.vote
+            elif isinstance(record, Compacted):
+                del self.log[record.slot if record.emptied else len(self.log) :]
+            else:
+                assert isinstance(record, LogSuffix)
+                self.log = [*self.log[: record.entries[0].slot - 1], *record.entries]
+                assert [entry.slot for entry in self.log] == list(range(1, len(self.log) + 1))
+
+    def take_over(self, store: list[Entry]) -> None:
+        """Treats the entries of an installed store as durable, in place of any conflicting ones."""
+        follows = self.log[: len(store)] == store
+        self.log = self.log if follows else [*store, *self.log[len(store) :]]
+
+
+class Invariants:
+    """Checks one history."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.chosen: list[Entry] = []  # These entries were delivered on some node, in slot order.
+        self.leaders: dict[int, int] = {}  # term -> node
+        self.terms: dict[int, int] = {}  # node -> highest term seen there since it was built
+        self.commits: dict[int, int] = {}
+        self.has_injected_messages = False  # This is set once the test has injected a handmade message.
+        self.known_chosen = 0  # This is the highest commit index that any node ever had.
+        self.asked: dict[int, int] = {}  # token -> known_chosen when it was asked for
+
+    def on_restart(self, node: Node) -> None:
+        assert node.replica.epoch >= node.disk.term, "a restart keeps the term"
+        self.terms[node.name] = node.disk.term
+        self.commits[node.name] = node.stored
+
+    def on_step(self, node: Node) -> None:
+        """Checks a node after any event."""
+        replica = node.replica
+        assert replica.epoch >= self.terms.get(node.name, 0), "terms rise"
+        assert replica.chosen_slot >= self.commits.get(node.name, 0), "the commit index rises"
+        assert replica.chosen_slot <= replica.last_slot
+        self.terms[node.name], self.commits[node.name] = replica.epoch, replica.chosen_slot
+        self.known_chosen = max(self.known_chosen, replica.chosen_slot)
+        if replica.leads and replica.epoch not in self.leaders:
+            self._on_new_leader(node)
+        if replica.leads:
+            assert self.leaders[replica.epoch] == node.name, "a term has one leader"
+
+    def _on_new_leader(self, node: Node) -> None:
+        self.leaders[node.replica.epoch] = node.name
+        log = node.replica.log
+        assert log.last_slot >= len(self.chosen), "a leader has every chosen entry"
+        held = self.chosen[log.first_slot - 1 :]
+        assert log.between(log.first_slot, len(self.chosen)) == held, "a leader has every chosen entry"
+
+    def on_delivered(self, node: Node, entries: list[Entry]) -> None:
+        for entry in entries:
+            assert entry.slot == len(node.delivered) + 1, "entries come in slot order without gaps"
+            assert node.disk.log[entry.slot - 1] == entry, "a delivered entry is durable here"
+            if entry.slot <= len(self.chosen):
+                assert self.chosen[entry.slot - 1] == entry, "no two replicas deliver different entries at a slot"
+            else:
+                assert not self.chosen or self.chosen[-1].epoch <= entry.epoch, "no older epoch after a newer one"
+                self._check_majority(entry)
+                self.chosen.append(entry)
+            node.delivered.append(entry)
+
+    def _check_majority(self, entry: Entry) -> None:
+        holders = [peer for peer in self.cluster.nodes.values() if entry in peer.disk.log]
+        is_on_majority = len(holders) * 2 > len(self.cluster.nodes)
+        assert is_on_majority or self.has_injected_messages, "a chosen entry is durable on a majority"
+
+    def on_asked(self, token: int) -> None:
+        self.asked[token] = self.known_chosen
+
+    def on_read(self, node: Node, token: int, confirmed: bool) -> None:
+        known = self.asked.pop(token)
+        if confirmed:
+            assert len(node.delivered) >= known, "a confirmed read sees all that was chosen before it was asked for"
+
+    def on_sent(self, node: Node, to: int, message: Any) -> None:
+        """Checks that everything that a message promises is on disk before it is sent."""
+        disk = node.disk
+        match message:
+            case Vote(term, True):
+                assert disk.term > term or (disk.term, disk.vote) == (term, to), "a vote is durable before it is sent"
+            case RequestVote(term):
+                assert disk.term > term or (disk.term, disk.vote) == (term, node.name), "the self-vote is durable first"
+            case Appended(term, slot) if disk.term == term and node.replica.epoch == term:
+                assert len(disk.log) >= slot, "an acknowledged entry is durable"
+            case Appended(term) | HeartbeatReply(term):
+                assert disk.term >= term, "a term is durable before a node answers in it"
+
 
 _message_decoder = msgspec.msgpack.Decoder(Message)
 _record_decoder = msgspec.msgpack.Decoder(Record)
@@ -30,9 +147,9 @@ class Batch:
     """Holds the unsynced records of one drain, and the promises that wait for them."""
 
     def __init__(self, effects: LogEffects) -> None:
-        self.mark = effects.mark
+        self.write_seq = effects.write_seq
         self.records = [_record_decoder.decode(_encoder.encode(record)) for record in effects.records]
-        self.promises = effects.promises
+        self.sends_after_sync = effects.sends_after_sync
 
 
 class Node:
@@ -53,7 +170,7 @@ class Node:
 class Cluster:
     """The nodes 1..n form one group."""
 
-    def __init__(self, size: int, timing: Timing | None = None, seed: int = 1, eager: int = 0) -> None:
+    def __init__(self, size: int, timing: Timing | None = None, seed: int = 1, preferred: int = 0) -> None:
         self.timing = timing or Timing()
         self.random = random.Random(seed)
         self.members = tuple(range(1, size + 1))
@@ -61,11 +178,13 @@ class Cluster:
         self.cut: dict[Link, bool] = {}
         self.invariants = Invariants(self)
         self.clocks = dict.fromkeys(self.members, 0)
-        self.nodes = {name: Node(name, self._build(name, [], name == eager)) for name in self.members}
+        self.nodes = {name: Node(name, self._build(name, [], name == preferred)) for name in self.members}
 
-    def _build(self, name: int, records: list[Any], eager: bool = False, applied: Point = START) -> RaftReplica:
+    def _build(
+        self, name: int, records: list[Any], preferred: bool = False, applied: LogPosition = START
+    ) -> RaftReplica:
         rng = random.Random(self.random.getrandbits(32))
-        return RaftReplica(name, founded(*self.members), records, rng, self.timing, eager, applied)
+        return RaftReplica(name, initial_configuration(*self.members), records, rng, self.timing, preferred, applied)
 
     # -- single steps
     def tick(self, name: int) -> None:
@@ -79,15 +198,15 @@ class Cluster:
         node = self.nodes[name]
         expects = node.replica.needs_drain()
         effects = node.replica.drain()
-        gave = effects.records or effects.sends or effects.promises or effects.entries or effects.reads
+        gave = effects.records or effects.sends or effects.sends_after_sync or effects.entries or effects.reads
         assert expects or not gave, "needs_drain must predict whether drain returns effects"
         assert not node.replica.needs_drain(), "one drain must return all effects"
-        assert bool(effects.mark) == bool(effects.records)
+        assert bool(effects.write_seq) == bool(effects.records)
         self._send(node, effects.sends)
-        if effects.mark:
+        if effects.write_seq:
             node.unsynced.append(Batch(effects))
         else:
-            self._send(node, effects.promises)
+            self._send(node, effects.sends_after_sync)
         self.invariants.on_delivered(node, effects.entries)
         for token, confirmed in effects.reads:
             self.invariants.on_read(node, token, confirmed)
@@ -102,9 +221,9 @@ class Cluster:
         for batch in done:
             node.disk.write(batch.records)
         for batch in done:
-            self._send(node, batch.promises)
+            self._send(node, batch.sends_after_sync)
         if done:
-            node.replica.on_durable(done[-1].mark)
+            node.replica.on_durable(done[-1].write_seq)
             self.invariants.on_step(node)
         return bool(done)
 
@@ -115,10 +234,10 @@ class Cluster:
         if not keep:
             del link[position]
         message = _message_decoder.decode(frame)
-        self.hand(sender, receiver, message)
+        self.inject(sender, receiver, message)
         return message
 
-    def hand(self, sender: int, receiver: int, message: Any) -> None:
+    def inject(self, sender: int, receiver: int, message: Any) -> None:
         """Delivers a message that need not come from a link."""
         node = self.nodes[receiver]
         if node.is_up:
@@ -142,7 +261,7 @@ class Cluster:
     def restart(self, name: int) -> None:
         node = self.nodes[name]
         node.delivered = self.invariants.chosen[: node.stored]
-        node.replica = self._build(name, node.disk.records, applied=_point(node.delivered))
+        node.replica = self._build(name, node.disk.records, applied=_position(node.delivered))
         node.asked, node.reads, node.is_up = [], [], True
         self.invariants.on_restart(node)
 
@@ -158,7 +277,7 @@ class Cluster:
             return False
         node.delivered, node.stored = self.invariants.chosen[:slot], slot
         node.disk.take_over(node.delivered)
-        node.replica.install(_point(node.delivered), epoch)
+        node.replica.install(_position(node.delivered), epoch)
         self.invariants.on_step(node)
         return True
 
@@ -218,5 +337,5 @@ class Cluster:
         return max(leaders, key=lambda node: node.replica.epoch, default=None)
 
 
-def _point(entries: list[Entry]) -> Point:
-    return Point(len(entries), entries[-1].epoch) if entries else START
+def _position(entries: list[Entry]) -> LogPosition:
+    return LogPosition(len(entries), entries[-1].epoch) if entries else START

@@ -1,4 +1,4 @@
-"""Compares the log's arithmetic with a simple model, and tests how journal marks make slots durable."""
+"""Compares the log's arithmetic with a simple model, and tests how journal writes make slots durable."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ def test_the_hint_is_the_last_slot_that_could_match(epochs: list[int], slot: int
 @given(rising_epochs.filter(bool), st.data())
 def test_a_batch_is_the_longest_that_fits_but_never_empty(epochs: list[int], data: st.DataObject) -> None:
     first = data.draw(st.integers(1, len(epochs)))
-    most = data.draw(st.integers(0, 30))
-    batch, size = log_of(epochs).batch(first, most)
+    limit = data.draw(st.integers(0, 30))
+    batch, size = log_of(epochs).batch(first, limit)
     rest = entries_of(epochs)[first - 1 :]
-    fitting = [count for count in range(1, len(rest) + 1) if sum(len(entry.data) for entry in rest[:count]) <= most]
+    fitting = [count for count in range(1, len(rest) + 1) if sum(len(entry.data) for entry in rest[:count]) <= limit]
     assert batch == rest[: max(fitting, default=1)]
     assert size == sum(len(entry.data) for entry in batch)
 
@@ -84,7 +84,7 @@ def test_the_durable_slots_match_a_replay_of_the_synced_records(steps: list[tupl
             assert log.durable_slot == log.unrecorded_slot - 1
 
 
-def test_a_truncated_slot_is_durable_only_with_the_mark_of_its_new_entry() -> None:
+def test_a_truncated_slot_is_durable_only_with_the_write_seq_of_its_new_entry() -> None:
     log = log_of([1])
     log.extend(entries_of([2, 2, 2], first=2))
     log.take_unrecorded(1)

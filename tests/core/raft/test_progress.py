@@ -16,7 +16,7 @@ def test_a_probe_waits_for_its_answer() -> None:
     progress = Progress(next_slot=5, now=0)
     assert not progress.is_behind
     progress.sent(9, 100, now=1)
-    assert progress.waits
+    assert progress.probe_sent
     assert progress.is_behind
     assert progress.next_slot == 5
     assert progress.inflight_bytes == 0
@@ -32,11 +32,11 @@ def test_bytes_in_flight_are_freed_by_acknowledgements_of_whole_messages() -> No
     progress = replicating()
     progress.sent(7, 10, now=1)
     progress.sent(9, 20, now=1)
-    assert progress.room(100) == 70
+    assert progress.free_window(100) == 70
     progress.acknowledged(8, now=2)
-    assert progress.room(100) == 80
+    assert progress.free_window(100) == 80
     progress.acknowledged(9, now=2)
-    assert progress.room(100) == 100
+    assert progress.free_window(100) == 100
     assert not progress.is_behind
 
 
@@ -67,6 +67,6 @@ def test_a_probe_forgets_what_was_in_flight() -> None:
     progress = replicating()
     progress.sent(9, 50, now=1)
     progress.probe(6)
-    assert progress.room(100) == 100
+    assert progress.free_window(100) == 100
     progress.acknowledged(9, now=3)
-    assert (progress.match_slot, progress.next_slot, progress.room(100)) == (9, 10, 100)
+    assert (progress.match_slot, progress.next_slot, progress.free_window(100)) == (9, 10, 100)

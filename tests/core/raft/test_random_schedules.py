@@ -24,7 +24,9 @@ class Schedule:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.cluster = Cluster(self.random.choice([1, 2, 3, 3, 3, 5, 5]), FAST, seed, eager=self.random.choice([0, 1]))
+        self.cluster = Cluster(
+            self.random.choice([1, 2, 3, 3, 3, 5, 5]), FAST, seed, preferred=self.random.choice([0, 1])
+        )
         self.token = 0
         self.loss = self.random.choice([0.0, 0.05, 0.2])
         self.repeats = self.random.choice([0.0, 0.1, 0.3])

@@ -8,11 +8,11 @@ from typing import Any, get_args
 import pytest
 
 from nodes.core.entry import Entry
-from nodes.core.membership import founded
+from nodes.core.membership import initial_configuration
 from nodes.core.raft import messages
 from nodes.core.raft.messages import Append, HardState, LogSuffix, Message, Record
 from nodes.core.raft.replica import RaftReplica
-from nodes.core.replicated_log import NotLeader, Point, Timing
+from nodes.core.replicated_log import LogPosition, NotLeader, Timing
 from tests.core.raft.cluster import Cluster
 from txstore.errors import Corrupt
 
@@ -26,7 +26,7 @@ def led_by_n1(size: int = 3, timing: Timing | None = None) -> Cluster:
 
 
 def build(records: list[Any]) -> RaftReplica:
-    return RaftReplica(1, founded(1, 2, 3), records, random.Random(1), Timing(), False)
+    return RaftReplica(1, initial_configuration(1, 2, 3), records, random.Random(1), Timing(), False)
 
 
 @pytest.mark.parametrize(("old", "new"), [(3, 5), (4, 2)])
@@ -37,8 +37,8 @@ def test_a_truncation_just_before_a_store_is_installed_survives_a_restart(old: i
     def drain() -> None:
         effects = replica.drain()
         disk.extend(effects.records)
-        if effects.mark:
-            replica.on_durable(effects.mark)
+        if effects.write_seq:
+            replica.on_durable(effects.write_seq)
             replica.drain()
 
     def entries(first: int, last: int, epoch: int) -> list[Entry]:
@@ -48,9 +48,11 @@ def test_a_truncation_just_before_a_store_is_installed_survives_a_restart(old: i
         replica.receive(2, Append(4, prefix, 1 if prefix else 0, suffix, 60))
         drain()
     replica.receive(3, Append(5, 60, 1, entries(61, 80, new), 60))
-    replica.install(Point(80, new), 5)
+    replica.install(LogPosition(80, new), 5)
     drain()
-    again = RaftReplica(1, founded(1, 2, 3), disk, random.Random(1), Timing(), False, Point(80, new))
+    again = RaftReplica(
+        1, initial_configuration(1, 2, 3), disk, random.Random(1), Timing(), False, LogPosition(80, new)
+    )
     assert (again.first_slot, again.last_slot, again.log.last_epoch) == (81, 80, new)
 
 
@@ -137,7 +139,7 @@ def test_election_time_outs_are_drawn_anew_from_the_whole_range() -> None:
     drawn = []
     replica = build([])
     for _ in range(500):
-        replica.arm_election()
+        replica.reset_election_timer()
         drawn.append(replica.election_at)
     assert (min(drawn), max(drawn)) == (16, 32)
 
@@ -189,7 +191,7 @@ def test_tags_lie_in_the_ranges_of_raft_and_are_unique() -> None:
     of_records = [kind.__struct_config__.tag for kind in get_args(Record)]
     assert len(set(of_messages + of_records)) == len(of_messages) + len(of_records)
     assert all(100 <= tag <= 129 for tag in of_messages)
-    assert all(130 <= tag <= 149 or tag == 196 for tag in of_records)  # both protocols share Joined (196)
+    assert all(130 <= tag <= 149 or tag == 196 for tag in of_records)  # both protocols share ReplicaAdded (196)
 
 
 def test_a_leader_that_loses_a_connection_goes_on_leading_and_asks_that_peer_again() -> None:
@@ -203,7 +205,7 @@ def test_a_leader_that_loses_a_connection_goes_on_leading_and_asks_that_peer_aga
 def test_a_candidate_does_not_lead_before_its_own_vote_is_durable() -> None:
     cluster = Cluster(3)
     replica = cluster.nodes[1].replica
-    replica.stand(transfer=False)
+    replica.become_candidate(transfer=False)
     replica.receive(2, messages.Vote(1, True))
     replica.receive(3, messages.Vote(1, True))
     assert not replica.leads

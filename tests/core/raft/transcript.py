@@ -17,7 +17,7 @@ returns the script with its current output, so a script passes if playing it cha
     > cut n1 | cut n1 n2 | heal     isolates n1 | cuts one direction | restores all links
     > crash n1 | restart n1         loses unsynced state | restarts from the disk
     > store n1 | compact n1 4       syncs the store | compacts the log up to slot 4
-    > install n3 4 n1 | laggards n1 installs n1's store as of slot 4 on n3 | prints the peers that need a store
+    > install n3 4 n1 | lagging n1 installs n1's store as of slot 4 on n3 | prints the peers that need a snapshot
     > propose n1 x y | confirm n1 7 | transfer n1 [n2]
     > show [n1 ..] | log n1         prints the nodes' states | prints n1's entries
 """
@@ -38,12 +38,12 @@ from txstore.protocol.ids import node_name
 
 def play(script: str) -> str:
     """Returns the script with the current output of its commands."""
-    stage = Stage()
+    runner = ScriptRunner()
     lines: list[str] = []
     printed = False
     for line in script.splitlines():
         if line.startswith("> "):
-            lines += [line, *stage.do(line[2:])]
+            lines += [line, *runner.do(line[2:])]
             printed = True
         elif not line or line.startswith("#"):
             lines.append(line)
@@ -78,8 +78,8 @@ def show_message(message: Any) -> str:
     fields.pop("clock_ms", None)
     if "vote" in fields:
         fields["vote"] = show_node(fields["vote"] or None)
-    words = " ".join(f"{name}={value}" for name, value in fields.items())
-    return f"{type(message).__name__} {words}"
+    tokens = " ".join(f"{name}={value}" for name, value in fields.items())
+    return f"{type(message).__name__} {tokens}"
 
 
 def show_node(node: int | None) -> str:
@@ -96,25 +96,25 @@ def show_state(node: Node) -> str:
     )
 
 
-def parse_node(word: str) -> int:
-    assert word[0] == "n", f"a node is written n1, not {word}"
-    return int(word[1:])
+def parse_node(token: str) -> int:
+    assert token[0] == "n", f"a node is written n1, not {token}"
+    return int(token[1:])
 
 
-def parse_entries(words: str) -> list[Entry]:
+def parse_entries(tokens: str) -> list[Entry]:
     entries = []
-    for word in words.split(",") if words != "none" else []:
-        place, _, data = word.partition(":")
+    for token in tokens.split(",") if tokens != "none" else []:
+        place, _, data = token.partition(":")
         slot, epoch = map(int, place.split("/"))
         entries.append(Entry(slot, epoch, data.encode()))
     return entries
 
 
-def parse_message(kind: str, words: list[str]) -> Any:
+def parse_message(kind: str, tokens: list[str]) -> Any:
     """Parses the output of `show_message`. The message's name may be in lower case."""
     fields: dict[str, Any] = {}
-    for word in words:
-        name, value = word.split("=")
+    for token in tokens:
+        name, value = token.split("=")
         if name in ("prev", "last", "hint"):
             slot, epoch = value.split("/")
             fields |= {f"{name}_slot": int(slot), f"{name}_epoch": int(epoch)}
@@ -128,7 +128,7 @@ def parse_message(kind: str, words: list[str]) -> Any:
     return types[kind.lower()](**fields)
 
 
-class Stage:
+class ScriptRunner:
     """Runs the commands of one script on its own cluster."""
 
     def __init__(self) -> None:
@@ -136,23 +136,23 @@ class Stage:
 
     def do(self, command: str) -> list[str]:
         """Runs one command and returns its output."""
-        name, *words = command.split()
+        name, *tokens = command.split()
         action: Callable[[list[str]], list[str] | None] = getattr(self, f"do_{name}")
-        return action(words) or []
+        return action(tokens) or []
 
-    def names(self, words: list[str]) -> list[int]:
-        return list(self.cluster.members) if words in ([], ["all"]) else [parse_node(word) for word in words]
+    def names(self, tokens: list[str]) -> list[int]:
+        return list(self.cluster.members) if tokens in ([], ["all"]) else [parse_node(token) for token in tokens]
 
-    def do_nodes(self, words: list[str]) -> None:
-        eager = parse_node(words[2]) if words[1:2] == ["eager"] else 0
-        self.cluster = Cluster(int(words[0]), eager=eager)
+    def do_nodes(self, tokens: list[str]) -> None:
+        preferred = parse_node(tokens[2]) if tokens[1:2] == ["preferred"] else 0
+        self.cluster = Cluster(int(tokens[0]), preferred=preferred)
 
-    def do_log(self, words: list[str]) -> list[str]:
-        node = self.cluster.nodes[parse_node(words[0])]
-        if len(words) == 1:
+    def do_log(self, tokens: list[str]) -> list[str]:
+        node = self.cluster.nodes[parse_node(tokens[0])]
+        if len(tokens) == 1:
             return [show_entries(node.replica.log.between(node.replica.first_slot, node.replica.last_slot))]
-        given = dict(word.split("=") for word in words[1:] if "=" in word)
-        epochs = [int(word) for word in words[1:] if "=" not in word]
+        given = dict(token.split("=") for token in tokens[1:] if "=" in token)
+        epochs = [int(token) for token in tokens[1:] if "=" not in token]
         vote = parse_node(given["vote"]) if "vote" in given else 0
         records: list[Any] = [messages.HardState(int(given.get("term", epochs[-1] if epochs else 0)), vote)]
         if epochs:
@@ -161,23 +161,23 @@ class Stage:
         self.cluster.restart(node.name)
         return []
 
-    def do_campaign(self, words: list[str]) -> None:
-        for name in self.names(words):
+    def do_campaign(self, tokens: list[str]) -> None:
+        for name in self.names(tokens):
             replica = self.cluster.nodes[name].replica
             replica.election_at = replica.now
             self.cluster.tick(name)
 
-    def do_lost(self, words: list[str]) -> None:
-        self.replica(words[0]).on_peer_lost(parse_node(words[1]))
+    def do_lost(self, tokens: list[str]) -> None:
+        self.replica(tokens[0]).on_peer_lost(parse_node(tokens[1]))
 
-    def do_tick(self, words: list[str]) -> None:
-        for _ in range(int(words[1]) if len(words) > 1 else 1):
-            for name in self.names(words[:1]):
+    def do_tick(self, tokens: list[str]) -> None:
+        for _ in range(int(tokens[1]) if len(tokens) > 1 else 1):
+            for name in self.names(tokens[:1]):
                 self.cluster.tick(name)
 
-    def do_run(self, words: list[str]) -> list[str]:
+    def do_run(self, tokens: list[str]) -> list[str]:
         lines: list[str] = []
-        for _ in range(int(words[0]) if words else 1):
+        for _ in range(int(tokens[0]) if tokens else 1):
             before = self.positions()
             self.cluster.run(1)
             after = self.positions()
@@ -187,101 +187,103 @@ class Stage:
     def positions(self) -> list[str]:
         return [" ".join(show_state(node).split()[:3]) for node in self.cluster.nodes.values()]
 
-    def do_settle(self, words: list[str]) -> None:
-        self.cluster.settle(self.names(words))
+    def do_settle(self, tokens: list[str]) -> None:
+        self.cluster.settle(self.names(tokens))
 
-    def do_trace(self, words: list[str]) -> list[str]:
+    def do_trace(self, tokens: list[str]) -> list[str]:
         return [
             f"{node_name(sender)} -> {node_name(receiver)} {show_message(message)}"
-            for sender, receiver, message in self.cluster.settle(self.names(words))
+            for sender, receiver, message in self.cluster.settle(self.names(tokens))
             if not isinstance(message, Heartbeat | HeartbeatReply)
         ]
 
-    def do_drain(self, words: list[str]) -> list[str]:
-        effects = self.cluster.drain(parse_node(words[0]))
+    def do_drain(self, tokens: list[str]) -> list[str]:
+        effects = self.cluster.drain(parse_node(tokens[0]))
         lines = [f"record {show_message(record)}" for record in effects.records]
         lines += [f"send to {node_name(to)}: {show_message(message)}" for to, message in effects.sends]
-        lines += [f"promise to {node_name(to)}: {show_message(message)}" for to, message in effects.promises]
+        lines += [
+            f"send after sync to {node_name(to)}: {show_message(message)}" for to, message in effects.sends_after_sync
+        ]
         if effects.entries:
             lines.append(f"apply {show_entries(effects.entries)}")
         return lines + [show_read(*read) for read in effects.reads]
 
-    def do_sync(self, words: list[str]) -> None:
-        self.cluster.sync(parse_node(words[0]), int(words[1]) if len(words) > 1 else 1 << 30)
+    def do_sync(self, tokens: list[str]) -> None:
+        self.cluster.sync(parse_node(tokens[0]), int(tokens[1]) if len(tokens) > 1 else 1 << 30)
 
-    def do_deliver(self, words: list[str]) -> list[str]:
-        link = parse_node(words[0]), parse_node(words[1])
-        count = int(words[2]) if len(words) > 2 else len(self.cluster.links.get(link, ()))
-        return [f"{words[0]} -> {words[1]} {show_message(self.cluster.deliver(*link))}" for _ in range(count)]
+    def do_deliver(self, tokens: list[str]) -> list[str]:
+        link = parse_node(tokens[0]), parse_node(tokens[1])
+        count = int(tokens[2]) if len(tokens) > 2 else len(self.cluster.links.get(link, ()))
+        return [f"{tokens[0]} -> {tokens[1]} {show_message(self.cluster.deliver(*link))}" for _ in range(count)]
 
-    def do_drop(self, words: list[str]) -> None:
-        messages_there = self.cluster.links[parse_node(words[0]), parse_node(words[1])]
-        for _ in range(int(words[2]) if len(words) > 2 else len(messages_there)):
+    def do_drop(self, tokens: list[str]) -> None:
+        messages_there = self.cluster.links[parse_node(tokens[0]), parse_node(tokens[1])]
+        for _ in range(int(tokens[2]) if len(tokens) > 2 else len(messages_there)):
             messages_there.popleft()
 
-    def do_send(self, words: list[str]) -> None:
-        message = parse_message(words[2], words[3:])
-        self.cluster.invariants.has_stage_messages = True
-        self.cluster.hand(parse_node(words[0]), parse_node(words[1]), message)
+    def do_send(self, tokens: list[str]) -> None:
+        message = parse_message(tokens[2], tokens[3:])
+        self.cluster.invariants.has_injected_messages = True
+        self.cluster.inject(parse_node(tokens[0]), parse_node(tokens[1]), message)
 
-    def do_cut(self, words: list[str]) -> None:
+    def do_cut(self, tokens: list[str]) -> None:
         cut = self.cluster.cut
-        if len(words) == 2:
-            cut[parse_node(words[0]), parse_node(words[1])] = True
+        if len(tokens) == 2:
+            cut[parse_node(tokens[0]), parse_node(tokens[1])] = True
             return
-        lost = parse_node(words[0])
+        lost = parse_node(tokens[0])
         for peer in self.cluster.members:
             cut[lost, peer] = cut[peer, lost] = True
 
-    def do_heal(self, words: list[str]) -> None:
+    def do_heal(self, tokens: list[str]) -> None:
         self.cluster.cut.clear()
 
-    def do_crash(self, words: list[str]) -> None:
-        for name in self.names(words):
+    def do_crash(self, tokens: list[str]) -> None:
+        for name in self.names(tokens):
             self.cluster.crash(name)
 
-    def do_restart(self, words: list[str]) -> None:
-        for name in self.names(words):
+    def do_restart(self, tokens: list[str]) -> None:
+        for name in self.names(tokens):
             self.cluster.restart(name)
 
-    def do_store(self, words: list[str]) -> None:
-        for name in self.names(words):
+    def do_store(self, tokens: list[str]) -> None:
+        for name in self.names(tokens):
             self.cluster.store(name)
 
-    def do_compact(self, words: list[str]) -> None:
-        node = self.cluster.nodes[parse_node(words[0])]
-        assert int(words[1]) <= node.stored, "the store must be durable first"
-        node.replica.compact(int(words[1]))
+    def do_compact(self, tokens: list[str]) -> None:
+        node = self.cluster.nodes[parse_node(tokens[0])]
+        assert int(tokens[1]) <= node.stored, "the store must be durable first"
+        node.replica.compact(int(tokens[1]))
 
-    def do_install(self, words: list[str]) -> list[str]:
-        taken = self.cluster.install(parse_node(words[0]), int(words[1]), self.replica(words[2]).epoch)
-        return [] if taken else [f"{words[0]} has as much"]
+    def do_install(self, tokens: list[str]) -> list[str]:
+        taken = self.cluster.install(parse_node(tokens[0]), int(tokens[1]), self.replica(tokens[2]).epoch)
+        return [] if taken else [f"{tokens[0]} has as much"]
 
-    def do_laggards(self, words: list[str]) -> list[str]:
-        return [" ".join(map(node_name, self.replica(words[0]).laggards())) or "none"]
+    def do_lagging(self, tokens: list[str]) -> list[str]:
+        return [" ".join(map(node_name, self.replica(tokens[0]).lagging_peers())) or "none"]
 
-    def do_propose(self, words: list[str]) -> list[str]:
+    def do_propose(self, tokens: list[str]) -> list[str]:
         try:
-            slots = [self.cluster.propose(parse_node(words[0]), word.encode()) for word in words[1:]]
+            slots = [self.cluster.propose(parse_node(tokens[0]), token.encode()) for token in tokens[1:]]
         except NotLeader as error:
             return [f"refused: {error}"]
         return [f"slot {slot}" for slot in slots]
 
-    def do_confirm(self, words: list[str]) -> None:
-        for token in words[1:]:
-            self.cluster.confirm(parse_node(words[0]), int(token))
+    def do_confirm(self, tokens: list[str]) -> None:
+        for token in tokens[1:]:
+            self.cluster.confirm(parse_node(tokens[0]), int(token))
 
-    def do_transfer(self, words: list[str]) -> None:
-        self.replica(words[0]).transfer(parse_node(words[1]) if len(words) > 1 else None)
+    def do_transfer(self, tokens: list[str]) -> None:
+        self.replica(tokens[0]).transfer(parse_node(tokens[1]) if len(tokens) > 1 else None)
 
-    def do_reads(self, words: list[str]) -> list[str]:
-        return [show_read(*read) for read in self.cluster.nodes[parse_node(words[0])].reads]
+    def do_reads(self, tokens: list[str]) -> list[str]:
+        return [show_read(*read) for read in self.cluster.nodes[parse_node(tokens[0])].reads]
 
-    def do_show(self, words: list[str]) -> list[str]:
-        return [show_state(self.cluster.nodes[name]) for name in self.names(words)]
+    def do_show(self, tokens: list[str]) -> list[str]:
+        return [show_state(self.cluster.nodes[name]) for name in self.names(tokens)]
 
-    def replica(self, word: str) -> RaftReplica:
-        return self.cluster.nodes[parse_node(word)].replica
+    def replica(self, token: str) -> RaftReplica:
+        return self.cluster.nodes[parse_node(token)].replica
 
 
 def show_read(token: int, confirmed: bool) -> str:

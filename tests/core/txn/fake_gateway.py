@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.core.txn.attempt import (
-    OVER,
+from nodes.core.txn.gateway.attempt import (
+    DONE,
     Attempt,
 )
 from nodes.core.txn.messages import (
@@ -13,14 +13,14 @@ from nodes.core.txn.messages import (
     Voted,
 )
 from nodes.sql.schema import ShardRows
-from tests.core.txn.scene import GATEWAY_NODE, new_id, update
+from tests.core.txn.fakes import GATEWAY_NODE, new_id, update
 
 TXN, ONE, OLD = new_id(2), new_id(2, "s1"), new_id(1)
 ROWS = [ShardRows([], 1)]
 DEADLINE = 100
 
 
-class Gateway:
+class FakeGateway:
     """Runs one attempt on s1 and s2, or on s1 alone, and records its messages."""
 
     def __init__(
@@ -29,11 +29,13 @@ class Gateway:
         self.node, self.now = GATEWAY_NODE, 0
         self.leaders = dict(zip(("s1", "s2", "c2"), leaders, strict=True))
         self.sent: list[tuple[str, int, Any]] = []
-        self.ends: list[Any] = []
-        self.noted: list[tuple[str, str, Any]] = []
+        self.results: list[Any] = []
+        self.traced: list[tuple[str, str, Any]] = []
         shards = ["s1"] if txn == ONE else ["s1", "s2"]
         parts = {shard: [update(1, 1)] for shard in shards}
-        self.attempt = Attempt(txn, txn[:20], parts, DEADLINE, self, lambda rows, then: then(refusal), self.ends.append)
+        self.attempt = Attempt(
+            txn, txn[:20], parts, DEADLINE, self, lambda rows, callback: callback(refusal), self.results.append
+        )
         self.attempt.start()
 
     def to_leader(self, group: str, message: Any) -> int:
@@ -48,10 +50,10 @@ class Gateway:
     def send(self, node: int, target: str, message: Any) -> None:
         self.sent.append((target, node, message))
 
-    def note(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
-        self.noted.append((step, group, detail))
+    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+        self.traced.append((step, group, detail))
 
-    def said(self, kind: type) -> list[tuple[str, int, Any]]:
+    def take_sent(self, kind: type) -> list[tuple[str, int, Any]]:
         """Removes and returns the sent messages of this type."""
         found = [item for item in self.sent if isinstance(item[2], kind)]
         self.sent = [item for item in self.sent if not isinstance(item[2], kind)]
@@ -61,13 +63,13 @@ class Gateway:
         for shard in shards:
             self.attempt.on_voted(Voted(TXN, shard, ROWS, True))
 
-    def pass_ticks(self, count: int) -> None:
+    def advance(self, count: int) -> None:
         for _ in range(count):
             self.now += 1
-            if self.attempt.state != OVER:
+            if self.attempt.state != DONE:
                 self.attempt.tick()
 
     @property
     def end(self) -> Any:
-        assert len(self.ends) == 1, "an attempt ends once"
-        return self.ends[0]
+        assert len(self.results) == 1, "an attempt ends once"
+        return self.results[0]

@@ -6,34 +6,34 @@ import random
 from itertools import product
 from typing import NamedTuple
 
-from nodes.core.locks import JOIN, MODES, Node
-from nodes.core.txn.evaluated import bounded, image_locks
+from nodes.core.locks import JOIN, MODES, Resource
+from nodes.core.txn.participant.lock_planning import image_locks, locks_to_acquire
 from nodes.sql.schema import Fragment, Image
 from tests.core.txn.sql_shard import SqlShard
-from tests.sim.schemas import Author, Table, draw_table
+from tests.sim.workloads.random_sql import SqlGenerator, Table, draw_table
 from tests.storage.bank import apply
 from txstore.errors import StoreError
 
-Held = dict[Node, int]
+HeldLocks = dict[Resource, int]
 
 
-class Answer(NamedTuple):
+class StatementResult(NamedTuple):
     """Holds a statement's result with locks and as a snapshot, for one state of the table. `held` are all its locks.
     `planned` are those taken before the evaluation, and a snapshot uses only these to decide whether to wait."""
 
     result: str
     snapshot: str
-    held: Held
-    planned: Held
+    held: HeldLocks
+    planned: HeldLocks
 
 
-class Drawn:
+class RandomTable:
     """Holds a random table with some rows on one shard, and a generator of statements for it."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.table: Table = draw_table(rng, "drawn", 1)
-        self.author = Author(rng, [self.table])
+        self.author = SqlGenerator(rng, [self.table])
         (rows,) = self.author.rows()
         self.rows = rows.sql
         self.shard = SqlShard(self.table.sql, self.rows)
@@ -47,12 +47,12 @@ class Drawn:
             if found:
                 return self.rng.choice(found)
 
-    def answer(self, sql: str) -> Answer:
+    def answer(self, sql: str) -> StatementResult:
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
         result = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
-        planned = dict(bounded({}, joined(fragment)))
-        return Answer(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
+        planned = dict(locks_to_acquire({}, joined(fragment)))
+        return StatementResult(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
 
     def _snapshot(self, fragment: Fragment) -> str:
         if fragment.writes:
@@ -62,13 +62,13 @@ class Drawn:
         except StoreError as error:
             return repr(error.info)
 
-    def locked(self, planned: Held, images: list[Image]) -> Held:
+    def locked(self, planned: HeldLocks, images: list[Image]) -> HeldLocks:
         held = dict(planned)
-        for node, mode in image_locks(self.engine, held, images):
-            held[node] = JOIN[held.get(node, mode)][mode]
+        for resource, mode in image_locks(self.engine, held, images):
+            held[resource] = JOIN[held.get(resource, mode)][mode]
         return held
 
-    def write(self, sql: str) -> Held:
+    def write(self, sql: str) -> HeldLocks:
         """Applies a write and returns its locks, or none if it changed nothing."""
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
@@ -76,7 +76,7 @@ class Drawn:
             return {}
         self.ts += 1
         apply(self.engine, found.images, self.ts)
-        return self.locked(dict(bounded({}, joined(fragment))), found.images)
+        return self.locked(dict(locks_to_acquire({}, joined(fragment))), found.images)
 
     def writes(self) -> list[str]:
         """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""
@@ -94,9 +94,9 @@ class Drawn:
         return found
 
 
-def joined(fragment: Fragment) -> Held:
-    need: Held = {}
+def joined(fragment: Fragment) -> HeldLocks:
+    need: HeldLocks = {}
     for lock in fragment.locks:
-        node, mode = (lock.table, lock.key), MODES[lock.mode]
-        need[node] = JOIN[need.get(node, mode)][mode]
+        resource, mode = (lock.table, lock.key), MODES[lock.mode]
+        need[resource] = JOIN[need.get(resource, mode)][mode]
     return need

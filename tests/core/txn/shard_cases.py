@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from nodes.core.txn.messages import Outcome, Voted
 from nodes.sql.schema import Fragment, Lock, RowLocks
-from tests.core.txn.scene import ShardReplica, execute, new_id, row, update
+from tests.core.txn.fakes import ShardReplica, execute, new_id, row, update
 
 
 def point(account: int, wait: int) -> Fragment:
@@ -23,5 +23,5 @@ def prepared(*fragments: object) -> ShardReplica:
     shard = ShardReplica()
     shard.receive(execute(TXN, *(fragments or (update(1, -10),))))  # type: ignore[arg-type]
     shard.apply()
-    assert len(shard.host.said(Voted)) == 1
+    assert len(shard.host.take_sent(Voted)) == 1
     return shard

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from nodes.core.locks import NAMES
+from nodes.core.locks import MODE_NAMES
 from nodes.core.txn.messages import PREPARE, Execute
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import Plan
 from nodes.sql.schema import TABLE, Fragment
-from nodes.sql.text import DDL
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.core.txn.scene import ShardReplica, execute
+from tests.core.txn.fakes import ShardReplica, execute
 from tests.storage.bank import commits, stopped_clock
-from tests.support.mirror import Schema
+from tests.support.embedded_postgres import Schema
+from txstore.protocol.classifier import DDL
 
 LINES = "CREATE TABLE lines (a BIGINT, b INT, c TEXT, d INT NOT NULL, PRIMARY KEY (a, b, c))"
 ROWS = """INSERT INTO lines VALUES (1, 1, 'x', 0), (1, 1, 'y', 0), (1, 2, 'x', 0), (1, 3, 'x', 9),
@@ -43,7 +43,7 @@ class SqlShard(ShardReplica):
         plan = plan_of(self.schema, sql)
         if plan.kind == DDL:
             return self.schema.plan_change(sql).commit.parts["s1"][0]
-        assert plan.fast is not None, f"{sql} is gathered"
+        assert plan.pushdown is not None, f"{sql} is gathered"
         return Binder(plan).bind(number, [], 1).fragments[1]
 
     def ask(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
@@ -58,5 +58,5 @@ class SqlShard(ShardReplica):
         found = []
         for (_, key), mode in sorted(self.locks.held_by(txn).items()):
             values = [str(value) for value in keys.decode(types, key)]
-            found.append(" ".join([NAMES[mode], *values]))
+            found.append(" ".join([MODE_NAMES[mode], *values]))
         return ", ".join(found)

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.entries import MoveMarks, encode
+from nodes.core.txn.entries import AdvanceWatermarks, encode
 from nodes.core.txn.messages import (
     ENDED,
     NOT_LEADER,
@@ -17,36 +17,36 @@ from nodes.core.txn.messages import (
     STALE,
     TOO_LATE,
     WOUNDED,
-    Deciding,
     Execute,
-    Held,
     InDoubt,
+    InDoubtResponse,
     Outcome,
     Refused,
+    StepResponse,
     Voted,
 )
-from nodes.core.txn.session_steps import ASK_TICKS, MARGIN_TICKS, SILENT_TICKS
+from nodes.core.txn.participant.execution import GATEWAY_TIMEOUT_TICKS, MARGIN_TICKS, PING_TICKS
 from nodes.sql.schema import Fragment
-from tests.core.txn.scene import GATEWAY_NODE, TERM, ShardReplica, execute, new_id, row, select, step_of, update
+from tests.core.txn.fakes import GATEWAY_NODE, INCARNATION, ShardReplica, execute, new_id, row, select, step_of, update
 from txstore.protocol import ids
 
 TXN, OLDER, YOUNGER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
 step = partial(step_of, TXN)
 
 
-def prepare(number: int, keep: int = -1, term: int = TERM) -> Execute:
-    return step(number, keep=keep, term=term, finish=PREPARE)
+def prepare(number: int, keep: int = -1, incarnation: int = INCARNATION) -> Execute:
+    return step(number, keep=keep, incarnation=incarnation, finish=PREPARE)
 
 
 def held(shard: ShardReplica) -> list[tuple[int, list[Any]]]:
     """Returns (step number, rows of each statement) for each new answer."""
-    return [(answer.number, [rows.rows for rows in answer.rows]) for answer in shard.host.said(Held)]
+    return [(answer.number, [rows.rows for rows in answer.rows]) for answer in shard.host.take_sent(StepResponse)]
 
 
 def commit(shard: ShardReplica, number: int, keep: int = -1) -> None:
     shard.receive(prepare(number, keep))
     shard.apply()
-    assert len(shard.host.said(Voted)) == 1
+    assert len(shard.host.take_sent(Voted)) == 1
     shard.receive(Outcome(TXN, True, 90, "c1"))
     shard.apply()
 
@@ -111,11 +111,11 @@ def test_a_row_inserted_deleted_and_inserted_again_has_one_image() -> None:
 def test_a_failed_statement_changes_nothing_and_is_reported_after_a_quorum_round() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    shard.host.said(Held)
+    shard.host.take_sent(StepResponse)
     shard.receive(step(2, update(2, 1), update(1, -1_000)))
-    assert shard.host.said(Held) == []
+    assert shard.host.take_sent(StepResponse) == []
     shard.host.answer_confirm()
-    (answer,) = shard.host.said(Held)
+    (answer,) = shard.host.take_sent(StepResponse)
     assert answer.error is not None
     assert (answer.number, answer.error.sqlstate) == (2, "23514")
     shard.receive(step(3, select(1), select(2), keep=1))
@@ -126,47 +126,49 @@ def test_a_stale_plan_is_reported_and_the_transaction_continues() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10, version=7)))
     shard.host.answer_confirm()
-    (answer,) = shard.host.said(Held)
+    (answer,) = shard.host.take_sent(StepResponse)
     assert (answer.version, answer.error) == (1, None)
     shard.receive(step(2, update(1, -10), keep=0))
     commit(shard, 3, keep=2)
     assert shard.balance(1) == 90
-    assert STALE not in [refusal.cause for refusal in shard.host.said(Refused)]
+    assert STALE not in [refusal.cause for refusal in shard.host.take_sent(Refused)]
 
 
 # -- changes of leader
 
 
-@pytest.mark.parametrize("late", [step(2, select(1)), prepare(2), prepare(2, term=2), step(3, select(1), keep=0)])
+@pytest.mark.parametrize(
+    "late", [step(2, select(1)), prepare(2), prepare(2, incarnation=2), step(3, select(1), keep=0)]
+)
 def test_a_new_leader_refuses_a_later_step(late: Execute) -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
     successor = shard.restarted()
     successor.receive(late)
-    (refusal,) = successor.host.said(Refused)
+    (refusal,) = successor.host.take_sent(Refused)
     assert refusal.cause == ENDED
     assert (successor.proposals, len(successor.locks)) == ([], 0)
 
 
-def test_a_step_with_another_leaders_term_aborts_the_transaction() -> None:
+def test_a_step_with_another_leaders_incarnation_aborts_the_transaction() -> None:
     """This leader got a duplicate of the first step, but the gateway used the other leader's answer."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    shard.host.said(Held)
-    shard.receive(step(2, select(1), term=7))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]
+    shard.host.take_sent(StepResponse)
+    shard.receive(step(2, select(1), incarnation=7))
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
     assert len(shard.locks) == 0
     shard.receive(prepare(3))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
 
 
 def test_a_deposed_leader_answers_not_leader() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    shard.machine.unlead()
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [NOT_LEADER]
+    shard.machine.step_down()
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [NOT_LEADER]
     shard.receive(step(2, select(1)))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [NOT_LEADER]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [NOT_LEADER]
 
 
 def test_a_prepared_interactive_transaction_survives_a_change_of_leader() -> None:
@@ -174,10 +176,10 @@ def test_a_prepared_interactive_transaction_survives_a_change_of_leader() -> Non
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)), prepare(2))
     shard.apply()
-    shard.host.said(Voted)
+    shard.host.take_sent(Voted)
     successor = shard.restarted()
     successor.receive(prepare(2))
-    assert [vote.txn for vote in successor.host.said(Voted)] == [TXN]
+    assert [vote.txn for vote in successor.host.take_sent(Voted)] == [TXN]
     successor.receive(Outcome(TXN, True, 90, "c1"))
     successor.apply()
     assert successor.balance(1) == 90
@@ -185,9 +187,9 @@ def test_a_prepared_interactive_transaction_survives_a_change_of_leader() -> Non
 
 def test_a_first_step_that_is_late_is_refused() -> None:
     shard = ShardReplica()
-    shard.append(encode(MoveMarks(ids.time_of(TXN), 0, 0)))
+    shard.append(encode(AdvanceWatermarks(ids.time_of(TXN), 0, 0)))
     shard.receive(step(1, update(1, -10)))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [TOO_LATE]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [TOO_LATE]
 
 
 # -- aborts
@@ -196,12 +198,12 @@ def test_a_first_step_that_is_late_is_refused() -> None:
 def test_an_older_waiter_aborts_a_transaction_between_its_steps() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    shard.host.said(Held)
+    shard.host.take_sent(StepResponse)
     shard.receive(execute(OLDER, update(1, 1)))
-    assert [(each.txn, each.cause, each.winner) for each in shard.host.said(Refused)] == [(TXN, WOUNDED, OLDER)]
+    assert [(each.txn, each.cause, each.winner) for each in shard.host.take_sent(Refused)] == [(TXN, WOUNDED, OLDER)]
     assert [proposal.txn for proposal in shard.proposals] == [OLDER]
     shard.receive(step(2, select(1)))
-    assert [each.cause for each in shard.host.said(Refused)] == [WOUNDED]
+    assert [each.cause for each in shard.host.take_sent(Refused)] == [WOUNDED]
 
 
 def test_an_older_waiter_that_came_during_the_confirmation_of_an_error_wins_afterwards() -> None:
@@ -209,7 +211,7 @@ def test_an_older_waiter_that_came_during_the_confirmation_of_an_error_wins_afte
     shard.receive(step(1, update(1, -1_000)), execute(OLDER, update(1, 1)))
     assert shard.locks.is_waiting(OLDER)
     shard.host.answer_confirm()
-    assert [(each.txn, each.cause, each.winner) for each in shard.host.said(Refused)] == [(TXN, WOUNDED, OLDER)]
+    assert [(each.txn, each.cause, each.winner) for each in shard.host.take_sent(Refused)] == [(TXN, WOUNDED, OLDER)]
     assert [proposal.txn for proposal in shard.proposals] == [OLDER]
 
 
@@ -220,7 +222,7 @@ def test_a_younger_transaction_waits_until_the_interactive_one_ends() -> None:
     shard.receive(Outcome(TXN, False, 0, "c1"))
     assert not shard.locks.is_waiting(YOUNGER)
     shard.receive(step(1, update(1, -10)))
-    assert [(refusal.txn, refusal.cause) for refusal in shard.host.said(Refused)] == 2 * [(TXN, ENDED)]
+    assert [(refusal.txn, refusal.cause) for refusal in shard.host.take_sent(Refused)] == 2 * [(TXN, ENDED)]
 
 
 def test_an_abort_during_the_confirmation_of_an_error_ends_the_transaction() -> None:
@@ -230,18 +232,18 @@ def test_an_abort_during_the_confirmation_of_an_error_ends_the_transaction() -> 
     assert len(shard.locks) > 0
     shard.host.answer_confirm()
     assert len(shard.locks) == 0
-    assert shard.host.said(Held) == []
+    assert shard.host.take_sent(StepResponse) == []
 
 
 def test_a_transaction_unknown_to_its_gateway_is_aborted() -> None:
     """C16: the gateway has restarted, so the transaction will never continue."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    shard.pass_ticks(ASK_TICKS)
+    shard.advance(PING_TICKS)
     assert (GATEWAY_NODE, GATEWAY, InDoubt(TXN, "s1", 1)) in shard.host.sent
-    shard.receive(Deciding(TXN, "s1", True))
+    shard.receive(InDoubtResponse(TXN, "s1", True))
     assert len(shard.locks) > 0
-    shard.receive(Deciding(TXN, "s1", False))
+    shard.receive(InDoubtResponse(TXN, "s1", False))
     assert len(shard.locks) == 0
 
 
@@ -249,9 +251,9 @@ def test_a_transaction_with_a_silent_gateway_is_aborted() -> None:
     """C16: the gateway's machine is gone."""
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)))
-    shard.pass_ticks(SILENT_TICKS - 1)
+    shard.advance(GATEWAY_TIMEOUT_TICKS - 1)
     assert len(shard.locks) > 0
-    shard.pass_ticks(1)
+    shard.advance(1)
     assert len(shard.locks) == 0
 
 
@@ -261,31 +263,31 @@ def test_a_transaction_stays_open_while_its_gateway_confirms_it() -> None:
     shard.receive(step(1, update(1, -10)))
     ticks = shard.host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
     for _ in range(ticks // 10 + 5):
-        shard.receive(Deciding(TXN, "s1", True))
-        shard.pass_ticks(10)
+        shard.receive(InDoubtResponse(TXN, "s1", True))
+        shard.advance(10)
     shard.receive(step(2, select(1)))
     assert held(shard)[-1] == (2, [[[1, 90]]])
 
 
 def test_later_steps_cannot_continue_a_transaction_reopened_by_a_late_duplicate() -> None:
-    """The first opening's reads and locks are gone. Its refusal is evicted from the cache after 10,000 others."""
+    """The first incarnation's reads and locks are gone. Its refusal is evicted from the cache after 10,000 others."""
     shard = ShardReplica()
     shard.receive(step(1, select(1)))
     shard.receive(execute(OLDER, update(1, 1)))
     shard.apply()
-    assert shard.machine.leading is not None
-    shard.machine.leading.participant._answers.clear()
+    assert shard.machine.leadership is not None
+    shard.machine.leadership.participant._responses.clear()
     shard.receive(Outcome(OLDER, True, 80, "c2"))
     shard.apply()
-    shard.host.said(Refused)
+    shard.host.take_sent(Refused)
     shard.receive(step(1, select(1)))
-    assert [answer.term for answer in shard.host.said(Held)] == [TERM, TERM + 1]
+    assert [answer.incarnation for answer in shard.host.take_sent(StepResponse)] == [INCARNATION, INCARNATION + 1]
     shard.receive(step(2, update(1, 5)))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
     assert len(shard.locks) == 0
 
 
 def test_a_step_that_builds_on_a_discarded_step_aborts_the_transaction() -> None:
     shard = ShardReplica()
     shard.receive(*(step(number, update(1, -10)) for number in (1, 2, 3)), step(4, select(1), keep=1))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]

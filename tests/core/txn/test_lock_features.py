@@ -1,8 +1,9 @@
 """Lists each kind of statement and condition with its locks, and with the statements that it does and does not block.
 
 Every statement that the shards run by themselves must be in `FEATURES`, and the tests here report gaps. Each way to
-select rows needs an entry for each kind of statement, and the simulator must generate it (tests/sim/schemas.py,
-operations.py). Gathered statements need a gateway, so their locks are in tests/sim/test_gathered_locks.py.
+select rows needs an entry for each kind of statement, and the simulator must generate it
+(tests/sim/workloads/random_sql.py, operations.py). Gathered statements need a gateway, so their locks are in
+tests/sim/test_gathered_locks.py.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ import pytest
 from nodes.core.txn.messages import SnapshotRead, SnapshotRows
 from nodes.sql import keys
 from nodes.sql.binding import Binder
-from nodes.sql.plan import Insert, Search
+from nodes.sql.plan import InsertPlan, SearchPlan
 from nodes.sql.schema import SKIP_LOCKED, TableDef
-from nodes.sql.text import DDL
-from tests.core.txn.scene import GATEWAY_NODE, new_id
+from tests.core.txn.fakes import GATEWAY_NODE, new_id
 from tests.core.txn.sql_shard import LINES, SqlShard
-from tests.sim.operations import EXTRAS, SCHEMA, Mix, statement
-from tests.sim.schemas import Author, draw_table
-from tests.support.mirror import Schema
+from tests.sim.workloads.operations import EXTRAS, SCHEMA, OperationMix, statement
+from tests.sim.workloads.random_sql import SqlGenerator, draw_table
+from tests.support.embedded_postgres import Schema
 from txstore.errors import NotSupported
+from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement
 
 FIRST, SECOND = new_id(5), new_id(9)
@@ -45,7 +46,7 @@ ROW = "a = {} AND b = {} AND c = '{}'"
 IN_1_1_X, IN_1_1_Z, IN_1_2_X, IN_2_1_X = (
     ROW.format(*key) for key in ((1, 1, "x"), (1, 1, "z"), (1, 2, "x"), (2, 1, "x"))
 )
-READ, SET, CUT = "SELECT d FROM lines WHERE ", "UPDATE lines SET d = 1 WHERE ", "DELETE FROM lines WHERE "
+READ, SET, DELETE = "SELECT d FROM lines WHERE ", "UPDATE lines SET d = 1 WHERE ", "DELETE FROM lines WHERE "
 PUT_1_1_Z, PUT_1_2_Z, PUT_1_4_Z, PUT_2_1_Z, PUT_3_1_Z = (
     f"INSERT INTO lines VALUES ({a}, {b}, 'z', 0)" for a, b in ((1, 1), (1, 2), (1, 4), (2, 1), (3, 1))
 )
@@ -56,7 +57,7 @@ EVERYTHING = ("SELECT count(*) FROM lines", "UPDATE lines SET d = 2", "DELETE FR
 FEATURES = {
     # A full key leaves the other keys of its prefix free, but conflicts with statements on the whole prefix.
     "select key": Feature(
-        READ + IN_1_1_X, "IS, IS 1, IS 1 1, S 1 1 x", (SET + IN_1_1_X, CUT + IN_1_1_X), (READ + IN_1_1_X, PUT_1_1_Z)
+        READ + IN_1_1_X, "IS, IS 1, IS 1 1, S 1 1 x", (SET + IN_1_1_X, DELETE + IN_1_1_X), (READ + IN_1_1_X, PUT_1_1_Z)
     ),
     "select key, not there": Feature(
         READ + IN_1_1_Z, "IS, IS 1, IS 1 1, S 1 1 z", (PUT_1_1_Z,), (SET + IN_1_1_X, PUT_1_2_Z)
@@ -68,7 +69,7 @@ FEATURES = {
         (READ + IN_1_2_X, READ + "a = 1 AND b = 2", SET + "a = 2", PUT_1_1_Z),
     ),
     "delete key": Feature(
-        CUT + IN_1_1_X,
+        DELETE + IN_1_1_X,
         "IX, IX 1, IX 1 1, X 1 1 x",
         (READ + IN_1_1_X, "INSERT INTO lines VALUES (1, 1, 'x', 5)", READ + "a = 1", MOVE_TO_1_1_X, *EVERYTHING),
         (READ + "a = 2", PUT_1_1_Z),
@@ -86,7 +87,7 @@ FEATURES = {
         (READ + "a = 1 AND b = 2", PUT_1_1_Z),
     ),
     "delete key list": Feature(
-        CUT + "a = 1 AND b = 1 AND c IN ('x', 'z')",
+        DELETE + "a = 1 AND b = 1 AND c IN ('x', 'z')",
         "IX, IX 1, IX 1 1, X 1 1 x, X 1 1 z",
         (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1 AND b = 1"),
         (READ + "a = 1 AND b = 2", PUT_1_2_Z),
@@ -95,8 +96,8 @@ FEATURES = {
     "select prefix": Feature(
         READ + "a = 1 AND b = 1",
         "IS, IS 1, S 1 1",
-        (PUT_1_1_Z, SET + IN_1_1_X, CUT + "a = 1", MOVE_TO_1_1_W, EVERYTHING[1]),
-        (PUT_1_2_Z, PUT_2_1_Z, SET + IN_1_2_X, CUT + "a = 2", READ + "a = 1", EVERYTHING[0], EVERYTHING[2]),
+        (PUT_1_1_Z, SET + IN_1_1_X, DELETE + "a = 1", MOVE_TO_1_1_W, EVERYTHING[1]),
+        (PUT_1_2_Z, PUT_2_1_Z, SET + IN_1_2_X, DELETE + "a = 2", READ + "a = 1", EVERYTHING[0], EVERYTHING[2]),
     ),
     "select prefix, range behind it": Feature(
         READ + "a = 1 AND b > 1", "IS, S 1", (PUT_1_2_Z, PUT_1_1_Z, SET + IN_1_2_X), (PUT_2_1_Z, SET + "a = 2")
@@ -109,7 +110,7 @@ FEATURES = {
         (PUT_1_2_Z, READ + "a = 1 AND b = 2", SET + IN_1_2_X, READ + IN_1_1_Z),
     ),
     "delete prefix": Feature(
-        CUT + "a = 1 AND d = 9",
+        DELETE + "a = 1 AND d = 9",
         "IX, SIX 1, IX 1 3, X 1 3 x",
         (PUT_1_2_Z, READ + "a = 1 AND b = 3", SET + IN_1_1_X, READ + "a = 1"),
         (PUT_2_1_Z, READ + IN_1_1_X, READ + "a = 2"),
@@ -124,7 +125,7 @@ FEATURES = {
         (PUT_1_1_Z, READ + "a = 1", READ + "a = 3 AND b = 1"),
     ),
     "delete prefix list": Feature(
-        CUT + "a IN (2, 3) AND b = 2",
+        DELETE + "a IN (2, 3) AND b = 2",
         "IX, IX 2, SIX 2 2, X 2 2 y, IX 3, SIX 3 2",
         ("INSERT INTO lines VALUES (3, 2, 'x', 0)", READ + "a = 2 AND b = 2"),
         (PUT_3_1_Z, PUT_2_1_Z, READ + "a = 2 AND b = 1"),
@@ -134,7 +135,7 @@ FEATURES = {
     "update table": Feature(
         SET + "d = 9", "SIX, IX 1, IX 1 3, X 1 3 x", (PUT_3_1_Z, READ + "a = 1", EVERYTHING[0]), (READ + "a = 2",)
     ),
-    "delete table": Feature(CUT + "b > 7", "SIX", (PUT_3_1_Z, SET + IN_1_1_X, EVERYTHING[0]), (READ + "a = 1",)),
+    "delete table": Feature(DELETE + "b > 7", "SIX", (PUT_3_1_Z, SET + IN_1_1_X, EVERYTHING[0]), (READ + "a = 1",)),
     # Changing a key column locks the old and the new key, whether or not their rows exist.
     "update of a key column": Feature(
         "UPDATE lines SET c = 'z' WHERE " + IN_1_1_X,
@@ -210,7 +211,7 @@ FEATURES = {
         READ + IN_1_1_X + " FOR NO KEY UPDATE", "IX, IX 1, IX 1 1, X 1 1 x", (READ + IN_1_1_X,), (PUT_1_1_Z,)
     ),
     "select for key share": Feature(
-        READ + IN_1_1_X + " FOR KEY SHARE", "IS, IS 1, IS 1 1, S 1 1 x", (CUT + IN_1_1_X,), (PUT_1_1_Z,)
+        READ + IN_1_1_X + " FOR KEY SHARE", "IS, IS 1, IS 1 1, S 1 1 x", (DELETE + IN_1_1_X,), (PUT_1_1_Z,)
     ),
     # SKIP LOCKED locks only the rows that it finds. Other rows stay free, even within the searched range.
     "select for update skip locked": Feature(
@@ -240,20 +241,20 @@ def shape_of(schema: Schema, asked: Statement) -> str:
     plan = schema.plan(asked.sql)
     if plan.kind == DDL:
         return f"ddl {asked.sql.split()[0].lower()}"
-    if isinstance(fast := plan.fast, Insert):
-        return "insert one row" if len(fast.rows) == 1 else "insert many rows"
-    assert isinstance(fast, Search), f"{asked.sql} has another kind of plan: give it features"
-    if fast.table is None:
+    if isinstance(pushdown := plan.pushdown, InsertPlan):
+        return "insert one row" if len(pushdown.rows) == 1 else "insert many rows"
+    assert isinstance(pushdown, SearchPlan), f"{asked.sql} has another kind of plan: give it features"
+    if pushdown.table is None:
         return "select no table"
-    if _changes_key(fast.table, asked.sql):
+    if _changes_key(pushdown.table, asked.sql):
         return "update of a key column"
-    types = [fast.table.columns[i].type for i in fast.table.primary_key]
+    types = [pushdown.table.columns[i].type for i in pushdown.table.primary_key]
     locks = [lock for part in Binder(plan).bind(0, asked.params, 3).fragments.values() for lock in part.locks]
     named = {lock.key for lock in locks if lock.mode in ("S", "SIX", "X") and lock.key}
     depth = max((len(keys.decode(types, key)) for key in named), default=0)
     where = {0: "table", len(types): "key"}.get(depth, "prefix")
-    behind = "" if fast.locking is None else f" for {'update' if fast.locking.mode == 'X' else 'share'}"
-    if fast.locking is not None and fast.locking.wait == SKIP_LOCKED:
+    behind = "" if pushdown.locking is None else f" for {'update' if pushdown.locking.mode == 'X' else 'share'}"
+    if pushdown.locking is not None and pushdown.locking.wait == SKIP_LOCKED:
         return f"{plan.kind}{behind} skip locked"
     return f"{plan.kind} {where}{' list' if len(named) > 1 else ''}{behind}"
 
@@ -304,7 +305,7 @@ def test_a_snapshot_waits_for_a_writer_in_flight_exactly_if_a_locked_read_would(
         shard.receive(SnapshotRead(1, GATEWAY_NODE, 1 << 62, [shard.fragment(sql)], 10_000))
         shard.host.answer_confirm()
         shard.host.run_jobs()
-        assert (shard.host.said(SnapshotRows) == []) == is_blocked, sql
+        assert (shard.host.take_sent(SnapshotRows) == []) == is_blocked, sql
 
 
 @pytest.mark.parametrize("name", REFUSED)
@@ -325,10 +326,12 @@ def test_every_kind_of_statement_has_an_entry_for_each_way_to_name_rows() -> Non
 def test_the_simulator_draws_every_shape() -> None:
     """Draws until every shape has appeared, except SELECT without a table and FOR SHARE SKIP LOCKED."""
     rng = random.Random(0)
-    missing = SHAPES - {"select no table", "select for share skip locked"} - _of_extras(Mix(rng, 3)) - _of_sessions()
+    missing = (
+        SHAPES - {"select no table", "select for share skip locked"} - _of_extras(OperationMix(rng, 3)) - _of_sessions()
+    )
     for _ in range(20_000):  # the rarest shape appears once in a few thousand draws
         table = draw_table(rng, "drawn", 3)
-        drawn = [each for several in Author(rng, [table]).transactions(3) for each in several]
+        drawn = [each for several in SqlGenerator(rng, [table]).transactions(3) for each in several]
         if wanted := [each for each in drawn if any(_may_have(shape, each.sql) for shape in missing)]:
             schema = Schema(table.sql)
             missing -= {shape_of(schema, each) for each in wanted}
@@ -343,7 +346,7 @@ def _may_have(shape: str, sql: str) -> bool:
     return sql.lower().startswith(shape.split()[0]) and all(signs[word] in sql for word in signs if word in shape)
 
 
-def _of_extras(mix: Mix) -> set[str]:
+def _of_extras(mix: OperationMix) -> set[str]:
     """Returns the shapes of the workload that creates, alters and drops tables."""
     schema = Schema(statement("create", [EXTRAS[0]]).sql)
     steps = {step[0]: step for _ in range(400) for step in mix.extra() if step[1][0] == EXTRAS[0]}
@@ -353,4 +356,6 @@ def _of_extras(mix: Mix) -> set[str]:
 def _of_sessions() -> set[str]:
     """Returns the shapes of the interactive transactions on accounts."""
     schema = Schema(SCHEMA[0])
-    return {shape_of(schema, statement(word, [1])) for word in ("hold", "grab", "share", "pick", "claim")}
+    return {
+        shape_of(schema, statement(word, [1])) for word in ("lock", "lock_nowait", "share_range", "lock_range", "claim")
+    }

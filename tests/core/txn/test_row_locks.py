@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from nodes.core.txn.entries import PrepareTxn
-from nodes.core.txn.messages import HOLD, PREPARE, Execute, Finished, Held, Outcome, Refused, Voted, Wound
-from nodes.core.txn.row_locks import FLIGHT_TICKS, SPARE_ROWS
+from nodes.core.txn.messages import HOLD, PREPARE, Execute, Finished, Outcome, Refused, StepResponse, Voted, Wound
+from nodes.core.txn.participant.row_locks import PREPARED_WAIT_TICKS, SPARE_ROWS
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks
-from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
+from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
 from tests.core.txn.shard_cases import point
 from txstore.protocol import ids
 
@@ -36,8 +36,10 @@ def ask(
 ) -> list[Any] | str | None:
     """Runs a step. Returns its rows, or its SQLSTATE, or None if it waits."""
     keep = number - 1 if keep < 0 else keep
-    term = 0 if number == 1 else shard.machine.leading.participant.active[txn].term  # type: ignore[union-attr]
-    shard.receive(Execute(txn, ids.age_of(txn), GATEWAY_NODE, HOLD, list(fragments), 10_000, number, keep, term))
+    incarnation = 0 if number == 1 else shard.machine.leadership.participant.active[txn].incarnation  # type: ignore[union-attr]
+    shard.receive(
+        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, HOLD, list(fragments), 10_000, number, keep, incarnation)
+    )
     return answer_of(shard)
 
 
@@ -50,12 +52,12 @@ def answer_of(shard: ShardReplica) -> list[Any] | str | None:
 def answers(shard: ShardReplica) -> list[list[Any] | str]:
     while shard.host.confirms:
         shard.host.answer_confirm()
-    held = shard.host.said(Held)
+    held = shard.host.take_sent(StepResponse)
     return [each.error.sqlstate if each.error is not None else [rows.rows for rows in each.rows] for each in held]
 
 
 def ended(shard: ShardReplica, txn: bytes) -> None:
-    participant = shard.machine.leading.participant  # type: ignore[union-attr]
+    participant = shard.machine.leadership.participant  # type: ignore[union-attr]
     participant.on_gateway_abort(txn)
     participant.run()
 
@@ -72,7 +74,7 @@ def test_found_rows_stay_locked_until_the_end(shard: ShardReplica) -> None:
     assert ask(shard, FIRST, lock(WAIT, above=150)) == [[[200]]]
     assert shard.locks.held_by(FIRST)[2, row(2)] == 4
     assert ask(shard, SECOND, point(2, WAIT)) is None
-    shard.receive(Execute(FIRST, ids.age_of(FIRST), GATEWAY_NODE, PREPARE, [], 10_000, 2, 1, 1 << 32 | 1))
+    shard.receive(Execute(FIRST, ids.priority_of(FIRST), GATEWAY_NODE, PREPARE, [], 10_000, 2, 1, 1 << 32 | 1))
     (prepared,) = shard.proposals
     assert isinstance(prepared, PrepareTxn)
     assert (2, row(2), 4) in prepared.locks
@@ -92,7 +94,7 @@ def test_a_locking_select_waits_for_a_writer_and_then_sees_its_commit(shard: Sha
 def test_nowait_neither_waits_nor_wounds(shard: ShardReplica, fragment: Fragment) -> None:
     assert ask(shard, SECOND, update(1, -50)) == [[]]
     assert ask(shard, FIRST, fragment) == "55P03"
-    assert shard.host.said(Refused) == []
+    assert shard.host.take_sent(Refused) == []
     ended(shard, SECOND)
     assert isinstance(ask(shard, FIRST, fragment, number=2, keep=0), list)
 
@@ -119,10 +121,12 @@ def test_nowait_holds_what_it_got_while_another_statement_waits(shard: ShardRepl
 
 def commit(shard: ShardReplica, txn: bytes, number: int) -> None:
     """Prepares the transaction. From now on its client may already have learned of the commit."""
-    term = shard.machine.leading.participant.active[txn].term  # type: ignore[union-attr]
-    shard.receive(Execute(txn, ids.age_of(txn), GATEWAY_NODE, PREPARE, [], 10_000, number, number - 1, term))
+    incarnation = shard.machine.leadership.participant.active[txn].incarnation  # type: ignore[union-attr]
+    shard.receive(
+        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, PREPARE, [], 10_000, number, number - 1, incarnation)
+    )
     shard.apply()
-    shard.host.said(Voted)
+    shard.host.take_sent(Voted)
 
 
 @pytest.mark.parametrize("fragment", [point(1, NOWAIT), lock(NOWAIT), lock(SKIP_LOCKED), lock(SKIP_LOCKED, mode="S")])
@@ -137,7 +141,7 @@ def test_nowait_and_skip_locked_wait_for_transactions_prepared_on_arrival(
     answer = answer_of(shard)
     assert isinstance(answer, list)
     assert answer[0][0] == [50]
-    assert shard.host.said(Wound) == []
+    assert shard.host.take_sent(Wound) == []
 
 
 def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> None:
@@ -145,7 +149,7 @@ def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> 
     commit(shard, SECOND, 2)
     assert ask(shard, FIRST, point(1, NOWAIT)) is None
     assert ask(shard, THIRD, lock(SKIP_LOCKED)) is None
-    shard.pass_ticks(FLIGHT_TICKS)
+    shard.advance(PREPARED_WAIT_TICKS)
     assert sorted(map(str, answers(shard))) == ["55P03", "[[[200]]]"]
 
 
@@ -167,7 +171,7 @@ def test_an_abort_while_waiting_for_a_prepared_transaction_leaves_no_locks(shard
     ended(shard, FIRST)
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
-    shard.pass_ticks(FLIGHT_TICKS)
+    shard.advance(PREPARED_WAIT_TICKS)
     assert (answers(shard), len(shard.locks)) == ([], 0)
 
 
@@ -178,7 +182,7 @@ def test_two_transactions_with_skip_locked_get_different_rows(shard: ShardReplic
     assert ask(shard, FIRST, lock(SKIP_LOCKED, limit=1)) == [[[100]]]
     assert ask(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[200]]]
     assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=1)) == [[]]
-    assert shard.host.said(Refused) == []
+    assert shard.host.take_sent(Refused) == []
     ended(shard, FIRST)
     assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=1), number=2) == [[[100]]]
 
@@ -229,5 +233,5 @@ def test_a_request_of_one_shard_that_only_locks_ends_without_an_entry(shard: Sha
     shard.receive(one_shard(txn, lock(SKIP_LOCKED, limit=1)))
     assert shard.proposals == []
     shard.host.answer_confirm()
-    (finished,) = shard.host.said(Finished)
+    (finished,) = shard.host.take_sent(Finished)
     assert (finished.commit_ts, finished.rows[0].rows, len(shard.locks)) == (0, [[100]], 0)

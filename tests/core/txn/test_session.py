@@ -6,11 +6,22 @@ from typing import Any
 
 import pytest
 
-from nodes.core.txn.attempt import SEND_AGAIN_TICKS
-from nodes.core.txn.messages import ENDED, HOLD, NOT_LEADER, WOUNDED, Deciding, Execute, Held, InDoubt, Outcome, Refused
-from nodes.core.txn.session import OPEN, OVER, RUNNING, Rows, Session
+from nodes.core.txn.gateway.attempt import RESEND_TICKS
+from nodes.core.txn.gateway.session import DONE, OPEN, RUNNING, Rows, TxnSession
+from nodes.core.txn.messages import (
+    ENDED,
+    HOLD,
+    NOT_LEADER,
+    WOUNDED,
+    Execute,
+    InDoubt,
+    InDoubtResponse,
+    Outcome,
+    Refused,
+    StepResponse,
+)
 from nodes.sql.schema import ShardRows
-from tests.core.txn.scene import FakeSender, new_id, update
+from tests.core.txn.fakes import FakeSender, new_id, update
 from txstore.errors import ErrorInfo
 
 TXN = new_id(2, "c1")
@@ -22,25 +33,29 @@ class Gateway(FakeSender):
 
     def __init__(self) -> None:
         super().__init__(s1=1, s2=2)
-        self.results: list[tuple[Rows, Held | None]] = []
+        self.results: list[tuple[Rows, StepResponse | None]] = []
         self.lost: list[Refused] = []
-        self.session = Session(TXN, b"age", "c1", self, self.lost.append)
+        self.session = TxnSession(TXN, b"priority", "c1", self, self.lost.append)
 
     def run(self, *shards: str) -> None:
         parts = {shard: [update(1, 1)] for shard in shards}
         self.session.run(parts, self.now + DEADLINE, lambda rows, held: self.results.append((rows, held)))
 
-    def asked(self) -> list[tuple[str, int, int, int]]:
-        """Returns (shard, number, keep, term) for each step sent since the last call."""
-        found = [(shard, each.number, each.keep, each.term) for shard, each in self.sent if isinstance(each, Execute)]
+    def sent_steps(self) -> list[tuple[str, int, int, int]]:
+        """Returns (shard, number, keep, incarnation) for each step sent since the last call."""
+        found = [
+            (shard, each.number, each.keep, each.incarnation) for shard, each in self.sent if isinstance(each, Execute)
+        ]
         assert all(each.finish == HOLD for _, each in self.sent if isinstance(each, Execute))
         self.sent = [each for each in self.sent if not isinstance(each[1], Execute)]
         return found
 
-    def hold(self, shard: str, number: int, term: int = 5, **fields: Any) -> None:
-        self.session.on_held(self.leaders[shard], Held(TXN, shard, number, term, [ShardRows([], 1)], **fields))
+    def hold(self, shard: str, number: int, incarnation: int = 5, **fields: Any) -> None:
+        self.session.on_step_response(
+            self.leaders[shard], StepResponse(TXN, shard, number, incarnation, [ShardRows([], 1)], **fields)
+        )
 
-    def pass_ticks(self, count: int) -> None:
+    def advance(self, count: int) -> None:
         for _ in range(count):
             self.now += 1
             self.session.tick()
@@ -53,7 +68,7 @@ def gateway() -> Gateway:
 
 def test_a_step_completes_when_all_its_shards_have_answered(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
-    assert gateway.asked() == [("s1", 1, 0, 0), ("s2", 1, 0, 0)]
+    assert gateway.sent_steps() == [("s1", 1, 0, 0), ("s2", 1, 0, 0)]
     gateway.hold("s1", 1)
     assert (gateway.results, gateway.session.state) == ([], RUNNING)
     gateway.hold("s2", 1)
@@ -66,12 +81,12 @@ def test_the_next_step_names_the_step_that_each_shard_must_keep(gateway: Gateway
     gateway.hold("s1", 1)
     gateway.hold("s2", 1)
     gateway.session.keep()
-    gateway.asked()
+    gateway.sent_steps()
     gateway.run("s1")
-    assert gateway.asked() == [("s1", 2, 1, 5)]
+    assert gateway.sent_steps() == [("s1", 2, 1, 5)]
     gateway.hold("s1", 2)
     gateway.run("s1", "s2")  # the previous step was not kept
-    assert gateway.asked() == [("s1", 3, 1, 5), ("s2", 2, 1, 5)]
+    assert gateway.sent_steps() == [("s1", 3, 1, 5), ("s2", 2, 1, 5)]
 
 
 def test_a_savepoint_records_the_kept_step_of_each_shard(gateway: Gateway) -> None:
@@ -83,9 +98,12 @@ def test_a_savepoint_records_the_kept_step_of_each_shard(gateway: Gateway) -> No
     gateway.hold("s1", 2)
     gateway.hold("s2", 1)
     gateway.session.keep()
-    gateway.session.back_to("a")
+    gateway.session.rollback_to("a")
     shards = gateway.session.end()
-    assert {shard: (asked.number, asked.keep) for shard, asked in shards.items()} == {"s1": (2, 1), "s2": (1, 0)}
+    assert {shard: (sent_steps.number, sent_steps.keep) for shard, sent_steps in shards.items()} == {
+        "s1": (2, 1),
+        "s2": (1, 0),
+    }
 
 
 def test_a_step_fails_if_it_fails_on_one_shard(gateway: Gateway) -> None:
@@ -95,33 +113,33 @@ def test_a_step_fails_if_it_fails_on_one_shard(gateway: Gateway) -> None:
     ((rows, held),) = gateway.results
     assert held is not None
     assert (rows, held.shard) == ({}, "s1")
-    assert [asked.keep for asked in gateway.session.shards.values()] == [0, 0]
+    assert [sent_steps.keep for sent_steps in gateway.session.shards.values()] == [0, 0]
 
 
 def test_an_unanswered_step_is_resent_to_the_current_leader(gateway: Gateway) -> None:
     gateway.run("s1")
-    gateway.asked()
-    gateway.pass_ticks(SEND_AGAIN_TICKS)
-    assert gateway.asked() == [("s1", 1, 0, 0)]
+    gateway.sent_steps()
+    gateway.advance(RESEND_TICKS)
+    assert gateway.sent_steps() == [("s1", 1, 0, 0)]
     gateway.leaders["s1"] = 3
-    gateway.pass_ticks(1)
-    assert gateway.asked() == [("s1", 1, 0, 0)]
+    gateway.advance(1)
+    assert gateway.sent_steps() == [("s1", 1, 0, 0)]
     gateway.session.on_refused(1, Refused(TXN, "s1", NOT_LEADER))
-    gateway.pass_ticks(1)
-    assert gateway.asked() == [("s1", 1, 0, 0)]
+    gateway.advance(1)
+    assert gateway.sent_steps() == [("s1", 1, 0, 0)]
     assert gateway.lost == []
 
 
-def test_the_first_answer_fixes_the_term(gateway: Gateway) -> None:
+def test_the_first_answer_fixes_the_incarnation(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
-    gateway.hold("s1", 1, term=5)
-    gateway.hold("s1", 1, term=6)
+    gateway.hold("s1", 1, incarnation=5)
+    gateway.hold("s1", 1, incarnation=6)
     gateway.hold("s2", 1)
     gateway.session.keep()
-    gateway.asked()
+    gateway.sent_steps()
     gateway.run("s1")
-    assert gateway.asked() == [("s1", 2, 1, 5)]
-    gateway.hold("s1", 2, term=6)
+    assert gateway.sent_steps() == [("s1", 2, 1, 5)]
+    gateway.hold("s1", 2, incarnation=6)
     assert gateway.session.state == RUNNING
 
 
@@ -134,7 +152,7 @@ def test_a_shard_that_loses_the_transaction_aborts_it_everywhere(gateway: Gatewa
     gateway.session.on_refused(1, Refused(TXN, "s1", cause))
     assert [refusal.shard for refusal in gateway.lost] == ["s1"]
     assert gateway.sent == [(shard, Outcome(TXN, False, 0, "c1")) for shard in ("s1", "s2")]
-    assert gateway.session.state == OVER
+    assert gateway.session.state == DONE
     gateway.session.on_refused(2, Refused(TXN, "s2", cause))
     assert len(gateway.lost) == 1
 
@@ -142,7 +160,7 @@ def test_a_shard_that_loses_the_transaction_aborts_it_everywhere(gateway: Gatewa
 def test_a_step_that_times_out_aborts_the_transaction(gateway: Gateway) -> None:
     gateway.run("s1", "s2")
     gateway.hold("s1", 1)
-    gateway.pass_ticks(DEADLINE)
+    gateway.advance(DEADLINE)
     (refusal,) = gateway.lost
     assert refusal.error is not None
     assert refusal.error.message.startswith("s2 did not answer")
@@ -153,17 +171,17 @@ def test_a_shard_that_asks_learns_whether_the_transaction_is_open(gateway: Gatew
     gateway.run("s1")
     for shard, known in (("s1", True), ("s2", False)):
         gateway.session.on_in_doubt(InDoubt(TXN, shard, 9))
-        assert gateway.sent[-1] == (shard, Deciding(TXN, shard, known))
+        assert gateway.sent[-1] == (shard, InDoubtResponse(TXN, shard, known))
     gateway.session.roll_back()
     gateway.session.on_in_doubt(InDoubt(TXN, "s1", 9))
-    assert gateway.sent[-1] == ("s1", Deciding(TXN, "s1", False))
+    assert gateway.sent[-1] == ("s1", InDoubtResponse(TXN, "s1", False))
 
 
 def test_a_refusal_from_an_earlier_leader_is_ignored() -> None:
     gateway = Gateway()
     gateway.run("s1")
     gateway.leaders["s1"] = 3
-    gateway.pass_ticks(1)
+    gateway.advance(1)
     gateway.hold("s1", 1)
     gateway.session.on_refused(1, Refused(TXN, "s1", NOT_LEADER))
     assert gateway.lost == []

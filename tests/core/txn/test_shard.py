@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from nodes.core import limits
 from nodes.core.host import GATEWAY
 from nodes.core.locks import IS, IX, S, X
-from nodes.core.txn import evaluated
 from nodes.core.txn.entries import EndTxn, PrepareTxn, encode
 from nodes.core.txn.messages import (
     ENDED,
@@ -23,25 +23,25 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
-from nodes.core.txn.recovery import FIRST_QUESTION_TICKS
-from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, row, select, update
+from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS
+from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, row, select, update
 from tests.core.txn.shard_cases import ABORTED, COMMITTED, OLD, TXN, YOUNG, prepared
 from txstore.errors import ReplicaStopped
-from txstore.protocol.ids import age_of
+from txstore.protocol.ids import priority_of
 
-WOUND = Wound(TXN, "s1", OLD, 2, row(1), age_of(OLD) + OLD)
+WOUND = Wound(TXN, "s1", OLD, 2, row(1), priority_of(OLD) + OLD)
 
 
 # -- the vote
 
 
 def test_a_participant_whose_entry_would_be_too_long_votes_no(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluated, "MAX_BYTES", 50)
+    monkeypatch.setattr(limits, "MAX_BYTES", 50)
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     assert shard.proposals == []
     shard.host.answer_confirm()
-    (refusal,) = shard.host.said(Refused)
+    (refusal,) = shard.host.take_sent(Refused)
     assert refusal.error is not None
     assert (refusal.cause, refusal.error.code, len(shard.locks)) == (FAILED, "too_large", 0)
 
@@ -62,8 +62,8 @@ def test_c01_a_restarted_participant_is_in_doubt_holds_its_locks_and_asks() -> N
     shard = prepared().restarted()
     assert shard.locks.held_by(TXN) == {(2, b""): IX, (2, row(1)): X}
     shard.receive(execute(OLD, update(1, 1)))
-    assert shard.host.said(Wound) == [WOUND]
-    shard.pass_ticks(FIRST_QUESTION_TICKS)
+    assert shard.host.take_sent(Wound) == [WOUND]
+    shard.advance(FIRST_REQUEST_TICKS)
     assert (GATEWAY_NODE, GATEWAY, InDoubt(TXN, "s1", 1)) in shard.host.sent
 
 
@@ -77,7 +77,7 @@ def test_c14_a_new_leader_knows_what_was_prepared_under_the_old_one() -> None:
     y.receive(COMMITTED)
     y.apply()
     assert (y.balance(1), len(y.locks)) == (90, 0)
-    y.pass_ticks(1)
+    y.advance(1)
     assert y.host.to_leaders == [("c2", Acknowledge([TXN], "s1"))]
 
 
@@ -87,19 +87,19 @@ def test_c11_a_reading_participant_logs_its_prepare_and_keeps_its_locks_until_th
     shard.receive(execute(TXN, select(1)))
     (entry,) = shard.apply()
     assert (entry.images, sorted(entry.locks)) == ([], [(2, b"", IS), (2, row(1), S)])
-    assert [vote.wrote for vote in shard.host.said(Voted)] == [False]
+    assert [vote.wrote for vote in shard.host.take_sent(Voted)] == [False]
     shard.receive(execute(YOUNG, update(1, 5)))
     assert shard.locks.is_waiting(YOUNG)
     shard.receive(COMMITTED)
     shard.apply()
-    assert [vote.txn for vote in shard.host.said(Voted)] == [YOUNG]
+    assert [vote.txn for vote in shard.host.take_sent(Voted)] == [YOUNG]
 
 
 def test_a_leader_serves_only_after_applying_an_entry_of_its_own() -> None:
     shard = ShardReplica(lead=False)
     shard.host.leader = 3
     shard.receive(execute(TXN, update(1, -10)))
-    assert shard.host.said(Refused) == [Refused(TXN, "s1", NOT_LEADER, leader=3)]
+    assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", NOT_LEADER, leader=3)]
     assert shard.proposals == []
     shard.lead()
     shard.receive(execute(TXN, update(1, -10)))
@@ -109,13 +109,13 @@ def test_a_leader_serves_only_after_applying_an_entry_of_its_own() -> None:
 def test_a_transaction_lost_with_the_leadership_can_be_resent() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
-    shard.machine.unlead()
-    assert [refused.cause for refused in shard.host.said(Refused)] == [NOT_LEADER]
+    shard.machine.step_down()
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [NOT_LEADER]
     shard.host.proposed.clear()
     shard.lead()
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
-    assert len(shard.host.said(Voted)) == 1
+    assert len(shard.host.take_sent(Voted)) == 1
 
 
 # -- duplicates and reordering
@@ -127,11 +127,11 @@ def test_c09_a_repeated_prepare_is_answered_from_the_record_with_the_same_vote()
     shard.receive(execute(TXN, update(1, -10)), execute(TXN, update(1, -10)))
     assert len(shard.proposals) == 1
     shard.apply()
-    first = shard.host.said(Voted)
+    first = shard.host.take_sent(Voted)
     shard.receive(execute(TXN, update(1, -10)))
     restarted = shard.restarted()
     restarted.receive(execute(TXN, update(1, -10)))
-    assert first == shard.host.said(Voted) == restarted.host.said(Voted)
+    assert first == shard.host.take_sent(Voted) == restarted.host.take_sent(Voted)
     assert restarted.proposals == []
 
 
@@ -141,16 +141,16 @@ def test_c09_a_repeated_outcome_takes_effect_once(outcome: Outcome, balance: int
     shard = prepared()
     shard.receive(outcome, outcome)
     assert len(shard.apply()) == 1
-    shard.pass_ticks(1)
+    shard.advance(1)
     shard.receive(outcome)
-    shard.pass_ticks(1)
+    shard.advance(1)
     restarted = shard.restarted()
     restarted.receive(outcome)
-    restarted.pass_ticks(1)
+    restarted.advance(1)
     assert (shard.proposals, restarted.proposals, restarted.balance(1)) == ([], [], balance)
-    said = [Acknowledge([TXN], "s1")] if outcome.commit else []
-    assert restarted.host.said(Acknowledge) == said
-    assert shard.host.said(Acknowledge) == 2 * said
+    sent_messages = [Acknowledge([TXN], "s1")] if outcome.commit else []
+    assert restarted.host.take_sent(Acknowledge) == sent_messages
+    assert shard.host.take_sent(Acknowledge) == 2 * sent_messages
 
 
 def test_commits_are_acknowledged_together_once_a_tick() -> None:
@@ -159,9 +159,9 @@ def test_commits_are_acknowledged_together_once_a_tick() -> None:
     shard.apply()
     shard.receive(COMMITTED, Outcome(YOUNG, True, 51, "c2"))
     shard.apply()
-    assert shard.host.said(Acknowledge) == []
-    shard.pass_ticks(2)
-    assert shard.host.said(Acknowledge) == [Acknowledge([TXN, YOUNG], "s1")]
+    assert shard.host.take_sent(Acknowledge) == []
+    shard.advance(2)
+    assert shard.host.take_sent(Acknowledge) == [Acknowledge([TXN, YOUNG], "s1")]
 
 
 def test_c09_a_repeated_entry_takes_effect_once() -> None:
@@ -173,7 +173,7 @@ def test_c09_a_repeated_entry_takes_effect_once() -> None:
 
 
 def test_c09_a_prepare_that_comes_after_the_commit_is_not_executed() -> None:
-    """C09: its gateway has the outcome, or asks the home."""
+    """C09: its gateway has the outcome, or asks the commit group."""
     shard = prepared()
     shard.receive(COMMITTED)
     shard.apply()
@@ -185,7 +185,7 @@ def test_c08_an_abort_before_its_prepare_leaves_a_tombstone() -> None:
     """C08: the late prepare must not take locks that nothing would release."""
     shard = ShardReplica()
     shard.receive(ABORTED, execute(TXN, update(1, -10)))
-    assert [refused.cause for refused in shard.host.said(Refused)] == [ENDED]
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [ENDED]
     assert (shard.proposals, len(shard.locks)) == ([], 0)
 
 
@@ -196,7 +196,7 @@ def test_c08_a_late_execute_after_a_logged_abort_is_refused() -> None:
     shard.apply()
     for replica in (shard, shard.restarted()):
         replica.receive(execute(TXN, update(1, -10)))
-        assert [refused.cause for refused in replica.host.said(Refused)] == [ENDED]
+        assert [refused.cause for refused in replica.host.take_sent(Refused)] == [ENDED]
         assert (replica.proposals, len(replica.locks)) == ([], 0)
 
 
@@ -225,7 +225,7 @@ def test_c10_a_commit_of_an_unknown_transaction_stops_the_replica_loudly() -> No
 
 
 def test_c10_a_commit_message_for_an_unknown_transaction_is_never_acknowledged() -> None:
-    """C10: the shard stays silent, so the home keeps resending and never considers the commit done."""
+    """C10: the shard stays silent, so the commit group keeps resending and never considers the commit done."""
     shard = ShardReplica()
     shard.receive(COMMITTED)
     assert (shard.proposals, shard.host.is_silent) == ([], True)
@@ -247,8 +247,8 @@ def test_an_abort_leaves_the_rows_and_frees_the_locks() -> None:
     shard = prepared()
     shard.receive(ABORTED)
     shard.apply()
-    shard.pass_ticks(1)
-    assert (shard.balance(1), len(shard.locks), shard.host.said(Acknowledge)) == (100, 0, [])
+    shard.advance(1)
+    assert (shard.balance(1), len(shard.locks), shard.host.take_sent(Acknowledge)) == (100, 0, [])
 
 
 # -- wounds and time
@@ -270,22 +270,22 @@ def test_c15_a_prepared_transaction_is_not_aborted_by_its_shard_alone() -> None:
     shard = prepared()
     shard.receive(execute(OLD, update(1, 1)))
     assert shard.host.sent == [(GATEWAY_NODE, GATEWAY, WOUND)]
-    shard.pass_ticks(8)
-    assert shard.host.said(Wound) == 3 * [WOUND]
+    shard.advance(8)
+    assert shard.host.take_sent(Wound) == 3 * [WOUND]
     assert TXN in shard.machine.state.prepared
     shard.receive(ABORTED)
     shard.apply()
-    assert [vote.txn for vote in shard.host.said(Voted)] == [OLD]
+    assert [vote.txn for vote in shard.host.take_sent(Voted)] == [OLD]
 
 
 def test_c15_an_appended_prepare_is_not_wounded() -> None:
     """C15: the older transaction waits until the prepare is applied, and then wounds through the gateway."""
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, 1)), execute(OLD, update(1, 1)))
-    assert (shard.host.said(Refused), shard.host.said(Wound)) == ([], [])
+    assert (shard.host.take_sent(Refused), shard.host.take_sent(Wound)) == ([], [])
     shard.apply()
-    shard.pass_ticks(4)
-    assert shard.host.said(Wound) == [WOUND]
+    shard.advance(4)
+    assert shard.host.take_sent(Wound) == [WOUND]
 
 
 def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_once() -> None:
@@ -297,7 +297,7 @@ def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_onc
     shard.receive(execute(YOUNG, moved))
     assert shard.locks.is_waiting(YOUNG)
     shard.receive(execute(TXN, update(1, 1)))
-    (refused,) = shard.host.said(Refused)
+    (refused,) = shard.host.take_sent(Refused)
     assert (refused.txn, refused.cause, refused.winner) == (YOUNG, WOUNDED, TXN)
     assert (refused.table, refused.key) == (2, row(1)), "the refusal names the lock that the winner needs"
     assert [entry.txn for entry in shard.proposals] == [OLD, TXN]
@@ -306,20 +306,20 @@ def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_onc
 def test_a_waiter_past_its_deadline_is_refused_and_stays_refused() -> None:
     shard = prepared()
     shard.receive(execute(YOUNG, update(1, 1), timeout_ms=200))
-    shard.pass_ticks(4)
-    (refused,) = shard.host.said(Refused)
+    shard.advance(4)
+    (refused,) = shard.host.take_sent(Refused)
     assert (refused.cause, refused.winner, refused.table, refused.waited_ms) == (TIMED_OUT, TXN, 2, 200)
     shard.receive(execute(YOUNG, update(1, 1)))
-    assert shard.host.said(Refused) == [refused]
+    assert shard.host.take_sent(Refused) == [refused]
 
 
 def test_an_appended_transaction_does_not_time_out() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, 1), timeout_ms=50))
-    shard.pass_ticks(5)
-    assert shard.host.said(Refused) == []
+    shard.advance(5)
+    assert shard.host.take_sent(Refused) == []
     shard.apply()
-    assert len(shard.host.said(Voted)) == 1
+    assert len(shard.host.take_sent(Voted)) == 1
 
 
 # -- failures
@@ -331,7 +331,7 @@ def test_a_failed_statement_is_refused_after_a_read_index_with_its_locks_held() 
     assert shard.host.is_silent
     assert shard.locks.held_by(TXN)
     shard.host.answer_confirm()
-    (refused,) = shard.host.said(Refused)
+    (refused,) = shard.host.take_sent(Refused)
     assert (refused.cause, refused.error and refused.error.sqlstate, len(shard.locks)) == (FAILED, "23514", 0)
 
 
@@ -339,13 +339,13 @@ def test_a_deposed_leader_does_not_say_that_a_statement_failed() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -1000)))
     shard.host.answer_confirm(False)
-    shard.machine.unlead()
-    assert [refused.cause for refused in shard.host.said(Refused)] == [NOT_LEADER]
+    shard.machine.step_down()
+    assert [refused.cause for refused in shard.host.take_sent(Refused)] == [NOT_LEADER]
 
 
 def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, 1, version=9), finish=PREPARE))
     shard.host.answer_confirm()
-    assert shard.host.said(Refused) == [Refused(TXN, "s1", STALE, table=2, version=1)]
+    assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", STALE, table=2, version=1)]
     assert (shard.proposals, len(shard.locks)) == ([], 0)

@@ -1,4 +1,4 @@
-"""A shard's store has the same contents however its entries are batched (nodes/core/txn/shard_state.py)."""
+"""A shard's store has the same contents however its entries are batched (nodes/core/txn/participant/state.py)."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from hypothesis import strategies as st
 
 from nodes.core.entry import Entry
 from nodes.core.txn.entries import EndTxn, PrepareTxn, encode
-from nodes.core.txn.shard_state import ShardState
+from nodes.core.txn.participant.state import ShardState
 from nodes.storage.sqlite.engine import SqliteEngine
 from txstore.errors import ReplicaStopped
 from txstore.protocol import ids
 
-TXNS = [ids.mint(1_000 + number, 1, 1, number, "c1", b"cluster") for number in range(4)]
+TXNS = [ids.new_txn_id(1_000 + number, 1, 1, number, "c1", b"cluster") for number in range(4)]
 
 
 def prepare(txn: bytes) -> PrepareTxn:
-    return PrepareTxn(txn, b"age", 1, [], [], [], 0)
+    return PrepareTxn(txn, b"priority", 1, [], [], [], 0)
 
 
 def entries(commands: list[Any]) -> list[Entry]:
@@ -38,8 +38,8 @@ steps = st.lists(st.tuples(st.sampled_from(TXNS), st.booleans()), max_size=12)
 
 
 @given(steps, st.lists(st.integers(1, 12), max_size=6))
-def test_the_store_does_not_depend_on_the_batching(said: list[tuple[bytes, bool]], cuts: list[int]) -> None:
-    commands = [EndTxn(txn, False, 0) if ends else prepare(txn) for txn, ends in said]
+def test_the_store_does_not_depend_on_the_batching(operations: list[tuple[bytes, bool]], cuts: list[int]) -> None:
+    commands = [EndTxn(txn, False, 0) if results else prepare(txn) for txn, results in operations]
     found = []
     for bounds in ([*range(1, len(commands))], sorted(cuts)):
         state = ShardState("s1", SqliteEngine(None))

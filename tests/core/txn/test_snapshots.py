@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
-from nodes.core.txn.entries import MoveMarks, encode
+from nodes.core.txn.entries import AdvanceWatermarks, encode
 from nodes.core.txn.messages import (
     NOT_LEADER,
     STALE,
     TIMED_OUT,
-    AskCatalog,
-    CatalogIs,
+    CatalogVersionRequest,
+    CatalogVersionResponse,
     Outcome,
     SnapshotRead,
     SnapshotRefused,
@@ -18,7 +18,7 @@ from nodes.core.txn.messages import (
 )
 from nodes.sql.schema import AddColumns, ColumnDef, Fragment, Lock
 from nodes.workers.tasks import decode_rows
-from tests.core.txn.scene import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
+from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.storage.bank import ACCOUNTS
 
 TXN, NEXT = new_id(2), new_id(3)
@@ -30,7 +30,7 @@ def ask(shard: ShardReplica, ts: int, *fragments: Fragment, number: int = 1, tim
 
 def answers(shard: ShardReplica) -> list[list[list[int]]]:
     shard.host.run_jobs()
-    return [decode_rows(answer.rows)[0].rows for answer in shard.host.said(SnapshotRows)]
+    return [decode_rows(answer.rows)[0].rows for answer in shard.host.take_sent(SnapshotRows)]
 
 
 def read(shard: ShardReplica, ts: int, *fragments: Fragment) -> list[list[list[int]]]:
@@ -39,12 +39,12 @@ def read(shard: ShardReplica, ts: int, *fragments: Fragment) -> list[list[list[i
     return answers(shard)
 
 
-def prepared(floor: int = 0) -> ShardReplica:
-    """Returns a leader on which TXN is prepared with this floor."""
+def prepared(min_commit_ts: int = 0) -> ShardReplica:
+    """Returns a leader on which TXN is prepared with this min_commit_ts."""
     shard = ShardReplica()
-    if floor:
+    if min_commit_ts:
         shard.receive(one_shard(new_id(1, "s1"), update(2, 1)))
-        shard.host.answer_timestamp(floor)
+        shard.host.answer_timestamp(min_commit_ts)
         shard.apply()
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
@@ -91,15 +91,15 @@ def test_o09_a_read_waits_for_a_one_shard_commit_that_asks_or_is_appended() -> N
     assert read(shard, 89) == [[[1, 100]]]
 
 
-def test_a_read_ignores_a_transaction_whose_floor_is_at_or_above_it() -> None:
-    """A transaction commits above its floor, and so above the read."""
-    shard = prepared(floor=100)
+def test_a_read_ignores_a_transaction_whose_min_commit_ts_is_at_or_above_it() -> None:
+    """A transaction commits above its min_commit_ts, and so above the read."""
+    shard = prepared(min_commit_ts=100)
     assert read(shard, 100) == [[[1, 100]]]
     assert read(shard, 101) == []
 
 
-def test_a_floor_outlives_the_leader() -> None:
-    shard = prepared(floor=100).restarted()
+def test_a_min_commit_ts_outlives_the_leader() -> None:
+    shard = prepared(min_commit_ts=100).restarted()
     assert read(shard, 100) == [[[1, 100]]]
     assert read(shard, 101) == []
 
@@ -118,7 +118,7 @@ def test_a_read_ignores_a_transaction_that_only_reads() -> None:
 
 def test_a_read_ignores_a_transaction_that_still_waits_for_locks() -> None:
     """That transaction draws its timestamp only when it has its locks, so it commits above the read."""
-    shard = prepared(floor=100)
+    shard = prepared(min_commit_ts=100)
     shard.receive(execute(NEXT, update(1, 5)))
     assert read(shard, 100) == [[[1, 100]]]
 
@@ -153,16 +153,16 @@ def test_o10_a_read_is_answered_only_after_a_round_begun_after_it_came() -> None
     assert answers(shard) == []
     shard.host.answer_confirm(False)
     shard.host.leader = 3
-    shard.machine.unlead()
+    shard.machine.step_down()
     assert answers(shard) == []
-    (refused,) = shard.host.said(SnapshotRefused)
+    (refused,) = shard.host.take_sent(SnapshotRefused)
     assert (refused.cause, refused.leader) == (NOT_LEADER, 3)
 
 
 def test_a_follower_refuses_the_read() -> None:
     shard = ShardReplica(lead=False)
     ask(shard, 100)
-    assert [refused.cause for refused in shard.host.said(SnapshotRefused)] == [NOT_LEADER]
+    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [NOT_LEADER]
 
 
 def test_a_duplicate_read_runs_once() -> None:
@@ -177,8 +177,8 @@ def test_a_read_waits_no_longer_than_its_deadline() -> None:
     shard = prepared()
     ask(shard, 100, timeout_ms=200)
     shard.host.answer_confirm()
-    shard.pass_ticks(4)
-    assert [refused.cause for refused in shard.host.said(SnapshotRefused)] == [TIMED_OUT]
+    shard.advance(4)
+    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [TIMED_OUT]
     end(shard, True, 80)
     assert answers(shard) == []
 
@@ -186,15 +186,15 @@ def test_a_read_waits_no_longer_than_its_deadline() -> None:
 def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
     shard = ShardReplica()
     assert read(shard, 100, select(1, version=9)) == []
-    assert shard.host.said(SnapshotRefused) == [SnapshotRefused(1, "s1", STALE, version=1)]
+    assert shard.host.take_sent(SnapshotRefused) == [SnapshotRefused(1, "s1", STALE, version=1)]
 
 
 def test_the_catalog_version_is_reported_after_a_round() -> None:
     shard = ShardReplica()
-    shard.receive(AskCatalog(4, GATEWAY_NODE))
+    shard.receive(CatalogVersionRequest(4, GATEWAY_NODE))
     assert shard.host.is_silent
     shard.host.answer_confirm()
-    assert shard.host.said(CatalogIs) == [CatalogIs(4, 1)]
+    assert shard.host.take_sent(CatalogVersionResponse) == [CatalogVersionResponse(4, 1)]
 
 
 def test_an_old_plan_reads_only_below_a_ddl_and_a_new_plan_at_any_time() -> None:
@@ -206,7 +206,7 @@ def test_an_old_plan_reads_only_below_a_ddl_and_a_new_plan_at_any_time() -> None
     assert read(shard, 100) == []
     end(shard, True, 80)
     assert answers(shard) == []
-    assert [refusal.cause for refusal in shard.host.said(SnapshotRefused)] == [STALE]
+    assert [refusal.cause for refusal in shard.host.take_sent(SnapshotRefused)] == [STALE]
     assert read(shard, 79) == [[[1, 100]]]
     newer = msgspec.structs.replace(select(1), tables=[(2, 2)])
     assert read(shard, 80, newer) == [[[1, 100]]]
@@ -218,10 +218,10 @@ def test_o13_a_new_leader_also_refuses_a_pruned_snapshot() -> None:
     shard = prepared()
     end(shard, True, 110)
     assert read(shard, 100) == [[[1, 100]]]
-    shard.append(encode(MoveMarks(0, 0, 120)))
+    shard.append(encode(AdvanceWatermarks(0, 0, 120)))
     for leader in (shard, shard.restarted()):
         assert read(leader, 100) == []
-        (refusal,) = leader.host.said(SnapshotRefused)
+        (refusal,) = leader.host.take_sent(SnapshotRefused)
         assert refusal.error is not None
         assert refusal.error.code == "snapshot_too_old"
         assert read(leader, 120) == [[[1, 90]]]
@@ -233,6 +233,6 @@ def test_a_repeated_message_does_not_restart_a_long_read() -> None:
     for _ in range(3):
         ask(shard, 50, scan)
         shard.host.answer_confirm()
-    assert len(shard.host.works) == 1
-    shard.host.run_works()
+    assert len(shard.host.queued_work) == 1
+    shard.host.run_queued_work()
     assert len(answers(shard)) == 1

@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
+from nodes.core import limits
 from nodes.core.locks import X
-from nodes.core.txn import evaluated, spilling
-from nodes.core.txn.entries import EndTxn, MoveMarks, PrepareTxn, Spill, Unspill, encode
-from nodes.core.txn.messages import CONFIRM, ENDED, PREPARE, TIMED_OUT, WOUNDED, Held, Outcome, Refused, Voted
+from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, Spill, UndoSpill, encode
+from nodes.core.txn.messages import CONFIRM, ENDED, PREPARE, TIMED_OUT, WOUNDED, Outcome, Refused, StepResponse, Voted
+from nodes.core.txn.participant import spilling
 from nodes.sql.schema import Fragment, Image, Lock
-from tests.core.txn.scene import ShardReplica, execute, new_id, select, step_of, update
+from tests.core.txn.fakes import ShardReplica, execute, new_id, select, step_of, update
 from tests.storage.bank import history, rows_at, rows_now
 from txstore.errors import ReplicaStopped, Unavailable
 
@@ -22,7 +23,7 @@ TABLE = (2, b"")
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spilling, "KEPT_ROWS", 2)
+    monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", 2)
     monkeypatch.setattr(spilling, "SPILL_ROWS", 2)
 
 
@@ -34,15 +35,15 @@ def inserts(*accounts: int) -> Fragment:
     return writes("INSERT INTO t2_1 (id) VALUES " + ", ".join(f"({account})" for account in accounts))
 
 
-class Large(ShardReplica):
+class SpillingShard(ShardReplica):
     """Runs the steps of TXN. The oracle counts up from 20."""
 
     ts = 20
 
-    def work_off(self) -> list[Any]:
-        """Answers the oracle and applies entries until nothing is under way. Returns the entries."""
+    def drain(self) -> list[Any]:
+        """Answers the oracle and applies entries until nothing is in flight. Returns the entries."""
         applied = self.apply()
-        while self.host.askers:
+        while self.host.timestamp_waiters:
             self.ts += 1
             self.host.answer_timestamp(self.ts)
             applied += self.apply()
@@ -50,35 +51,35 @@ class Large(ShardReplica):
 
     def step(self, number: int, *fragments: Fragment, **options: Any) -> list[Any]:
         self.receive(step_of(TXN, number, *fragments, **options))
-        return self.work_off()
+        return self.drain()
 
     def undo(self) -> None:
         while self.machine.state.spilled:
-            self.pass_ticks(1)
-            self.work_off()
+            self.advance(1)
+            self.drain()
 
-    def successor(self) -> Large:
-        return Large(self.engine, 2, True, self.log)
+    def successor(self) -> SpillingShard:
+        return SpillingShard(self.engine, 2, True, self.log)
 
 
 @pytest.fixture
-def shard() -> Large:
+def shard() -> SpillingShard:
     """TXN has changed both accounts and added 3 and 4. Its second step has spilled that, at 21 and 22."""
-    shard = Large()
+    shard = SpillingShard()
     shard.step(1, update(1, 1), update(2, 2), inserts(3, 4))
     assert [type(entry) for entry in shard.step(2, select(1), select(3))] == [Spill, Spill]
-    assert [held.rows[-1].rows for held in shard.host.said(Held)] == [[], [[3, 7]]]
+    assert [held.rows[-1].rows for held in shard.host.take_sent(StepResponse)] == [[], [[3, 7]]]
     return shard
 
 
-def assert_undone(shard: Large) -> None:
+def assert_undone(shard: SpillingShard) -> None:
     shard.undo()
     assert (rows_now(shard.engine), history(shard.engine)) == ([[*row, 10] for row in BEFORE], [])
     assert (shard.engine.spilled(), shard.locks.held_by(TXN)) == ({}, {})
     assert not list(shard.engine._main.execute("SELECT 1 FROM engine_hidden UNION SELECT 1 FROM engine_spills"))
 
 
-def commit(shard: Large, number: int, commit_ts: int = 50) -> PrepareTxn:
+def commit(shard: SpillingShard, number: int, commit_ts: int = 50) -> PrepareTxn:
     *_, prepare = shard.step(number, finish=PREPARE)
     shard.receive(Outcome(TXN, True, commit_ts, "c1"))
     assert shard.apply() == [EndTxn(TXN, True, commit_ts)]
@@ -87,152 +88,148 @@ def commit(shard: Large, number: int, commit_ts: int = 50) -> PrepareTxn:
 
 
 def test_a_small_transaction_spills_nothing_and_locks_no_table() -> None:
-    shard = Large()
+    shard = SpillingShard()
     assert shard.step(1, update(1, 1), update(2, 2)) + shard.step(2, select(1)) == []
     assert shard.locks.held_by(TXN)[TABLE] != X
     assert len(commit(shard, 3).images) == 2
 
 
-def test_snapshots_see_the_spills_only_from_the_commit_timestamp_on(shard: Large) -> None:
+def test_snapshots_see_the_spills_only_from_the_commit_timestamp_on(shard: SpillingShard) -> None:
     shard.step(3, update(1, 10))
     assert [rows_at(shard.engine, ts) for ts in (20, 21, 22, 99)] == [BEFORE] * 4
     assert commit(shard, 4).images == [Image(2, [1], 21, [1, 111, None])]
-    assert [vote.wrote for vote in shard.host.said(Voted)] == [True]
+    assert [vote.wrote for vote in shard.host.take_sent(Voted)] == [True]
     assert [rows_at(shard.engine, ts) for ts in (20, 21, 22, 49)] == [BEFORE] * 4
     assert [row[1] for row in rows_at(shard.engine, 50)] == [111, 202, 7, 7]
     assert len(shard.locks) == 0
 
 
-def test_the_history_before_the_spills_stays_until_the_horizon_passes_the_commit(shard: Large) -> None:
+def test_the_history_before_the_spills_stays_until_the_horizon_passes_the_commit(shard: SpillingShard) -> None:
     commit(shard, 3)
     for horizon, kept in ((49, 2), (50, 0)):
-        shard.append(encode(MoveMarks(0, 0, horizon)))
-        shard.pass_ticks(20)
+        shard.append(encode(AdvanceWatermarks(0, 0, horizon)))
+        shard.advance(20)
         assert len(history(shard.engine)) == kept
         assert list(shard.engine._main.execute("SELECT count(*) FROM engine_spills")) == [(kept,)]
     assert not list(shard.engine._main.execute("SELECT 1 FROM engine_hidden"))
 
 
-def test_a_rollback_to_a_savepoint_undoes_only_the_later_spills(shard: Large) -> None:
+def test_a_rollback_to_a_savepoint_undoes_only_the_later_spills(shard: SpillingShard) -> None:
     shard.step(3, writes("DELETE FROM t2_1"), saved=(2,))
     assert len(shard.step(4, select(1), saved=(2,))) == 2
-    assert shard.step(5, select(1), keep=2) == [Unspill(TXN, 4), Unspill(TXN, 3)]
-    assert [held.rows[0].rows for held in shard.host.said(Held)] == [[], [], [[1, 101]]]
+    assert shard.step(5, select(1), keep=2) == [UndoSpill(TXN, 4), UndoSpill(TXN, 3)]
+    assert [held.rows[0].rows for held in shard.host.take_sent(StepResponse)] == [[], [], [[1, 101]]]
 
 
-def test_a_step_that_is_not_kept_is_never_spilled(shard: Large) -> None:
+def test_a_step_that_is_not_kept_is_never_spilled(shard: SpillingShard) -> None:
     shard.step(3, inserts(5, 6, 7))
     assert shard.step(4, select(5), keep=2) == []
 
 
-def test_a_prepare_first_undoes_the_spills_that_it_does_not_keep(shard: Large) -> None:
-    assert [type(entry) for entry in shard.step(3, keep=0, finish=PREPARE)] == [Unspill, Unspill, PrepareTxn]
+def test_a_prepare_first_undoes_the_spills_that_it_does_not_keep(shard: SpillingShard) -> None:
+    assert [type(entry) for entry in shard.step(3, keep=0, finish=PREPARE)] == [UndoSpill, UndoSpill, PrepareTxn]
 
 
-def test_rows_can_exchange_their_keys_across_spills(shard: Large) -> None:
+def test_rows_can_exchange_their_keys_across_spills(shard: SpillingShard) -> None:
     shard.step(3, writes("UPDATE t2_1 SET id = -id"), writes("UPDATE t2_1 SET id = 5 + id"))
     commit(shard, 4)
     assert [row[:2] for row in rows_at(shard.engine, 50)] == [[1, 7], [2, 7], [3, 202], [4, 101]]
 
 
-def test_a_wound_undoes_one_spill_a_tick_while_the_older_transaction_waits(shard: Large) -> None:
+def test_a_wound_undoes_one_spill_a_tick_while_the_older_transaction_waits(shard: SpillingShard) -> None:
     shard.receive(execute(OLDER, select(1)))
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [WOUNDED]
-    assert (shard.apply(), shard.locks.held_by(TXN)) == ([Unspill(TXN, 2)], {TABLE: X})
-    shard.pass_ticks(1)
-    assert [type(entry) for entry in shard.apply()] == [Unspill, PrepareTxn]
-    assert shard.host.said(Voted)[0].rows[0].rows == [[1, 100]]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [WOUNDED]
+    assert (shard.apply(), shard.locks.held_by(TXN)) == ([UndoSpill(TXN, 2)], {TABLE: X})
+    shard.advance(1)
+    assert [type(entry) for entry in shard.apply()] == [UndoSpill, PrepareTxn]
+    assert shard.host.take_sent(Voted)[0].rows[0].rows == [[1, 100]]
 
 
 @pytest.mark.parametrize("is_prepared", [False, True])
-def test_an_abort_undoes_the_spills(shard: Large, is_prepared: bool) -> None:
+def test_an_abort_undoes_the_spills(shard: SpillingShard, is_prepared: bool) -> None:
     if is_prepared:
         shard.step(3, finish=PREPARE)
     shard.receive(Outcome(TXN, False, 0, "c1"))
     assert_undone(shard)
 
 
-def test_a_spill_that_is_under_way_at_the_deadline_keeps_its_lock_and_is_undone() -> None:
-    shard = Large()
+def test_a_spill_that_is_in_flight_at_the_deadline_keeps_its_lock_and_is_undone() -> None:
+    shard = SpillingShard()
     shard.step(1, inserts(3, 4, 5))
     shard.receive(step_of(TXN, 2, select(1)))
-    shard.pass_ticks(200)
-    assert ([each.cause for each in shard.host.said(Refused)], shard.locks.held_by(TXN)) == ([TIMED_OUT], {TABLE: X})
-    shard.work_off()
+    shard.advance(200)
+    assert ([each.cause for each in shard.host.take_sent(Refused)], shard.locks.held_by(TXN)) == (
+        [TIMED_OUT],
+        {TABLE: X},
+    )
+    shard.drain()
     assert_undone(shard)
 
 
 def test_a_former_leader_proposes_no_spill() -> None:
-    shard = Large()
+    shard = SpillingShard()
     shard.step(1, inserts(3, 4, 5))
     shard.receive(step_of(TXN, 2, select(1)))
-    shard.machine.unlead()
+    shard.machine.step_down()
     shard.lead()
-    assert shard.work_off() == []
+    assert shard.drain() == []
 
 
-def test_a_new_leader_locks_the_table_refuses_the_id_and_undoes_the_spills(shard: Large) -> None:
+def test_a_new_leader_locks_the_table_refuses_the_id_and_undoes_the_spills(shard: SpillingShard) -> None:
     successor = shard.successor()
     successor.receive(step_of(TXN, 1, select(1)), execute(YOUNGER, select(1)))
-    assert [refusal.cause for refusal in successor.host.said(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in successor.host.take_sent(Refused)] == [ENDED]
     assert successor.locks.is_waiting(YOUNGER)
     assert_undone(successor)
 
 
-def test_a_new_leader_keeps_the_spills_of_a_prepared_transaction(shard: Large) -> None:
+def test_a_new_leader_keeps_the_spills_of_a_prepared_transaction(shard: SpillingShard) -> None:
     shard.step(3, finish=PREPARE)
     successor = shard.successor()
-    successor.pass_ticks(3)
+    successor.advance(3)
     successor.receive(Outcome(TXN, True, 50, "c1"))
     assert successor.apply() == [EndTxn(TXN, True, 50)]
     assert (successor.balance(4), successor.successor().machine.state.spilled) == (7, {})
 
 
-def test_a_transaction_with_spills_cannot_end_as_one_that_only_read(shard: Large) -> None:
+def test_a_transaction_with_spills_cannot_end_as_one_that_only_read(shard: SpillingShard) -> None:
     shard.step(3, finish=CONFIRM)
-    assert [refusal.cause for refusal in shard.host.said(Refused)] == [ENDED]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
 
 
-@pytest.mark.parametrize("entry", [Unspill(TXN, 1), Unspill(OLDER, 1), Spill(TXN, 2, 30, [Image(2, [3], 22, None)])])
-def test_an_entry_out_of_turn_stops_the_replica(shard: Large, entry: Any) -> None:
+@pytest.mark.parametrize(
+    "entry", [UndoSpill(TXN, 1), UndoSpill(OLDER, 1), Spill(TXN, 2, 30, [Image(2, [3], 22, None)])]
+)
+def test_an_entry_out_of_turn_stops_the_replica(shard: SpillingShard, entry: Any) -> None:
     with pytest.raises(ReplicaStopped, match="is not its"):
         shard.append(encode(entry))
 
 
-def test_a_spill_whose_rows_are_missing_stops_the_replica(shard: Large) -> None:
+def test_a_spill_whose_rows_are_missing_stops_the_replica(shard: SpillingShard) -> None:
     shard.engine.rollback()
     shard.engine._main.execute("DELETE FROM t2_1 WHERE id = 4")
     with pytest.raises(ReplicaStopped, match="lacks rows of spill 2"):
-        shard.append(encode(Unspill(TXN, 2)))
+        shard.append(encode(UndoSpill(TXN, 2)))
 
 
 def test_wide_rows_are_spilled_although_they_are_few() -> None:
-    shard = Large()
+    shard = SpillingShard()
     shard.step(1, writes("UPDATE t2_1 SET note = hex(zeroblob(2000))"))
     assert [len(entry.images) for entry in shard.step(2, select(1))] == [1, 1]
 
 
-def error_of_next_step(shard: Large, number: int, fragment: Fragment) -> str:
+def error_of_next_step(shard: SpillingShard, number: int, fragment: Fragment) -> str:
     assert shard.step(number, fragment) == []
     shard.host.answer_confirm()
-    error = shard.host.said(Held)[-1].error
+    error = shard.host.take_sent(StepResponse)[-1].error
     return "" if error is None else error.message
 
 
-def test_one_step_has_a_limit_on_its_bytes(shard: Large, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluated, "MAX_BYTES", 10_000)
+def test_one_step_has_a_limit_on_its_bytes(shard: SpillingShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_BYTES", 10_000)
     assert "allowed at once" in error_of_next_step(shard, 3, writes("UPDATE t2_1 SET note = hex(zeroblob(2000))"))
 
 
-def test_a_full_disk_refuses_more_spills(shard: Large) -> None:
+def test_a_full_disk_refuses_more_spills(shard: SpillingShard) -> None:
     shard.host.refusal = Unavailable("the disk is full").info
     assert error_of_next_step(shard, 3, inserts(5, 6, 7)) == "the disk is full"
-
-
-def test_before_the_upgrade_nothing_is_spilled_and_the_old_limit_holds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluated, "MAX_IMAGES", 4)
-    shard = Large()
-    shard.host.is_upgraded = False
-    shard.step(1, inserts(3, 4, 5))
-    assert "finish the upgrade first" in error_of_next_step(shard, 2, inserts(6, 7))
-    assert shard.locks.held_by(TXN)[TABLE] != X

@@ -4,53 +4,59 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from nodes.core.digests import TablePart
-from nodes.core.txn import spilling
-from nodes.core.txn.messages import PREPARE, Held, Outcome
-from tests.core.txn.scene import new_id, step_of
+from nodes.core.engine import TableRange
+from nodes.core.txn.messages import PREPARE, Outcome, StepResponse
+from nodes.core.txn.participant import spilling
+from tests.core.txn.fakes import new_id, step_of
 from tests.core.txn.sql_shard import SqlShard
-from tests.sim.schemas import Author, draw_table
+from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 
 
-class Twins:
+class ShardPair:
     """Sends the same messages to both shards. Only the first one may spill."""
 
     def __init__(self, rng: random.Random) -> None:
         table = draw_table(rng, "drawn", 1)
-        self.rng, self.author, self.ts = rng, Author(rng, [table]), 10
+        self.rng, self.author, self.ts = rng, SqlGenerator(rng, [table]), 10
         (rows,) = self.author.rows()
         self.shards = [SqlShard(table.sql, rows.sql) for _ in range(2)]
-        self.shards[1].host.is_upgraded = False
 
-    def send(self, message: Any) -> list[Held]:
-        for shard in self.shards:
-            shard.receive(message)
-            while shard.apply() or shard.host.askers or shard.host.confirms:
-                self.ts += 1
-                if shard.host.askers:
-                    shard.host.answer_timestamp(self.ts)
-                elif shard.host.confirms:
-                    shard.host.answer_confirm()
-        spilled, kept = [shard.host.said(Held) for shard in self.shards]
+    def send(self, message: Any) -> list[StepResponse]:
+        self._deliver(self.shards[0], message)
+        with patch.multiple(spilling, MAX_BUFFERED_ROWS=10**9, SPILL_ROWS=10**9):
+            self._deliver(self.shards[1], message)
+        spilled, kept = [shard.host.take_sent(StepResponse) for shard in self.shards]
         assert repr(spilled) == repr(kept)
         return kept
 
+    def _deliver(self, shard: SqlShard, message: Any) -> None:
+        shard.receive(message)
+        while shard.apply() or shard.host.timestamp_waiters or shard.host.confirms:
+            self.ts += 1
+            if shard.host.timestamp_waiters:
+                shard.host.answer_timestamp(self.ts)
+            elif shard.host.confirms:
+                shard.host.answer_confirm()
+
     def transaction(self, txn: bytes) -> None:
-        keep, term, saved = 0, 0, [0]
+        keep, incarnation, saved = 0, 0, [0]
         count = self.rng.randint(2, 12)
         for number in range(1, count):
             fragments = [self.shards[0].fragment(statement.sql) for statement in self.author.transaction()]
-            (held,) = self.send(step_of(txn, number, *fragments, keep=keep, term=term, saved=tuple(saved)))
-            keep, term = number if held.error is None else keep, held.term
+            (held,) = self.send(
+                step_of(txn, number, *fragments, keep=keep, incarnation=incarnation, saved=tuple(saved))
+            )
+            keep, incarnation = number if held.error is None else keep, held.incarnation
             if self.rng.random() < 0.3:
                 saved.append(keep)
             elif self.rng.random() < 0.2:
                 del saved[self.rng.randint(1, len(saved)) :]
                 keep = saved[-1]
-        self.send(step_of(txn, count, keep=keep, term=term, finish=PREPARE))
+        self.send(step_of(txn, count, keep=keep, incarnation=incarnation, finish=PREPARE))
         self.end(txn, commit=self.rng.random() < 0.7)
 
     def end(self, txn: bytes, commit: bool) -> None:
@@ -59,7 +65,7 @@ class Twins:
         self.ts += 1
         self.send(Outcome(txn, commit, self.ts if commit else 0, "c1"))
         while self.shards[0].machine.state.spilled:
-            self.shards[0].pass_ticks(1)
+            self.shards[0].advance(1)
             self.shards[0].apply()
         assert self.digest(closed) == digest
 
@@ -67,7 +73,7 @@ class Twins:
         shard, table = self.shards[0], self.shards[0].table_def
         shard.machine.flush()
         keys = [table.columns[at].name for at in table.primary_key]
-        return shard.engine.digest([TablePart(table.id, table.physical, [], keys, [])], ts)
+        return shard.engine.digest([TableRange(table.id, table.physical, [], keys, [])], ts)
 
     def snapshots(self, shard: SqlShard) -> list[list[str]]:
         shard.machine.flush()
@@ -78,10 +84,10 @@ class Twins:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", [*range(8), *(pytest.param(each, marks=pytest.mark.long) for each in range(8, 30))])
 def test_spills_change_no_answer_and_no_snapshot(seed: int, offset: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spilling, "KEPT_ROWS", offset % 2)
+    monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", offset % 2)
     monkeypatch.setattr(spilling, "SPILL_ROWS", offset // 2 % 2)
-    twins = Twins(random.Random(seed + offset))
+    pair = ShardPair(random.Random(seed + offset))
     for number in range(1, 9):
-        twins.transaction(new_id(number, "c1"))
-    assert twins.snapshots(twins.shards[0]) == twins.snapshots(twins.shards[1])
-    assert twins.shards[0].slot > twins.shards[1].slot
+        pair.transaction(new_id(number, "c1"))
+    assert pair.snapshots(pair.shards[0]) == pair.snapshots(pair.shards[1])
+    assert pair.shards[0].slot > pair.shards[1].slot

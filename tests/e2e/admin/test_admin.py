@@ -15,7 +15,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.support.browser import Window
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.load import Load, open_bank, transfer
 from tests.support.tiers import long
 from tests.support.web import WebServer
@@ -38,7 +38,7 @@ LEFT = "all => all.map(each => each.getBoundingClientRect().left - each.parentEl
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Runs three nodes, which are not restarted, with a bank under light load."""
-    with served(tmp_path_factory.mktemp("admin"), restart_s=None) as cluster, cluster.client() as client:
+    with running_cluster(tmp_path_factory.mktemp("admin"), restart_s=None) as cluster, cluster.client() as client:
         open_bank(client)
         load = Load(cluster)
         load.start()
@@ -95,7 +95,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
         "users": "/admin/auth/user/",
         "docs": "/docs/",
         "docs-errors": "/docs/errors",
-        "docs-operations": "/docs/operations",
+        "docs-configuration": "/docs/reference/configuration",
     }
     for name, path in pages.items():
         window.open(path)
@@ -120,7 +120,7 @@ def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(window: 
         prepared = decided - timedelta(seconds=0.2)
         id = client.execute_many([(insert, [key, part, alias, prepared, decided, prepared + decisions.EXPIRES])]).id
         committed = (id, time.time_ns() // 1_000, "committed", "default", "")
-        client.note([*((id, prepared_us, "prepared", each, "") for each in ("default", "billing")), committed])
+        client.annotate([*((id, prepared_us, "prepared", each, "") for each in ("default", "billing")), committed])
     window.open("/admin/in-doubt/")
     late = window.page.locator(".tx-card", has_text="Databases that have not committed")
     expect(late.locator("h3")).to_contain_text(["billing waits for", "billing waits for"])
@@ -158,8 +158,8 @@ def test_a_transaction_shows_its_statements_votes_decision_and_steps(window: Win
     window.page.press("#find", "Enter")
     window.page.wait_for_url(f"**/{id}/")
     text = window.page.inner_text("#content")
-    for words in ("committed", "balance = balance - $1", "Their values are not kept", "ballot", "slot", "yes (term"):
-        assert words in text
+    for message in ("committed", "balance = balance - $1", "Their values are not kept", "ballot", "slot", "yes (term"):
+        assert message in text
     assert window.page.locator(".tx-lane .tx-point").count() >= 10
 
 
@@ -180,7 +180,7 @@ def test_the_cluster_page_and_the_list_refresh_without_a_reload(window: Window) 
 
 def test_the_open_page_reports_a_killed_node_and_then_its_return(window: Window, cluster: LocalCluster) -> None:
     window.page.evaluate("window.stayed = true")
-    life = cluster.statistics(2)["boot"]
+    boot = cluster.statistics(2)["boot"]
     cluster.kill(2)
     expect(window.page.get_by_text("n2 has not answered since")).to_be_visible()
     expect(window.page.get_by_text("the connection to n2 is lost")).to_be_visible()
@@ -188,7 +188,7 @@ def test_the_open_page_reports_a_killed_node_and_then_its_return(window: Window,
     window.shoot("killed")
     cluster.start(2)
     expect(window.page.get_by_text("n2 has not answered since")).to_have_count(0)
-    expect(window.page.get_by_text(f"n2 started (boot {life + 1})")).to_be_visible()
+    expect(window.page.get_by_text(f"n2 started (boot {boot + 1})")).to_be_visible()
     cluster.wait_ready()
     assert window.page.evaluate("window.stayed")
     assert (window.errors, window.foreign) == ([], [])

@@ -81,7 +81,7 @@ def test_every_page_fits_the_window_and_all_its_controls_take_the_focus_visibly(
             page.keyboard.press("Enter")
             assert page.evaluate("document.activeElement.id") == "content", f"{path} has no link that skips the menu"
         for theme in window.themes():
-            found = [window.overflow(), window.empty_boxes(), window.cut_words(), page.evaluate(MOUSE_ONLY)]
+            found = [window.overflow(), window.empty_boxes(), window.clipped_texts(), page.evaluate(MOUSE_ONLY)]
             if any(found):
                 faults[path, theme] = found
     assert faults == {}

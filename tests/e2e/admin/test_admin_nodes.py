@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from tests.support import browser as browsers
 from tests.support.browser import Window
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with served(tmp_path / "home", restart_s=None) as started:
+    with running_cluster(tmp_path / "cluster", restart_s=None) as started:
         yield started
 
 
@@ -43,7 +43,7 @@ def test_the_page_adds_a_node_and_replaces_a_dead_one(cluster: LocalCluster, web
 def _add_and_replace(window: Window, cluster: LocalCluster) -> None:
     page = window.page
     cluster.join(4)
-    cluster.part(2)
+    cluster.mark_removed(2)
     cluster.kill(2)
     add_button = page.get_by_role("button", name="Add n4")
     eventually(lambda: window.open("/admin/cluster/nodes/") or add_button.count())

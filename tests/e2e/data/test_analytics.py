@@ -20,13 +20,13 @@ from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import BadRequest, LockLost
-from txstore.mapreduce import table, work
+from txstore.mapreduce import table, tasks
 
 NUMBERS = range(200)
 
 
-class Site:
-    """Runs programs and one worker at a time on the cluster's home. It needs no web server."""
+class AnalyticsTestbed:
+    """Runs programs and one worker at a time on the cluster's data directory. It needs no web server."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.front = WebServer(cluster)
@@ -58,18 +58,18 @@ def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def site(local_cluster: LocalCluster, client: Cluster) -> Iterator[Site]:
-    site = Site(local_cluster)
-    yield site
-    site.front.stop()
+def testbed(local_cluster: LocalCluster, client: Cluster) -> Iterator[AnalyticsTestbed]:
+    testbed = AnalyticsTestbed(local_cluster)
+    yield testbed
+    testbed.front.stop()
 
 
 @pytest.fixture
 def job(client: Cluster) -> Iterator[str]:
     """Creates a job with a task for s1, which no caller sends."""
     id, ts = uuid4().hex, client.query("SELECT count(*) FROM numbers").session_token
-    definition = table.Definition(
-        "SELECT id, '' FROM numbers WHERE id < 9", [], "tests.e2e.data.mapped.refuse", "operator.add", ts
+    definition = table.JobSpec(
+        "SELECT id, '' FROM numbers WHERE id < 9", [], "tests.e2e.data.map_functions.refuse", "operator.add", ts
     )
     table.create(client, id, ["s1"], definition)
     yield id
@@ -77,39 +77,39 @@ def job(client: Cluster) -> Iterator[str]:
 
 
 @pytest.mark.long
-def test_the_ways_of_the_example_agree_while_transfers_run(site: Site, tmp_path: Path) -> None:
+def test_the_ways_of_the_example_agree_while_transfers_run(testbed: AnalyticsTestbed, tmp_path: Path) -> None:
     (command, shown), _ = examples(DOCS / "examples" / "analytics" / "README.md", "sh")
-    assert site.run(*command.split()[1:], "--parquet", str(tmp_path)) == (shown, "")
+    assert testbed.run(*command.split()[1:], "--parquet", str(tmp_path)) == (shown, "")
     parts = [pq.read_table(file)["id"].to_pylist() for file in tmp_path.iterdir()]
     assert [len(part) > 0 for part in parts] == [True] * 6
     assert sorted(id for part in parts for id in part) == list(range(10_000))
-    ((code, shown),) = examples(DOCS / "mapreduce.md", "python")
-    assert site.run("-c", code) == (shown, "")
+    ((code, shown),) = examples(DOCS / "how-to/mapreduce.md", "python")
+    assert testbed.run("-c", code) == (shown, "")
 
 
-def test_the_command_unloads_one_shard(site: Site, client: Cluster, tmp_path: Path) -> None:
-    site.front.manage("unload", "numbers", str(tmp_path / "s2.parquet"), "--shard", "s2", timeout=TIMEOUT_S)
+def test_the_command_unloads_one_shard(testbed: AnalyticsTestbed, client: Cluster, tmp_path: Path) -> None:
+    testbed.front.manage("unload", "numbers", str(tmp_path / "s2.parquet"), "--shard", "s2", timeout=TIMEOUT_S)
     ids = pq.read_table(tmp_path / "s2.parquet")["id"].to_pylist()
     assert ids == [id for (id,) in client.stream("SELECT id FROM numbers", shard="s2")]
     assert 0 < len(ids) < len(NUMBERS)
 
 
 def test_a_task_runs_again_on_the_same_snapshot_when_its_worker_is_killed(
-    site: Site, client: Cluster, tmp_path: Path
+    testbed: AnalyticsTestbed, client: Cluster, tmp_path: Path
 ) -> None:
-    with site.started("-m", "tests.e2e.data.mapped", "die_once", str(tmp_path / "died")) as caller:
-        assert site.worker.wait(TIMEOUT_S) == -signal.SIGKILL
+    with testbed.started("-m", "tests.e2e.data.map_functions", "die_once", str(tmp_path / "died")) as caller:
+        assert testbed.worker.wait(TIMEOUT_S) == -signal.SIGKILL
         client.execute("INSERT INTO numbers SELECT generate_series(1000, 1100)")
-        site.worker = site.front.start_worker()
-        said = caller.communicate(timeout=TIMEOUT_S)
+        testbed.worker = testbed.front.start_worker()
+        output = caller.communicate(timeout=TIMEOUT_S)
     client.execute("DELETE FROM numbers WHERE id >= 1000")
-    assert said == (f"{[(0, sum(NUMBERS[::2])), (1, sum(NUMBERS[1::2]))]} (0, 0.0) ({len(NUMBERS)}, 1.0)\n", "")
+    assert output == (f"{[(0, sum(NUMBERS[::2])), (1, sum(NUMBERS[1::2]))]} (0, 0.0) ({len(NUMBERS)}, 1.0)\n", "")
     assert client.query("SELECT count(*) FROM txstore_map_tasks")[0] == [0]
 
 
 @pytest.mark.long
-def test_an_exception_in_the_map_function_fails_the_job(site: Site) -> None:
-    printed, errors = site.run("-m", "tests.e2e.data.mapped", "refuse", "not this one")
+def test_an_exception_in_the_map_function_fails_the_job(testbed: AnalyticsTestbed) -> None:
+    printed, errors = testbed.run("-m", "tests.e2e.data.map_functions", "refuse", "not this one")
     assert printed == ""
     assert "JobFailed: the task for s" in errors
     assert errors.endswith(" failed: ValueError: not this one\n")
@@ -117,18 +117,18 @@ def test_an_exception_in_the_map_function_fails_the_job(site: Site) -> None:
 
 def test_a_task_that_arrives_again_or_after_its_job_does_nothing(client: Cluster, job: str) -> None:
     for each in (job, job, "ended"):
-        work.attempt(client, each, "s1", ttl=60)
+        tasks.attempt(client, each, "s1", ttl=60)
     done = "SELECT attempts, result IS NOT NULL FROM txstore_map_tasks WHERE job = $1"
     assert client.query(done, [job])[:] == [[1, True]]
 
 
 def test_a_worker_that_has_lost_its_task_stores_nothing_and_attempts_are_limited(client: Cluster, job: str) -> None:
-    for _ in range(work.MAX_ATTEMPTS):
+    for _ in range(tasks.MAX_ATTEMPTS):
         with client.lock(table.lock_name(job, "s1"), ttl=60) as lock:
-            (task := table.Task(client, job, "s1", lock)).begin()
+            (task := table.MapTask(client, job, "s1", lock)).begin()
         with pytest.raises(LockLost):
             task.finish({})
-    work.attempt(client, job, "s1", ttl=60)
+    tasks.attempt(client, job, "s1", ttl=60)
     (state,) = table.states(client, job)
     assert not state.is_done
     assert "begun 5 times" in str(state.error)

@@ -14,19 +14,19 @@ import msgspec
 import pytest
 from django.utils import timezone
 
-from monitoring.checks import collect
-from monitoring.checks.backups import BackupAge
-from monitoring.checks.base import Sight
-from tests.support.cluster import ROOT, LocalCluster, served
+from monitoring import collect
+from monitoring.checks.base import StatusPoll
+from monitoring.checks.rules import BackupAge
+from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.docs import examples
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation
 from txstore.server import store
 from txstore.server.backups import archive, schema, tasks
-from txstore.server.backups.archive import BackupError, Rows
-from txstore.server.backups.jobs import Jobs
-from txstore.server.backups.restoring import restore
-from txstore.server.backups.saving import back_up
+from txstore.server.backups.archive import BackupError, RowsDigest
+from txstore.server.backups.dump import back_up
+from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.restore import restore
 
 ACCOUNTS = 6_000  # more rows than one batch has
 SCHEMA = [
@@ -83,12 +83,12 @@ def source(nodes: LocalCluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def empty(tmp_path: Path) -> Iterator[LocalCluster]:
-    with served(tmp_path / "target", shards=2) as started:
+    with running_cluster(tmp_path / "target", shards=2) as started:
         yield started
 
 
 def described(cluster: Cluster) -> list[Any]:
-    found = schema.of_users(cluster.definitions())
+    found = schema.user_definitions(cluster.definitions())
     return sorted((each.name, each.kind, each.script, each.shard_by) for each in found)
 
 
@@ -109,9 +109,9 @@ def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
         if step == "loading" and rows and killed.acquire(blocking=False):
             empty.kill(1)
 
-    backup, manifest = back_up(source, tmp_path / "backups", Jobs(show=transfer))
+    backup, manifest = back_up(source, tmp_path / "backups", ParallelJobs(show=transfer))
     with empty.client() as target:
-        restore(target, backup, Jobs(show=kill_once))
+        restore(target, backup, ParallelJobs(show=kill_once))
         assert killed.locked()
         assert described(target) == described(source)
         assert not [each for each in target.definitions() if each.name.startswith("txstore_")]
@@ -127,28 +127,30 @@ def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
 
 @pytest.mark.long
 def test_damage_is_refused_and_wrong_rows_are_found(source: Cluster, empty: LocalCluster, tmp_path: Path) -> None:
-    backup, manifest = back_up(source, tmp_path / "backups", Jobs())
+    backup, manifest = back_up(source, tmp_path / "backups", ParallelJobs())
     with pytest.raises(BackupError, match=r"already has the .* Nothing was restored"):
-        restore(source, backup, Jobs())
+        restore(source, backup, ParallelJobs())
     with empty.client() as target:
         for file in backup.iterdir():
             intact = file.read_bytes()
             file.write_bytes(b"?" + intact[1:])
             with pytest.raises(BackupError, match=r"is damaged.* Nothing was restored"):
-                restore(target, backup, Jobs())
+                restore(target, backup, ParallelJobs())
             file.write_bytes(intact)
         assert target.definitions() == []
         first = manifest.tables[0]
-        manifest.tables[0] = msgspec.structs.replace(first, rows=Rows(first.rows.count, "0"))
+        manifest.tables[0] = msgspec.structs.replace(first, rows=RowsDigest(first.rows.count, "0"))
         archive.write_manifest(backup, manifest)
         with pytest.raises(BackupError, match=r"accounts differs from the backup.* The restore is incomplete"):
-            restore(target, backup, Jobs())
+            restore(target, backup, ParallelJobs())
 
 
 def test_a_backup_has_a_table_that_is_dropped_meanwhile(source: Cluster, tmp_path: Path) -> None:
     source.execute("CREATE TABLE meanwhile (id int)")
     source.execute("INSERT INTO meanwhile VALUES (1)")
-    _, manifest = back_up(source, tmp_path, Jobs(1, lambda *_: source.execute("DROP TABLE IF EXISTS meanwhile")))
+    _, manifest = back_up(
+        source, tmp_path, ParallelJobs(1, lambda *_: source.execute("DROP TABLE IF EXISTS meanwhile"))
+    )
     assert [each.rows.count for each in manifest.tables if each.table == "meanwhile"] == [1]
 
 
@@ -156,22 +158,22 @@ def test_a_backup_that_fails_leaves_nothing_and_deletes_nothing(source: Cluster,
     def fail(*_: object) -> None:
         raise BackupError("it has failed")
 
-    backup, _ = back_up(source, tmp_path, Jobs())
+    backup, _ = back_up(source, tmp_path, ParallelJobs())
     with pytest.raises(BackupError, match="it has failed"):
-        back_up(source, tmp_path, Jobs(1, fail), keep=1)
+        back_up(source, tmp_path, ParallelJobs(1, fail), keep=1)
     with archive.locked(tmp_path), pytest.raises(BackupError, match="another backup is being written"):
-        back_up(source, tmp_path, Jobs())
+        back_up(source, tmp_path, ParallelJobs())
     assert [each for each in tmp_path.iterdir() if each.is_dir()] == [backup]
 
 
-def test_the_schedule_keeps_the_newest_backups_and_the_check_judges_their_age(
+def test_the_schedule_keeps_the_newest_backups_and_the_check_evaluates_their_age(
     source: Cluster, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def state() -> str:
-        return BackupAge().judge(collect.backups(), {})[0].state
+        return BackupAge().evaluate(collect.backups(), {})[0].state
 
     def grow_older(hours: int) -> None:
-        for name in archive.names_in(tmp_path):
+        for name in archive.list_backups(tmp_path):
             earlier = archive.time_of(name) - timedelta(hours=hours)
             (tmp_path / name).rename(tmp_path / f"{earlier:%FT%H%M%S.%fZ}_{archive.cluster_of(name)}")
 
@@ -181,13 +183,13 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_judges_their_age(
     settings.BACKUPS = tmp_path
     (tmp_path / "of someone else").mkdir()
     (foreign := tmp_path / f"{timezone.now():%FT%H%M%S.%fZ}_another").mkdir()
-    monkeypatch.setattr(collect, "status", lambda: Sight(None, last=source.status(wide=False)))
+    monkeypatch.setattr(collect, "status", lambda: StatusPoll(None, last=source.status(wide=False)))
     assert state() == "warn"
     foreign.rmdir()
     for before, count, hours in [("warn", 1, 23), ("ok", 1, 4), ("warn", 2, 51), ("fail", 2, 0)]:
         assert state() == before
         tasks.back_up(every_hours=24, keep=2)
-        assert (state(), len(archive.names_in(tmp_path))) == ("ok", count)
+        assert (state(), len(archive.list_backups(tmp_path))) == ("ok", count)
         grow_older(hours)
     assert (tmp_path / "of someone else").exists()
 
@@ -196,16 +198,16 @@ def test_backups_of_a_former_cluster_or_of_the_future_stay_and_are_not_chosen(so
     others = [tmp_path / "2020-01-01T000000.000000Z_former", tmp_path / "2999-01-01T000000.000000Z_former"]
     for each in others:
         each.mkdir()
-    backup, _ = back_up(source, tmp_path, Jobs(), keep=1)
+    backup, _ = back_up(source, tmp_path, ParallelJobs(), keep=1)
     assert all(each.exists() for each in others)
-    assert archive.located(tmp_path, must_be_clear=False) == backup
+    assert archive.find_backup(tmp_path, must_be_unambiguous=False) == backup
     with pytest.raises(BackupError, match="several clusters"):
-        archive.located(tmp_path, must_be_clear=True)
+        archive.find_backup(tmp_path, must_be_unambiguous=True)
 
 
 @pytest.mark.long
 def test_the_commands_of_the_guide_run(nodes: LocalCluster) -> None:
-    script = "".join(code for code, _ in examples(ROOT / "docs" / "backups.md", "sh")) + "rm -r $BACKUPS"
+    script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/backups.md", "sh")) + "rm -r $BACKUPS"
     environment = {**os.environ, "TXSTORE_HOME": str(nodes.directory)}
     ended = subprocess.run(["sh", "-ec", script], cwd=ROOT, env=environment, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
-import http.client
 import json
 import os
 import subprocess
@@ -22,17 +21,17 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import HOST, ROOT, LocalCluster, served
+from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.feeds import Replay
-from tests.support.processes import tied_to_us
-from tests.support.rest import Door
+from tests.support.processes import die_with_parent
+from tests.support.rest import ApiClient, http_client
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, aio
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, StoreError
 from txstore.feeds import changed
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 
 ITEMS = "(id INT PRIMARY KEY, n BIGINT)"
 
@@ -74,13 +73,13 @@ def rows_at(cluster: Cluster, table: str, ts: int) -> dict[int, Any]:
 
 
 def test_the_examples_of_the_guide_run(server: SqlServer, cluster: Cluster) -> None:
-    names = run_python_examples(DOCS / "feeds.md")
+    names = run_python_examples(DOCS / "how-to/feeds.md")
     names["cluster"].close()
     assert changed.disconnect(names["track"])
     with server.connect() as connection:
-        connection.execute("".join(code for code, _ in examples(DOCS / "feeds.md", "sql")))
+        connection.execute("".join(code for code, _ in examples(DOCS / "how-to/feeds.md", "sql")))
         assert [each.payload for each in connection.notifies(timeout=TIMEOUT_S, stop_after=1)] == ["2"]
-    script = "".join(code for code, _ in examples(DOCS / "feeds.md", "sh"))
+    script = "".join(code for code, _ in examples(DOCS / "how-to/feeds.md", "sh"))
     environment = {**os.environ, "TXSTORE_WEB_PORT": server.web.address.rpartition(":")[2]}
     shown = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
     assert (shown.count('"resolved"'), shown.count("\ndata: ")) == (2, 1), shown
@@ -90,7 +89,7 @@ def test_the_examples_of_the_guide_run(server: SqlServer, cluster: Cluster) -> N
 def test_the_feed_gives_the_table_at_every_commit_while_nodes_are_killed(tmp_path: Any, seed: int) -> None:
     rng = Random(seed)
     shape = {"shards": 3, "restart_s": None}
-    with served(tmp_path, **shape) as nodes, nodes.client() as cluster, ThreadPoolExecutor(3) as threads:
+    with running_cluster(tmp_path, **shape) as nodes, nodes.client() as cluster, ThreadPoolExecutor(3) as threads:
         (table, start), commits, replay, is_done = create(cluster), list[int](), Replay("id"), threading.Event()
         put = [f"DELETE FROM {table} WHERE id = $1", f"INSERT INTO {table} VALUES ($1, 0)"]
 
@@ -159,9 +158,9 @@ def test_values_have_the_form_of_a_query(server: SqlServer, cluster: Cluster) ->
     row = [2**60, b"\0", datetime(2026, 1, 1, tzinfo=UTC), {"a": [1]}, [1, None], float("inf"), "1.50", True]
     write(cluster, f"INSERT INTO {table} VALUES ($1, $2, $3, $4, $5, $6, $7, $8)", *row)
     assert [list(each.after.values()) for each in cluster.changes(table, start).changes] == [row]
-    door = Door(server.web.address, server.web.token)
-    (change,) = door.ask("GET", f"/api/v1/changes/{table}?after={start}").body["changes"]
-    assert [list(change["after"].values())] == door.rows(f"SELECT * FROM {table}")
+    api = ApiClient(server.web.address, server.web.token)
+    (change,) = api.request("GET", f"/api/v1/changes/{table}?after={start}").body["changes"]
+    assert [list(change["after"].values())] == api.rows(f"SELECT * FROM {table}")
 
 
 def test_schema_changes_continue_the_feed_or_end_it_with_an_error(cluster: Cluster) -> None:
@@ -180,9 +179,12 @@ def test_schema_changes_continue_the_feed_or_end_it_with_an_error(cluster: Clust
         next(cluster.follow(table, position))
 
 
-def test_a_consumer_that_was_away_too_long_is_told(tmp_path: Any) -> None:
+def test_a_consumer_that_was_away_too_long_gets_an_error(tmp_path: Any) -> None:
     constants = {"history_kept_ms": 1_000, "watermark_every_ms": 200}
-    with served(tmp_path, nodes=1, replicas=1, shards=1, constants=constants) as nodes, nodes.client() as cluster:
+    with (
+        running_cluster(tmp_path, nodes=1, replicas=1, shards=1, constants=constants) as nodes,
+        nodes.client() as cluster,
+    ):
         table, start = create(cluster)
         write(cluster, f"INSERT INTO {table} VALUES (1, 1)")
         write(cluster, f"DELETE FROM {table}")
@@ -207,10 +209,12 @@ def test_a_wrong_position_is_refused(cluster: Cluster, after: str) -> None:
 
 
 def test_asyncio_follows_too(server: SqlServer, cluster: Cluster) -> None:
-    (table, _), home = create(cluster), Home(server.cluster.directory)
+    (table, _), data_dir = create(cluster), DataDir(server.cluster.directory)
 
     async def first_change() -> Any:
-        async with aio.Cluster.connect(",".join(home.node_addresses()), secret=home.cluster_secret_file) as client:
+        async with aio.AsyncCluster.connect(
+            ",".join(data_dir.node_addresses()), secret=data_dir.cluster_secret_file
+        ) as client:
             pages = client.follow(table)
             assert (await anext(pages)).changes == []
             await client.execute(f"INSERT INTO {table} VALUES (1, 2)")
@@ -221,16 +225,17 @@ def test_asyncio_follows_too(server: SqlServer, cluster: Cluster) -> None:
 
 class Stream:
     def __init__(self, server: SqlServer, path: str, **headers: str) -> None:
-        self.connection = http.client.HTTPConnection(server.web.address, timeout=TIMEOUT_S)
-        headers |= {"Authorization": f"Bearer {server.web.token}", "Accept": "text/event-stream"}
-        self.connection.request("GET", f"/api/v1/changes/{path}", headers=headers)
-        self.response = self.connection.getresponse()
+        self.connection = http_client(server.web.address, server.web.token)
+        headers["Accept"] = "text/event-stream"
+        request = self.connection.build_request("GET", f"/api/v1/changes/{path}", headers=headers)
+        self.response = self.connection.send(request, stream=True)
+        self.lines = self.response.iter_lines()
         self.id = ""
 
     def event(self) -> tuple[str, Any]:
         fields: dict[str, str] = {}
-        while (line := self.response.readline().decode()) != "\n" or "data" not in fields:
-            assert line, "the stream has ended"
+        while (line := next(self.lines, None)) != "" or "data" not in fields:
+            assert line is not None, "the stream has ended"
             fields[line.partition(":")[0]] = line.partition(": ")[2].strip()
         self.id = fields.get("id", self.id)
         return fields.get("event", "message"), json.loads(fields["data"])
@@ -261,16 +266,16 @@ def test_streams_that_begin_at_any_time_get_each_change_once(server: SqlServer, 
     cluster.execute_many([(f"DROP TABLE {table}", ()), (f"CREATE TABLE {table} {ITEMS}", ())])
     while (event := resumed.event())[0] != "error":
         assert event[1]["changes"] == []
-    assert (event[1]["code"], resumed.response.read()) == ("snapshot_too_old", b"")
+    assert (event[1]["code"], list(resumed.lines)) == ("snapshot_too_old", [])
     resumed.connection.close()
 
 
 @pytest.mark.long
 def test_a_user_streams_a_limited_number_of_tables(server: SqlServer, cluster: Cluster) -> None:
     def opened(path: str, status: int = 200) -> Stream | None:
-        if (stream := Stream(server, path)).response.status != status or status != 200:
+        if (stream := Stream(server, path)).response.status_code != status or status != 200:
             stream.connection.close()
-        return stream if stream.response.status == status else None
+        return stream if stream.response.status_code == status else None
 
     tables = [create(cluster)[0] for _ in range(17)]
     assert all((opened("missing", 404), opened(f"{tables[0]}?until=1", 400)))
@@ -286,7 +291,7 @@ def test_a_user_streams_a_limited_number_of_tables(server: SqlServer, cluster: C
 @contextlib.contextmanager
 def feeding(*command: str) -> Iterator[subprocess.Popen[str]]:
     environment = {**os.environ, "TXSTORE_FEED_SECRET": "secret"}
-    arguments = [*tied_to_us(), sys.executable, "manage.py", *command]
+    arguments = [*die_with_parent(), sys.executable, "manage.py", *command]
     with subprocess.Popen(arguments, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process

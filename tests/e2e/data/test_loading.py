@@ -9,7 +9,6 @@ import os
 import re
 import subprocess
 import threading
-import urllib.request
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,7 +21,7 @@ import pytest
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.logs import faults
-from tests.support.rest import Door, check_problem
+from tests.support.rest import ApiClient, check_problem, http_client
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
 from txstore.client import Cluster, aio
@@ -85,8 +84,8 @@ def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def door(web: WebServer) -> Door:
-    return Door(web.address, web.token)
+def api(web: WebServer) -> ApiClient:
+    return ApiClient(web.address, web.token)
 
 
 def table(client: Cluster, columns: str) -> str:
@@ -201,8 +200,8 @@ def test_an_error_names_its_line_and_the_load_can_continue(
 
 def test_no_value_is_dropped_silently(client: Cluster) -> None:
     name = table(client, "(a INT, b INT, c INT DEFAULT 7)")
-    for second, words in (({"d": 1}, "has no column 'd'"), ({"c": 1}, "leaves the column 'c' to its default")):
-        with pytest.raises(StoreError, match=f"^line 2: .*{words}"):
+    for second, message in (({"d": 1}, "has no column 'd'"), ({"c": 1}, "leaves the column 'c' to its default")):
+        with pytest.raises(StoreError, match=f"^line 2: .*{message}"):
             client.load(name, [{"a": 1}, second])
     client.load(name, [{"a": 1}, {"b": 2}])
     assert texts(client, name) == ["(,2,7)", "(1,,7)"]
@@ -222,7 +221,7 @@ def test_each_row_is_loaded_once_although_nodes_die_and_the_load_is_repeated(
             threading.Timer(count / 60_000, local_cluster.kill, [local_cluster.leader_of("c1")]).start()
 
     async def again() -> int:
-        async with aio.Cluster.connect(
+        async with aio.AsyncCluster.connect(
             local_cluster.endpoints(), secret=local_cluster.secret, timeout=TIMEOUT_S
         ) as other:
             return await other.load(name, rows, batch_rows=300, idempotency_key=key)
@@ -241,7 +240,7 @@ def test_the_examples_of_the_page_work(
 ) -> None:
     monkeypatch.setenv("TXSTORE_HOME", str(local_cluster.directory))
     monkeypatch.setenv("TXSTORE_WEB_PORT", web.address.rpartition(":")[2])
-    shell = examples(DOCS / "loading.md", "sh")
+    shell = examples(DOCS / "how-to/loading.md", "sh")
     script = "".join(code for code, _ in shell) + "rm -r $FILES"
     run = subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (run.returncode, run.stderr) == (0, "")
@@ -249,7 +248,7 @@ def test_the_examples_of_the_page_work(
     assert len(set(re.findall(r"as of (\d+)", run.stdout))) == 1
     for shown in ('[[1,"Emma"]]', '[[2,"Guards! Guards!, signed"]]', '{"row_count":1}', '"title":"Persuasion"'):
         assert shown in run.stdout
-    run_python_examples(DOCS / "loading.md")["cluster"].close()
+    run_python_examples(DOCS / "how-to/loading.md")["cluster"].close()
 
 
 @pytest.mark.long
@@ -265,36 +264,36 @@ def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_p
 
 
 @pytest.mark.parametrize("format", FORMATS)
-def test_rest_copies_a_table_page_by_page(client: Cluster, door: Door, format: str) -> None:
+def test_rest_copies_a_table_page_by_page(client: Cluster, api: ApiClient, format: str) -> None:
     columns = "(id INT PRIMARY KEY, c0 TEXT)"
     first, copy = table(client, columns), table(client, columns)
     client.load(first, [{"id": id, "c0": ""} for id in range(40)])
     wanted, path, counts = texts(client, first), f"/api/v1/rows/{first}?format={format}&page_rows=36", []
     while path:
-        request = urllib.request.Request(
-            f"http://{door.address}{path}", None, {"Authorization": f"Bearer {door.token}"}
-        )
-        with urllib.request.urlopen(request) as page:
-            data, path = page.read(), page.headers.get("Link", "<>")[1:].partition(">")[0]
+        with http_client(api.address, api.token) as http:
+            page = http.get(path).raise_for_status()
+        data, path = page.content, page.headers.get("Link", "<>")[1:].partition(">")[0]
         client.execute(f"DELETE FROM {first}")
-        answer = door.ask("POST", f"/api/v1/rows/{copy}", data, Content_Type=page.headers["Content-Type"])
-        counts.append(answer.body["row_count"])
+        response = api.request("POST", f"/api/v1/rows/{copy}", data, Content_Type=page.headers["Content-Type"])
+        counts.append(response.body["row_count"])
     assert len(counts) > 1
     assert texts(client, copy) == wanted
 
 
-def test_rest_loads_all_rows_or_none_and_once_under_a_key(client: Cluster, door: Door) -> None:
+def test_rest_loads_all_rows_or_none_and_once_under_a_key(client: Cluster, api: ApiClient) -> None:
     path, key = f"/api/v1/rows/{table(client, PEOPLE)}", str(uuid.uuid4())
-    refused = door.ask("POST", path, people("55,m3,1,").getvalue(), Content_Type="text/csv", Idempotency_Key=key)
+    refused = api.request("POST", path, people("55,m3,1,").getvalue(), Content_Type="text/csv", Idempotency_Key=key)
     assert check_problem(refused, 409, "constraint", "23505")["line"] == 58
     for _ in range(2):
-        answer = door.ask("POST", path, people().getvalue(), Content_Type="text/csv", Idempotency_Key=key)
-        assert answer.body == {"row_count": 100}
-    assert door.fate(key).body["state"] == "committed"
+        response = api.request("POST", path, people().getvalue(), Content_Type="text/csv", Idempotency_Key=key)
+        assert response.body == {"row_count": 100}
+    assert api.txn_status(key).body["state"] == "committed"
 
 
 @pytest.mark.long
-def test_rest_refuses_files_that_would_hurt_others(client: Cluster, door: Door, local_cluster: LocalCluster) -> None:
+def test_rest_refuses_files_that_would_hurt_others(
+    client: Cluster, api: ApiClient, local_cluster: LocalCluster
+) -> None:
     name = table(client, "(a TEXT)")
     bomb = parquet(a=pa.DictionaryArray.from_arrays([0] * 1_000, ["x" * 5_000_000]).cast(pa.dictionary("i4", "str")))
     for format, data, status in (
@@ -305,14 +304,14 @@ def test_rest_refuses_files_that_would_hurt_others(client: Cluster, door: Door, 
         ("csv", b"," * 4_000_000, 400),
         ("jsonl", b'{"a":' + b"[" * 60_000, 400),
     ):
-        answer = door.ask("POST", f"/api/v1/rows/{name}", data, Content_Type=TYPES[format])
-        check_problem(answer, status, "too_large" if status == 413 else "bad_request")
-    check_problem(door.ask("POST", f"/api/v1/rows/{name}", b"{}"), 415, "unsupported_media_type")
-    check_problem(door.ask("GET", "/api/v1/rows/nowhere"), 404, "not_found")
+        response = api.request("POST", f"/api/v1/rows/{name}", data, Content_Type=TYPES[format])
+        check_problem(response, status, "too_large" if status == 413 else "bad_request")
+    check_problem(api.request("POST", f"/api/v1/rows/{name}", b"{}"), 415, "unsupported_media_type")
+    check_problem(api.request("GET", "/api/v1/rows/nowhere"), 404, "not_found")
     assert (texts(client, name), faults(local_cluster.directory)) == ([], [])
 
 
-def test_rest_pages_a_large_result_and_keeps_the_permissions(client: Cluster, door: Door, web: WebServer) -> None:
+def test_rest_pages_a_large_result_and_keeps_the_permissions(client: Cluster, api: ApiClient, web: WebServer) -> None:
     name = table(client, "(id INT PRIMARY KEY, note TEXT)")
     client.load(name, [{"id": id, "note": "x" * 500} for id in range(300)])
     code = (
@@ -320,16 +319,16 @@ def test_rest_pages_a_large_result_and_keeps_the_permissions(client: Cluster, do
         "user = User.objects.create_user('reader'); user.groups.add(Group.objects.get(name='readers'));"
         "print(AuthToken.objects.create(user)[1])"
     )
-    reader = Door(door.address, web.manage("shell", "-v", "0", "-c", code).strip())
+    reader = ApiClient(api.address, web.manage("shell", "-v", "0", "-c", code).strip())
     query, ids = {"sql": f"SELECT * FROM {name}", "page_rows": 200}, []
     while query.get("cursor", "") is not None:
-        page = reader.ask("POST", "/api/v1/queries", json.dumps(query).encode()).body
+        page = reader.request("POST", "/api/v1/queries", json.dumps(query).encode()).body
         query["cursor"], ids = page["next"], [*ids, *(row[0] for row in page["result"]["rows"])]
     assert ids == list(range(300))
-    assert reader.ask("GET", f"/api/v1/rows/{name}").status == 200
-    check_problem(reader.ask("POST", f"/api/v1/rows/{name}", b"id\n-1", Content_Type="text/csv"), 403, "forbidden")
+    assert reader.request("GET", f"/api/v1/rows/{name}").status == 200
+    check_problem(reader.request("POST", f"/api/v1/rows/{name}", b"id\n-1", Content_Type="text/csv"), 403, "forbidden")
     client.execute("CREATE TABLE txstore_kept (id INT)")
-    refused = door.ask("POST", "/api/v1/rows/txstore_kept", b"id\n1", Content_Type="text/csv")
+    refused = api.request("POST", "/api/v1/rows/txstore_kept", b"id\n1", Content_Type="text/csv")
     check_problem(refused, 400, "bad_request", "42501")
 
 

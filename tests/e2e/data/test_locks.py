@@ -17,18 +17,18 @@ import psycopg
 import pytest
 from django.test import RequestFactory
 
-from tests.e2e import leases
+from tests.e2e.faults import leases
 from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports
 from tests.support.docs import DOCS, examples, run_python_examples
-from tests.support.rest import Answer, Door
+from tests.support.rest import ApiClient, ApiResponse
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, aio
 from txstore.errors import BadRequest, Forbidden, LockLost, LockNotAvailable, NotSupported
 from txstore.locks import locked
 from txstore.server import store
-from txstore.server.config.home import Home
-from txstore.transactional import current, transactional
+from txstore.server.config.data_dir import DataDir
+from txstore.transactions import current_transaction, transactional
 
 ADD, COUNT = "UPDATE counters SET n = n + 1", "SELECT n FROM counters"
 BREAK = "DELETE FROM txstore_locks WHERE name = $1"
@@ -53,8 +53,8 @@ def cluster(server: SqlServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clus
         yield client
 
 
-def ask(server: SqlServer, method: str, path: str, /, **body: Any) -> Answer:
-    return Door(server.web.address, server.web.token).ask(method, f"/api/v1/{path}", json.dumps(body).encode())
+def ask(server: SqlServer, method: str, path: str, /, **body: Any) -> ApiResponse:
+    return ApiClient(server.web.address, server.web.token).request(method, f"/api/v1/{path}", json.dumps(body).encode())
 
 
 def wait_for_claims(cluster: Cluster, name: str, count: int) -> None:
@@ -62,11 +62,13 @@ def wait_for_claims(cluster: Cluster, name: str, count: int) -> None:
 
 
 def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> None:
-    run_python_examples(DOCS / "locks.md")["cluster"].close()
+    run_python_examples(DOCS / "how-to/locks.md")["cluster"].close()
     with server.connect() as connection:
-        connection.execute("".join(code for code, _ in examples(DOCS / "locks.md", "sql")))
+        connection.execute("".join(code for code, _ in examples(DOCS / "how-to/locks.md", "sql")))
     assert cluster.query("SELECT * FROM reports")[:] == [[2, 1]]
-    script = "".join(code for page in ("locks.md", "services.md") for code, _ in examples(DOCS / page, "sh"))
+    script = "".join(
+        code for page in ("how-to/locks.md", "how-to/services.md") for code, _ in examples(DOCS / page, "sh")
+    )
     environment = {**os.environ, "TXSTORE_WEB_PORT": server.web.address.rpartition(":")[2]}
     shown = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
     assert ('"code"' in shown, shown.count('"is_healthy":true')) == (False, 5), shown
@@ -148,8 +150,11 @@ def test_a_fenced_write_that_waits_for_a_row_lets_its_lease_be_renewed_and_sees_
 
 def test_asyncio_has_locks_and_a_cancelled_waiter_leaves(server: SqlServer) -> None:
     async def work() -> None:
-        secret = Home(server.cluster.directory).cluster_secret()
-        async with aio.Cluster.connect(server.cluster.endpoints(), secret=secret) as client, client.lock("aio") as lock:
+        secret = DataDir(server.cluster.directory).cluster_secret()
+        async with (
+            aio.AsyncCluster.connect(server.cluster.endpoints(), secret=secret) as client,
+            client.lock("aio") as lock,
+        ):
             waiter = asyncio.create_task(client.lock("aio").acquire())
             while len(await client.locks("aio")) < 2:
                 assert not waiter.done()
@@ -166,7 +171,7 @@ def test_a_locked_view_fences_its_transaction_and_answers_409(cluster: Cluster) 
     @locked("order-{order}", blocking=False)
     @transactional
     def view(request: object, order: int) -> Any:
-        current().execute(ADD)
+        current_transaction().execute(ADD)
         if order == 3:
             cluster.execute(BREAK, ["order-3"])
 
@@ -198,11 +203,15 @@ def test_every_later_call_learns_which_lost_lock_has_ended_the_transaction(serve
     held, lost = cluster.take_lease("still held", 600).id, cluster.take_lease("given up", 600).id
     assert cluster.release_lease(lost)
     txn = f"transactions/{ask(server, 'POST', 'transactions', mode='interactive').body['id']}"
-    answers = [ask(server, "POST", f"{txn}/commit", **body) for body in ({"fence": lost}, {}, {"fence": held})]
-    answers.append(ask(server, "POST", f"{txn}/statements", statements=[{"sql": ADD}]))
-    for answer in answers:
-        assert (answer.status, answer.body["code"], answer.body["outcome"]) == (409, "lock_lost", "did_not_happen")
-        assert "'given up'" in answer.body["detail"]
+    responses = [ask(server, "POST", f"{txn}/commit", **body) for body in ({"fence": lost}, {}, {"fence": held})]
+    responses.append(ask(server, "POST", f"{txn}/statements", statements=[{"sql": ADD}]))
+    for response in responses:
+        assert (response.status, response.body["code"], response.body["outcome"]) == (
+            409,
+            "lock_lost",
+            "did_not_happen",
+        )
+        assert "'given up'" in response.body["detail"]
     with pytest.raises(LockLost, match="'given up'"):
         cluster.execute(ADD, fence=(held, lost))
     assert cluster.release_lease(held)

@@ -35,66 +35,66 @@ def seen(id: str) -> list[bool]:
     """Returns whether each database, and then the store, contains the move."""
     from django.db import connections
 
-    from txstore.client.django_settings import cluster
+    from txstore.conf import get_cluster
 
     found = []
     for alias in DATABASES:
         with connections[alias].cursor() as cursor:
             cursor.execute("SELECT count(*) FROM moves WHERE id = %s", [id])
             found.append(cursor.fetchone()[0] == 1)
-    return [*found, len(cluster().query("SELECT id FROM moves WHERE id = $1", [id])) == 1]
+    return [*found, len(get_cluster().query("SELECT id FROM moves WHERE id = $1", [id])) == 1]
 
 
-def refused(words: str, work: Callable[[], object]) -> None:
-    """Asserts that `work` raises an error that contains `words`."""
-    with pytest.raises(Exception, match=re.escape(words)):
+def refused(message: str, work: Callable[[], object]) -> None:
+    """Asserts that `work` raises an error that contains `message`."""
+    with pytest.raises(Exception, match=re.escape(message)):
         work()
 
 
 def in_store(id: str) -> None:
-    from txstore.transactional import current
+    from txstore.transactions import current_transaction
 
-    current().execute("INSERT INTO moves (id) VALUES ($1)", [id])
+    current_transaction().execute("INSERT INTO moves (id) VALUES ($1)", [id])
 
 
 def all_take_part() -> None:
     from django.db import transaction
 
     from txstore.atomic import distributed_atomic
-    from txstore.transactional import on_commit
+    from txstore.transactions import on_commit
 
-    told: list[list[bool]] = []
+    response: list[list[bool]] = []
 
     @distributed_atomic(using=BOTH)
     def work() -> int:
-        transaction.on_commit(lambda: told.append(seen("all")), using="right")
-        on_commit(lambda: told.append(seen("all")))
+        transaction.on_commit(lambda: response.append(seen("all")), using="right")
+        on_commit(lambda: response.append(seen("all")))
         move("all")
         in_store("all")
         return 7
 
     assert work() == 7
-    assert told == [[True] * 3] * 2
+    assert response == [[True] * 3] * 2
 
 
 def the_trace_shows_what_the_databases_did() -> None:
     from txstore.atomic import distributed_atomic
     from txstore.atomic.decisions import prefix
-    from txstore.client.django_settings import cluster
-    from txstore.transactional import current
+    from txstore.conf import get_cluster
+    from txstore.transactions import current_transaction
 
     def decisions() -> set[tuple[object, ...]]:
-        rows = cluster().query("SELECT id, part FROM txstore_decisions WHERE database <> 'veto'")
+        rows = get_cluster().query("SELECT id, part FROM txstore_decisions WHERE database <> 'veto'")
         return {tuple(row) for row in rows}
 
-    prefix(cluster())  # creates the table, if this case is the first
+    prefix(get_cluster())  # creates the table, if this case is the first
     of_other_cases = decisions()
     with distributed_atomic(using=BOTH):
         move("traced")
         in_store("traced")
-        id = current().id
+        id = current_transaction().id
     wanted = {(alias, step) for alias in BOTH for step in ("prepared", "committed")}
-    eventually(lambda: wanted <= {(step.group, step.step) for step in cluster().trace(id).steps})
+    eventually(lambda: wanted <= {(step.group, step.step) for step in get_cluster().trace(id).steps})
     assert decisions() <= of_other_cases
 
 
@@ -180,7 +180,7 @@ def unsupported_uses_are_refused() -> None:
     from django.db import connections, transaction
 
     from txstore.atomic import distributed_atomic
-    from txstore.transactional import transactional
+    from txstore.transactions import transactional
 
     def within(work: Callable[[], object], *aliases: str) -> Callable[[], object]:
         return distributed_atomic(using=aliases or BOTH)(work)

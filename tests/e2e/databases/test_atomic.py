@@ -10,8 +10,8 @@ from types import ModuleType
 
 import pytest
 
-from tests.e2e.atomic_site import Site
-from tests.e2e.databases import atomic_cases, atomic_troubles
+from tests.e2e.databases import atomic_cases, atomic_failures
+from tests.e2e.databases.atomic_testbed import AtomicTestbed
 from tests.support.atomic_worker import STEPS
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.tiers import long
@@ -27,37 +27,37 @@ ESSENTIAL = (
 
 
 @pytest.fixture(scope="module")
-def site(local_cluster: LocalCluster) -> Iterator[Site]:
-    with Site(local_cluster, bare=True) as site:
-        yield site
+def testbed(local_cluster: LocalCluster) -> Iterator[AtomicTestbed]:
+    with AtomicTestbed(local_cluster, bare=True) as testbed:
+        yield testbed
 
 
 @pytest.mark.parametrize("with_store", [long(False), True])
-def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(site: Site, with_store: bool) -> None:
+def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(testbed: AtomicTestbed, with_store: bool) -> None:
     """Each process uses its own account, and another process resolves their transactions."""
     first = 20 if with_store else 1
     dying = [
-        site.program(seed=number, account=number, die_at=step, store=with_store)
+        testbed.program(seed=number, account=number, die_at=step, store=with_store)
         for number, step in enumerate(STEPS, first)
     ]
-    said = {program.communicate(timeout=TIMEOUT_S)[0]: program.returncode for program in dying}
-    assert said == {f"died {step}\n": -9 for step in STEPS}
-    print("settled after", site.wait_settled(TIMEOUT_S))
+    output = {program.communicate(timeout=TIMEOUT_S)[0]: program.returncode for program in dying}
+    assert output == {f"died {step}\n": -9 for step in STEPS}
+    print("settled after", testbed.wait_settled(TIMEOUT_S))
     for number, step in enumerate(STEPS, first):
         is_decided = STEPS.index(step) > STEPS.index("before the decision")
-        assert sorted(site.changes(number)) == ([-1, 1] if is_decided else [0, 0]), step
+        assert sorted(testbed.changes(number)) == ([-1, 1] if is_decided else [0, 0]), step
 
 
 @pytest.mark.parametrize(
     ("module", "case"),
     [
         (each, case.__name__) if case in ESSENTIAL else long(each, case.__name__)
-        for each in (atomic_cases, atomic_troubles)
+        for each in (atomic_cases, atomic_failures)
         for case in each.CASES
     ],
 )
-def test_each_case_passes_and_leaves_nothing_prepared(site: Site, module: ModuleType, case: str) -> None:
-    command = [sys.executable, "-m", module.__name__, case, json.dumps(site.settings())]
+def test_each_case_passes_and_leaves_nothing_prepared(testbed: AtomicTestbed, module: ModuleType, case: str) -> None:
+    command = [sys.executable, "-m", module.__name__, case, json.dumps(testbed.settings())]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, ""), done.stdout + done.stderr
-    assert site.prepared() == []
+    assert testbed.prepared() == []

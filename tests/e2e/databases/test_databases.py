@@ -18,51 +18,51 @@ import psycopg
 import pytest
 
 from tests.support.cluster import ROOT, LocalCluster
-from tests.support.registered import PASSWORD, Site, add, form, send, started
-from tests.support.rest import PATH, Door, check_problem
+from tests.support.external_databases import PASSWORD, DatabaseTestbed, add, form, send, started
+from tests.support.rest import PATH, ApiClient, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 
 
 @pytest.fixture(scope="module")
-def site(web: WebServer) -> Iterator[Site]:
-    site = Site(web)
+def testbed(web: WebServer) -> Iterator[DatabaseTestbed]:
+    testbed = DatabaseTestbed(web)
     try:
         create = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"
-        assert send(site.doors["admin"], {"sql": create}).status == 200
+        assert send(testbed.apis["admin"], {"sql": create}).status == 200
         insert = f"INSERT INTO accounts VALUES {', '.join(f'({id}, 100)' for id in range(1, 51))}"
-        assert send(site.doors["admin"], {"sql": insert}).status == 200
-        yield site
+        assert send(testbed.apis["admin"], {"sql": insert}).status == 200
+        yield testbed
     finally:
-        site.end()
+        testbed.end()
 
 
 @pytest.fixture
-def alice(site: Site) -> Door:
-    return site.doors["alice"]
+def alice(testbed: DatabaseTestbed) -> ApiClient:
+    return testbed.apis["alice"]
 
 
-def test_the_openapi_example_works(site: Site) -> None:
-    told = site.doors["admin"].ask("GET", "/api/schema/").body
-    content = told["paths"][PATH]["post"]["requestBody"]["content"]["application/json"]
+def test_the_openapi_example_works(testbed: DatabaseTestbed) -> None:
+    response = testbed.apis["admin"].request("GET", "/api/schema/").body
+    content = response["paths"][PATH]["post"]["requestBody"]["content"]["application/json"]
     examples = [each["value"] for each in content["examples"].values()]
     (example,) = [each for each in examples if any("database" in one for one in each.get("statements", ()))]
-    assert send(site.doors["admin"], *example["statements"]).status == 200
+    assert send(testbed.apis["admin"], *example["statements"]).status == 200
     # Restores the balances for the other tests.
-    assert send(site.doors["admin"], add(10, 1, "billing"), add(-10, 1)).status == 200
+    assert send(testbed.apis["admin"], add(10, 1, "billing"), add(-10, 1)).status == 200
 
 
-def own_balance(door: Door, account: int) -> int:
-    return int(door.rows("SELECT balance FROM accounts WHERE id = $1", account)[0][0])
+def own_balance(api: ApiClient, account: int) -> int:
+    return int(api.rows("SELECT balance FROM accounts WHERE id = $1", account)[0][0])
 
 
-def test_money_moves_between_two_databases_and_a_table_of_the_store(site: Site, alice: Door) -> None:
-    answer = send(alice, add(-10, 1, "billing"), add(4, 1), add(6, 1, "shipping"))
-    assert answer.status == 200, answer
-    assert [result["rows"] for result in answer.body["results"]] == [[[90]], [[104]], [[106]]]
-    assert alice.fate(answer.body["id"]).body["state"] == "committed"
-    assert (site.balance("billing", 1), own_balance(alice, 1), site.balance("shipping", 1)) == (90, 104, 106)
-    assert site.prepared() == 0
+def test_money_moves_between_two_databases_and_a_table_of_the_store(testbed: DatabaseTestbed, alice: ApiClient) -> None:
+    response = send(alice, add(-10, 1, "billing"), add(4, 1), add(6, 1, "shipping"))
+    assert response.status == 200, response
+    assert [result["rows"] for result in response.body["results"]] == [[[90]], [[104]], [[106]]]
+    assert alice.txn_status(response.body["id"]).body["state"] == "committed"
+    assert (testbed.balance("billing", 1), own_balance(alice, 1), testbed.balance("shipping", 1)) == (90, 104, 106)
+    assert testbed.prepared() == 0
 
 
 # -- all or nothing
@@ -81,23 +81,23 @@ def test_money_moves_between_two_databases_and_a_table_of_the_store(site: Site, 
     ],
 )
 def test_a_refusal_by_one_participant_aborts_all(
-    site: Site,
-    alice: Door,
+    testbed: DatabaseTestbed,
+    alice: ApiClient,
     statement: dict[str, object],
     code: str,
     sqlstate: str,
     place: int | None,
     database: str | None,
 ) -> None:
-    answer = send(alice, add(-10, 2, "billing"), statement, add(10, 2))
-    problem = check_problem(answer, 400 if code == "bad_request" else 409, code, sqlstate)
+    response = send(alice, add(-10, 2, "billing"), statement, add(10, 2))
+    problem = check_problem(response, 400 if code == "bad_request" else 409, code, sqlstate)
     assert (problem.get("statement"), problem.get("database")) == (place, database)
-    assert (site.balance("billing", 2), own_balance(alice, 2), site.balance("shipping", 2)) == (100, 100, 100)
-    assert site.prepared() == 0
+    assert (testbed.balance("billing", 2), own_balance(alice, 2), testbed.balance("shipping", 2)) == (100, 100, 100)
+    assert testbed.prepared() == 0
 
 
 @pytest.mark.long
-def test_many_transfers_at_once_keep_the_sum_whatever_their_order(site: Site, alice: Door) -> None:
+def test_many_transfers_at_once_keep_the_sum_whatever_their_order(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     """They lock two rows in opposite orders, in databases that do not see each other's locks."""
 
     def transfer(number: int) -> int:
@@ -106,7 +106,7 @@ def test_many_transfers_at_once_keep_the_sum_whatever_their_order(site: Site, al
 
     with ThreadPoolExecutor(4) as threads:
         assert set(threads.map(transfer, range(12))) == {200}
-    assert (site.balance("billing", 3), site.balance("shipping", 3)) == (100, 100)
+    assert (testbed.balance("billing", 3), testbed.balance("shipping", 3)) == (100, 100)
 
 
 # -- keys
@@ -114,71 +114,73 @@ def test_many_transfers_at_once_keep_the_sum_whatever_their_order(site: Site, al
 
 @pytest.mark.parametrize("others", [[], [add(1, 4)], [add(1, 4, "shipping")]])
 def test_a_request_with_a_key_happens_once_and_a_repeat_gets_the_first_outcome(
-    site: Site, alice: Door, others: list[dict[str, object]]
+    testbed: DatabaseTestbed, alice: ApiClient, others: list[dict[str, object]]
 ) -> None:
-    key, before = str(uuid4()), site.balance("billing", 4)
-    told = [send(alice, *others, add(-1, 4, "billing"), key=key) for _ in range(3)]
-    assert [(each.status, each.body.get("repeated", False)) for each in told] == [
+    key, before = str(uuid4()), testbed.balance("billing", 4)
+    response = [send(alice, *others, add(-1, 4, "billing"), key=key) for _ in range(3)]
+    assert [(each.status, each.body.get("repeated", False)) for each in response] == [
         (200, False),
         (200, True),
         (200, True),
     ]
-    assert told[0].body["results"] == told[1].body["results"] == told[2].body["results"]
-    assert told[0].body["results"][-1]["rows"] == [[before - 1]]
-    assert site.balance("billing", 4) == before - 1
-    assert alice.fate(key).body["transaction"] == told[0].body["id"]
+    assert response[0].body["results"] == response[1].body["results"] == response[2].body["results"]
+    assert response[0].body["results"][-1]["rows"] == [[before - 1]]
+    assert testbed.balance("billing", 4) == before - 1
+    assert alice.txn_status(key).body["transaction"] == response[0].body["id"]
     check_problem(send(alice, *others, add(-2, 4, "billing"), key=key), 422, "key_reused")
-    assert site.balance("billing", 4) == before - 1
+    assert testbed.balance("billing", 4) == before - 1
 
 
-def test_a_repeat_returns_json_that_python_cannot_decode(alice: Door) -> None:
+def test_a_repeat_returns_json_that_python_cannot_decode(alice: ApiClient) -> None:
     key, sql = str(uuid4()), """SELECT '[1e999, "\\ud800"]'::json"""
-    told = [send(alice, {"database": "billing", "sql": sql}, key=key) for _ in range(2)]
-    assert [each.status for each in told] == [200, 200], told
-    assert told[0].body["results"] == told[1].body["results"]
+    response = [send(alice, {"database": "billing", "sql": sql}, key=key) for _ in range(2)]
+    assert [each.status for each in response] == [200, 200], response
+    assert response[0].body["results"] == response[1].body["results"]
 
 
-def test_only_one_of_several_concurrent_requests_with_the_same_key_happens(site: Site, alice: Door) -> None:
+def test_only_one_of_several_concurrent_requests_with_the_same_key_happens(
+    testbed: DatabaseTestbed, alice: ApiClient
+) -> None:
     for _ in range(5):
-        key, before = str(uuid4()), site.balance("billing", 5)
+        key, before = str(uuid4()), testbed.balance("billing", 5)
         with ThreadPoolExecutor(4) as threads:
-            told = list(threads.map(lambda _, key=key: send(alice, add(-1, 5, "billing"), key=key), range(4)))
-        assert [each.status for each in told] == [200] * 4, told
-        assert sorted(each.body.get("repeated", False) for each in told) == [False, True, True, True]
-        assert len({each.body["id"] for each in told}) == 1
-        assert site.balance("billing", 5) == before - 1
-    assert site.prepared() == 0
+            response = list(threads.map(lambda _, key=key: send(alice, add(-1, 5, "billing"), key=key), range(4)))
+        assert [each.status for each in response] == [200] * 4, response
+        assert sorted(each.body.get("repeated", False) for each in response) == [False, True, True, True]
+        assert len({each.body["id"] for each in response}) == 1
+        assert testbed.balance("billing", 5) == before - 1
+    assert testbed.prepared() == 0
 
 
-def test_under_a_fenced_key_nothing_happens(site: Site, alice: Door) -> None:
-    key, before = str(uuid4()), site.balance("billing", 6)
+def test_under_a_fenced_key_nothing_happens(testbed: DatabaseTestbed, alice: ApiClient) -> None:
+    key, before = str(uuid4()), testbed.balance("billing", 6)
     assert alice.fence(key).body["state"] == "aborted"
     check_problem(send(alice, add(-1, 6, "billing"), key=key), 409, "aborted")
-    assert site.balance("billing", 6) == before
+    assert testbed.balance("billing", 6) == before
 
 
 # -- who may do what
 
 
-def test_a_forbidden_database_looks_like_a_missing_one(site: Site) -> None:
-    mallory = site.doors["mallory"]
+def test_a_forbidden_database_looks_like_a_missing_one(testbed: DatabaseTestbed) -> None:
+    mallory = testbed.apis["mallory"]
     foreign = check_problem(send(mallory, add(1, 7, "billing")), 400, "bad_request", "3D000")
     unknown = check_problem(send(mallory, add(1, 7, "nowhere")), 400, "bad_request", "3D000")
     assert foreign["detail"].replace("billing", "nowhere") == unknown["detail"]
-    assert send(site.doors["admin"], add(0, 7, "billing")).status == 200, "a superuser may use all"
-    assert site.balance("billing", 7) == 100
+    assert send(testbed.apis["admin"], add(0, 7, "billing")).status == 200, "a superuser may use all"
+    assert testbed.balance("billing", 7) == 100
 
 
-def test_a_reader_can_only_read(site: Site) -> None:
-    rita, read = site.doors["rita"], {"database": "billing", "sql": "SELECT balance FROM accounts WHERE id = 8"}
-    answer = send(rita, read, {"sql": "SELECT balance FROM accounts WHERE id = 8"})
-    assert [each["rows"] for each in answer.body["results"]] == [[[100]], [[100]]], answer
+def test_a_reader_can_only_read(testbed: DatabaseTestbed) -> None:
+    rita, read = testbed.apis["rita"], {"database": "billing", "sql": "SELECT balance FROM accounts WHERE id = 8"}
+    response = send(rita, read, {"sql": "SELECT balance FROM accounts WHERE id = 8"})
+    assert [each["rows"] for each in response.body["results"]] == [[[100]], [[100]]], response
     key = str(uuid4())
     assert [send(rita, read, key=key).body["results"][0]["rows"] for _ in range(2)] == [[[100]], [[100]]]
     check_problem(send(rita, add(1, 8, "billing")), 403, "forbidden", "42501")
     escape = {"database": "billing", "sql": "SELECT set_config('transaction_read_only', 'off', true)"}
     assert send(rita, escape, add(1, 8, "billing")).status in (400, 403)
-    assert site.balance("billing", 8) == 100
+    assert testbed.balance("billing", 8) == 100
 
 
 @pytest.mark.parametrize(
@@ -192,18 +194,20 @@ def test_a_reader_can_only_read(site: Site) -> None:
         "--\rCOMMIT /*\nSELECT */",  # for PostgreSQL a comment ends at \r, too
     ],
 )  # fmt: skip
-def test_no_statement_ends_the_transaction(site: Site, alice: Door, sql: str) -> None:
+def test_no_statement_ends_the_transaction(testbed: DatabaseTestbed, alice: ApiClient, sql: str) -> None:
     create = "CREATE OR REPLACE PROCEDURE ends() LANGUAGE plpgsql AS 'BEGIN COMMIT; END'"
-    site.ask("billing", create)
-    answer = send(alice, add(-1, 9, "billing"), {"database": "billing", "sql": sql}, add(1, 9, "shipping"))
-    assert (answer.status, answer.body["statement"], answer.body["outcome"]) == (400, 1, "did_not_happen"), answer
-    assert (site.balance("billing", 9), site.balance("shipping", 9)) == (100, 100)
+    testbed.query("billing", create)
+    response = send(alice, add(-1, 9, "billing"), {"database": "billing", "sql": sql}, add(1, 9, "shipping"))
+    assert (response.status, response.body["statement"], response.body["outcome"]) == (400, 1, "did_not_happen"), (
+        response
+    )
+    assert (testbed.balance("billing", 9), testbed.balance("shipping", 9)) == (100, 100)
 
 
 # -- values, limits and secrets
 
 
-def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: Door) -> None:
+def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: ApiClient) -> None:
     types = [
         "int",
         "bigint",
@@ -221,9 +225,9 @@ def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: Door) -> None:
     values = [1, "9007199254740993", "1.50", 0.5, True, "ü", "AAE=", str(uuid4()), "2026-01-31T13:00:00+01:00",
               '{"a": [1, null]}', "2026-01-31", "{1,2}"]  # fmt: skip
     sql = "SELECT " + ", ".join(f"${at}::{type}" for at, type in enumerate(types, 1))
-    told = send(alice, {"database": "billing", "sql": sql, "params": values})
+    response = send(alice, {"database": "billing", "sql": sql, "params": values})
     expected = [*values[:8], "2026-01-31T12:00:00.000000Z", {"a": [1, None]}, *values[10:]]
-    assert told.body["results"][0]["rows"] == [expected], told
+    assert response.body["results"][0]["rows"] == [expected], response
     nothing = send(alice, {"database": "billing", "sql": sql, "params": [None] * len(types)})
     assert nothing.body["results"][0]["rows"] == [[None] * len(types)]
     odd = "SELECT 'NaN'::float8, 'infinity'::timestamptz, ''::bytea, 7::smallint"
@@ -232,72 +236,75 @@ def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: Door) -> None:
     check_problem(send(alice, wrong), 400, "bad_request", "22P02")
 
 
-def test_a_result_that_is_too_large_is_refused(site: Site, alice: Door) -> None:
+def test_a_result_that_is_too_large_is_refused(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     wide = {"database": "billing", "sql": "SELECT repeat('x', 1000000) FROM generate_series(1, 100)"}
     long = {"database": "billing", "sql": "SELECT id FROM generate_series(1, 10000000) id"}
     for statement in (wide, long):
         problem = check_problem(send(alice, add(1, 10, "shipping"), statement), 413, "too_large")
         assert (problem["statement"], problem["database"]) == (1, "billing")
-    assert site.balance("shipping", 10) == 100
+    assert testbed.balance("shipping", 10) == 100
 
 
-def test_statements_and_lock_waits_end_at_the_requests_timeout(site: Site, alice: Door) -> None:
+def test_statements_and_lock_waits_end_at_the_requests_timeout(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     slow = {"database": "billing", "sql": "SELECT pg_sleep(8)"}  # the default timeout would let it finish
     problem = check_problem(send(alice, slow, timeout_ms=4_000), 503, "unavailable", "57014")
     assert (problem["statement"], problem["database"]) == (0, "billing")
-    with psycopg.connect(site.servers["billing"].address) as other:
+    with psycopg.connect(testbed.servers["billing"].address) as other:
         other.execute("UPDATE accounts SET balance = 1 WHERE id = 11")
         check_problem(send(alice, add(1, 11, "billing"), timeout_ms=4_000), 409, "lock_not_available", "55P03")
         other.rollback()
 
 
-def test_a_statement_ends_when_its_caller_hangs_up(site: Site, alice: Door) -> None:
+def test_a_statement_ends_when_its_caller_hangs_up(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     running = "SELECT count(*) FROM pg_stat_activity WHERE query ~ 'pg_sleep.25' AND pid != pg_backend_pid()"
-    site.ask("billing", "CREATE SEQUENCE finished; GRANT ALL ON finished TO PUBLIC")
+    testbed.query("billing", "CREATE SEQUENCE finished; GRANT ALL ON finished TO PUBLIC")
     slow = {"database": "billing", "sql": "SELECT nextval('finished') FROM pg_sleep(25)"}
     body = json.dumps({"statements": [add(1, 17, "billing"), slow], "timeout_ms": 30_000}).encode()
     headers = {"Authorization": f"Bearer {alice.token}", "Content-Type": "application/json"}
     caller = http.client.HTTPConnection(alice.address)
     caller.request("POST", PATH, body, headers)
-    eventually(lambda: site.ask("billing", running) == [(1,)])
+    eventually(lambda: testbed.query("billing", running) == [(1,)])
     caller.close()
-    eventually(lambda: site.ask("billing", running) == [(0,)])
-    assert site.ask("billing", "SELECT is_called FROM finished") == [(False,)]
-    assert site.balance("billing", 17) == 100
+    eventually(lambda: testbed.query("billing", running) == [(0,)])
+    assert testbed.query("billing", "SELECT is_called FROM finished") == [(False,)]
+    assert testbed.balance("billing", 17) == 100
 
 
-def test_no_answer_no_page_and_no_log_has_the_password(site: Site, alice: Door) -> None:
+def test_no_answer_no_page_and_no_log_has_the_password(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     """This also holds when the server rejects the password or is unreachable."""
-    list_of_all = site.pages.get("/admin/databases/database/")
+    list_of_all = testbed.pages.get("/admin/databases/database/")
     path = re.search(r"/admin/databases/database/\d+/change/", list_of_all)
     assert path
-    change = {**form("billing", site.servers["billing"], [site.ids["alice"], site.ids["rita"]]), "password": ""}
-    pages = [list_of_all, site.pages.get(path[0]), site.pages.post(path[0], change | {"port": "x"})]
-    pages += [site.pages.post(path[0], change), site.pages.get(path[0].replace("change", "history"))]
+    change = {
+        **form("billing", testbed.servers["billing"], [testbed.ids["alice"], testbed.ids["rita"]]),
+        "password": "",
+    }
+    pages = [list_of_all, testbed.pages.get(path[0]), testbed.pages.post(path[0], change | {"port": "x"})]
+    pages += [testbed.pages.post(path[0], change), testbed.pages.get(path[0].replace("change", "history"))]
     assert "Changed" not in pages[2]
     assert send(alice, add(0, 12, "billing")).status == 200, "an empty field keeps the password"
-    site.register("refused", site.servers["billing"], password="wrong " + PASSWORD)
-    site.register("gone", site.servers["billing"], port=1)
+    testbed.register("refused", testbed.servers["billing"], password="wrong " + PASSWORD)
+    testbed.register("gone", testbed.servers["billing"], port=1)
     for name in ("refused", "gone"):
         problem = check_problem(send(alice, add(0, 12, name)), 503, "unavailable", "08001")
         assert problem["database"] == name
         assert "127.0.0.1" not in str(problem)
         assert '"app"' not in problem["detail"]
         pages.append(str(problem))
-    logs = [file.read_text() for file in site.web.log.parent.iterdir() if file.is_file()]
+    logs = [file.read_text() for file in testbed.web.log.parent.iterdir() if file.is_file()]
     assert any("password authentication failed" in log for log in logs)
-    for text in (*pages, *logs, site.web.manage("dumpdata", "databases", "admin")):
+    for text in (*pages, *logs, testbed.web.manage("dumpdata", "databases", "admin")):
         assert PASSWORD not in text
         assert json.dumps(PASSWORD)[1:-1] not in text
         assert html.escape(PASSWORD) not in text
 
 
 @pytest.mark.alone
-def test_a_database_that_does_not_answer_holds_nobody_else_up(site: Site, alice: Door) -> None:
+def test_a_database_that_does_not_answer_holds_nobody_else_up(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     with socket.socket() as silent:  # accepts connections but never answers
         silent.bind(("127.0.0.1", 0))
         silent.listen(100)
-        site.register("silent", site.servers["billing"], port=silent.getsockname()[1])
+        testbed.register("silent", testbed.servers["billing"], port=silent.getsockname()[1])
         with ThreadPoolExecutor(12) as threads:
             began = time.monotonic()
             lost = [threads.submit(send, alice, add(0, 13, "silent")) for _ in range(24)]
@@ -305,62 +312,66 @@ def test_a_database_that_does_not_answer_holds_nobody_else_up(site: Site, alice:
                 asked = time.monotonic()
                 assert send(alice, add(0, 13, "billing")).status == 200
                 assert time.monotonic() - asked < 2
-            assert {answer.result().status for answer in lost} == {503}
+            assert {response.result().status for response in lost} == {503}
             assert time.monotonic() - began < 15
 
 
-def test_an_abandoned_prepared_transaction_is_resolved(site: Site, web: WebServer, local_cluster: LocalCluster) -> None:
+def test_an_abandoned_prepared_transaction_is_resolved(
+    testbed: DatabaseTestbed, web: WebServer, local_cluster: LocalCluster
+) -> None:
     cluster = local_cluster.status()["cluster_id"]
     with psycopg.connect(
-        site.servers["billing"].address.replace("user=postgres", "user=app"), password=PASSWORD
+        testbed.servers["billing"].address.replace("user=postgres", "user=app"), password=PASSWORD
     ) as left:
         left.execute("UPDATE accounts SET balance = 0 WHERE id = 14")
         left.execute(f"PREPARE TRANSACTION 'txstore:{cluster}:{uuid4()}:{uuid4()}:0'")
         left.commit()
-    assert site.prepared() == 1
-    eventually(lambda: site.prepared() == 0)
-    assert site.balance("billing", 14) == 100
+    assert testbed.prepared() == 1
+    eventually(lambda: testbed.prepared() == 0)
+    assert testbed.balance("billing", 14) == 100
 
 
-def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(site: Site, alice: Door) -> None:
+def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(
+    testbed: DatabaseTestbed, alice: ApiClient
+) -> None:
     bare = started()
     try:
-        site.register("small", bare)
+        testbed.register("small", bare)
         assert send(alice, add(1, 15, "small")).status == 200, "alone it needs none"
         problem = check_problem(send(alice, add(1, 15, "small"), add(1, 15, "billing")), 400, "bad_request")
         assert "`max_prepared_transactions = 100`" in problem["detail"]
         assert "the database small has" in problem["detail"]
     finally:
         bare.end()
-    assert site.balance("billing", 15) == 100
+    assert testbed.balance("billing", 15) == 100
 
 
 @pytest.mark.long
-def test_a_changed_registration_applies_at_once(site: Site, alice: Door) -> None:
-    site.register("moving", site.servers["billing"])
+def test_a_changed_registration_applies_at_once(testbed: DatabaseTestbed, alice: ApiClient) -> None:
+    testbed.register("moving", testbed.servers["billing"])
     assert send(alice, add(1, 16, "moving")).status == 200
-    (number,) = re.findall(r"/database/(\d+)/change/[^>]*>moving<", site.pages.get("/admin/databases/database/"))
-    there = form("moving", site.servers["shipping"], [site.ids["alice"]])
-    refused = site.pages.post(f"/admin/databases/database/{number}/change/", there | {"password": ""})
+    (number,) = re.findall(r"/database/(\d+)/change/[^>]*>moving<", testbed.pages.get("/admin/databases/database/"))
+    there = form("moving", testbed.servers["shipping"], [testbed.ids["alice"]])
+    refused = testbed.pages.post(f"/admin/databases/database/{number}/change/", there | {"password": ""})
     assert "Another server gets the password" in refused
-    site.pages.post(f"/admin/databases/database/{number}/change/", there)
+    testbed.pages.post(f"/admin/databases/database/{number}/change/", there)
     assert send(alice, add(1, 16, "moving")).status == 200
-    assert (site.balance("billing", 16), site.balance("shipping", 16)) == (101, 101)
-    site.pages.post(f"/admin/databases/database/{number}/delete/", {"post": "yes"})
+    assert (testbed.balance("billing", 16), testbed.balance("shipping", 16)) == (101, 101)
+    testbed.pages.post(f"/admin/databases/database/{number}/delete/", {"post": "yes"})
     check_problem(send(alice, add(1, 16, "moving")), 400, "bad_request", "3D000")
     time.sleep(5)  # so that the web server has forgotten it
-    site.register("moving", site.servers["billing"])
+    testbed.register("moving", testbed.servers["billing"])
     assert {send(alice, add(1, 16, "moving")).status for _ in range(9)} == {200}
-    assert (site.balance("billing", 16), site.balance("shipping", 16)) == (110, 101)
+    assert (testbed.balance("billing", 16), testbed.balance("shipping", 16)) == (110, 101)
 
 
 # -- what the health check says
 
 ASK_CONDITIONS = """
-from monitoring.checks.collect import databases
-from monitoring.checks.rules import Databases
-for each in Databases().judge(databases(), {}):
-    print(each.subject, each.state, each.words, sep="|")
+from monitoring.collect import databases
+from monitoring.checks.rules import DatabasesCheck
+for each in DatabasesCheck().evaluate(databases(), {}):
+    print(each.subject, each.state, each.message, sep="|")
 """
 CHECK_OF_A_PROJECT = """
 import sys, django
@@ -375,20 +386,20 @@ call_command("check", databases=["default"])
 
 
 @pytest.mark.long
-def test_the_health_check_and_djangos_system_check_agree(site: Site, web: WebServer) -> None:
+def test_the_health_check_and_djangos_system_check_agree(testbed: DatabaseTestbed, web: WebServer) -> None:
     bare = started()
     try:
-        site.register("bare", bare)
-        said = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()
-        found = {name: (state, words) for name, state, words in (line.split("|") for line in said)}
+        testbed.register("bare", bare)
+        output = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()
+        found = {name: (state, message) for name, state, message in (line.split("|") for line in output)}
         assert found["billing"][0] == "ok"
         assert found["bare"][0] == "fail"
         assert "set `max_prepared_transactions = 100` in its postgresql.conf" in found["bare"][1]
         command = [sys.executable, "-c", CHECK_OF_A_PROJECT, *(part.split("=")[1] for part in bare.address.split())]
-        told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stderr
-        assert found["bare"][1].removeprefix("bare") in told
+        response = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stderr
+        assert found["bare"][1].removeprefix("bare") in response
     finally:
         bare.end()
-    said = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()
-    (gone,) = [line for line in said if line.startswith("bare|")]
+    output = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()
+    (gone,) = [line for line in output if line.startswith("bare|")]
     assert gone == "bare|fail|bare cannot be reached: Connection refused"

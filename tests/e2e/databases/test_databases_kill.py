@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import os
 import signal
 import time
@@ -10,10 +9,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
+import httpx
 import pytest
 
 from tests.support.cluster import LocalCluster
-from tests.support.registered import Site, add, send
+from tests.support.external_databases import DatabaseTestbed, add, send
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
@@ -24,56 +24,56 @@ BALANCE = 100  # of each account
 
 
 @pytest.fixture
-def site(local_cluster: LocalCluster) -> Iterator[Site]:
+def testbed(local_cluster: LocalCluster) -> Iterator[DatabaseTestbed]:
     web = WebServer(local_cluster)
     web.start()
-    site = Site(web)
+    testbed = DatabaseTestbed(web)
     try:
-        yield site
+        yield testbed
     finally:
-        site.end()
+        testbed.end()
         web.stop()
 
 
-def transfer(site: Site, account: int) -> int:
+def transfer(testbed: DatabaseTestbed, account: int) -> int:
     """Retries with one key until the outcome is known. Returns the amount moved, or 0 if recovery aborted it."""
     key, until = str(uuid4()), time.monotonic() + TIMEOUT_S
     while time.monotonic() < until:
         try:
-            answer = send(site.doors["alice"], add(-1, account, "billing"), add(1, account, "shipping"), key=key)
-        except (OSError, http.client.HTTPException):
+            response = send(testbed.apis["alice"], add(-1, account, "billing"), add(1, account, "shipping"), key=key)
+        except httpx.TransportError:
             time.sleep(0.1)
             continue
-        if answer.status == 200:
+        if response.status == 200:
             return 1
-        if answer.body["code"] == "aborted":
+        if response.body["code"] == "aborted":
             return 0
-        assert answer.status in (409, 503, 504), answer
+        assert response.status in (409, 503, 504), response
         time.sleep(0.1)
     raise AssertionError("there was no answer in time")
 
 
-def test_a_killed_web_server_leaves_no_half_transfer_and_repeats_none(site: Site) -> None:
+def test_a_killed_web_server_leaves_no_half_transfer_and_repeats_none(testbed: DatabaseTestbed) -> None:
     is_over = False
 
     def work(account: int) -> int:
         moved = 0
         while not is_over and moved < BALANCE:
-            moved += transfer(site, account)
+            moved += transfer(testbed, account)
         return moved
 
     with ThreadPoolExecutor(CALLERS) as threads:
         working = [threads.submit(work, account) for account in range(1, CALLERS + 1)]
         for _ in range(KILLS):
-            before = site.balance("billing", 1)
-            eventually(lambda before=before: site.balance("billing", 1) <= max(0, before - 10))
-            os.kill(site.web.pids()[0], signal.SIGKILL)
-            site.web.stop()
-            site.web.start()
+            before = testbed.balance("billing", 1)
+            eventually(lambda before=before: testbed.balance("billing", 1) <= max(0, before - 10))
+            os.kill(testbed.web.pids()[0], signal.SIGKILL)
+            testbed.web.stop()
+            testbed.web.start()
         is_over = True
         moved = [each.result() for each in working]
-    eventually(lambda: site.prepared() == 0)
+    eventually(lambda: testbed.prepared() == 0)
     assert sum(moved) > 0
     for account, amount in enumerate(moved, 1):
-        assert site.balance("billing", account) == BALANCE - amount
-        assert site.balance("shipping", account) == BALANCE + amount
+        assert testbed.balance("billing", account) == BALANCE - amount
+        assert testbed.balance("shipping", account) == BALANCE + amount

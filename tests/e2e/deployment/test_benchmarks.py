@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import clients, facts, pairs, postgres, report
+from benchmarks import loadgen, machine, pairs, postgres, report
 from benchmarks.__main__ import FIGURES, SUBJECTS
 from tests.support.waiting import TIMEOUT_S
 
@@ -43,8 +43,8 @@ def test_the_ratio_compares_the_means_and_has_a_standard_error() -> None:
     assert report.ratio([(5, 0)]) == (0.0, 0.0)
 
 
-def test_each_bar_is_checked_and_a_miss_is_reported() -> None:
-    assert {(bar.subject, bar.peer): bar.bar for bar in report.FASTER} == {
+def test_each_limit_is_checked_and_a_miss_is_reported() -> None:
+    assert {(target.subject, target.peer): target.threshold for target in report.RATIO_TARGETS} == {
         ("txstore-1", "postgres-2pc"): 2.0,
         ("txstore-3", "postgres-2pc"): 1.0,
         ("rest-txstore", "rest-2pc"): 1.0,
@@ -55,33 +55,33 @@ def test_each_bar_is_checked_and_a_miss_is_reported() -> None:
         ("sql-transfers", "standby-transfers"): 0.6,
         ("sql-reads", "standby-reads"): 0.6,
     }
-    for bar in report.FASTER:
-        for rate, met in ((100 * bar.bar, True), (100 * bar.bar - 0.1, False)):
-            (verdict,) = report.verdicts(beside(bar.subject, bar.peer, [(rate, 100.0)] * 3), [])
-            assert verdict["met"] == met, bar
+    for target in report.RATIO_TARGETS:
+        for rate, met in ((100 * target.threshold, True), (100 * target.threshold - 0.1, False)):
+            (verdict,) = report.verdicts(beside(target.subject, target.peer, [(rate, 100.0)] * 3), [])
+            assert verdict["met"] == met, target
             assert f"{rate:.0f}/s with 64 clients over 100/s with 8" in verdict["words"]
 
 
 def test_the_cpu_time_of_the_resting_side_is_deducted() -> None:
-    assert pairs.Count(transfers=90, seconds=1.0, resting=0.1, failures={}).per_second == 100
+    assert pairs.WindowResult(transfers=90, seconds=1.0, resting=0.1, failures={}).per_second == 100
 
 
-def test_a_figure_is_judged_by_its_worst_round() -> None:
-    bars = {(bar.subject, bar.figure): bar.bar for bar in report.AT_MOST}
-    assert bars == {
+def test_a_figure_is_evaluated_by_its_worst_round() -> None:
+    targets = {(target.subject, target.figure): target.threshold for target in report.LIMIT_TARGETS}
+    assert targets == {
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
         ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("queries", "new_text_ms"): 2, ("queries", "join_ms"): 5,
         ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
     }  # fmt: skip
-    for (subject, figure), bar in bars.items():
-        blank = {other: 0.0 for of, other in bars if of == subject}
-        for worst, met in ((bar, True), (bar + 0.1, False)):
+    for (subject, figure), target in targets.items():
+        blank = {other: 0.0 for of, other in targets if of == subject}
+        for worst, met in ((target, True), (target + 0.1, False)):
             rounds = [{"subject": subject, **blank, figure: value} for value in (0.1, worst, 0.2)]
             found = {verdict["figure"]: verdict["met"] for verdict in report.verdicts([], rounds)}
             assert found == {**dict.fromkeys(blank, True), figure: met}
 
 
-def test_a_bar_without_measurements_has_no_verdict() -> None:
+def test_a_limit_without_measurements_has_no_verdict() -> None:
     assert report.verdicts([], []) == []
 
 
@@ -109,37 +109,37 @@ def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) ->
 @pytest.mark.alone
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
     kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", *FIGURES)
-    assert len(kept["verdicts"]) == len(report.AT_MOST)
+    assert len(kept["verdicts"]) == len(report.LIMIT_TARGETS)
     (up,) = [figure for figure in kept["figures"] if figure["subject"] == "up"]
     assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "worker", "beat"}
     assert all(mb > 5 for mb in up["mb"].values())
 
 
 @pytest.mark.alone
-def test_a_subject_is_judged_beside_its_peer(tmp_path: Path) -> None:
-    kept, said = run_little(tmp_path / "bench.json", "--pairs", "2", "--only", "contended-1", report.HOT_PEER)
+def test_a_subject_is_evaluated_beside_its_peer(tmp_path: Path) -> None:
+    kept, output = run_little(tmp_path / "bench.json", "--pairs", "2", "--only", "contended-1", report.HOT_PEER)
     assert [(pair["subject"], pair["peer"]) for pair in kept["pairs"]] == [("contended-1", report.HOT_PEER)] * 2
     assert all(side["transfers"] and not side["failures"] for pair in kept["pairs"] for side in pair["windows"])
     (verdict,) = kept["verdicts"]
     assert verdict["value"] == round(report.ratio([tuple(pair["per_second"]) for pair in kept["pairs"]])[0], 3)
-    assert f"beside {report.HOT_PEER}" in said
+    assert f"beside {report.HOT_PEER}" in output
 
 
 def test_a_file_system_in_memory_is_refused() -> None:
-    assert facts.file_system(Path("/dev/shm"))[0] in facts.MEMORY_FILE_SYSTEMS
+    assert machine.file_system(Path("/dev/shm"))[0] in machine.MEMORY_FILE_SYSTEMS
     with pytest.raises(SystemExit, match="real file system"):
-        facts.refuse_memory(Path("/dev/shm"))
+        machine.require_disk(Path("/dev/shm"))
 
 
 @pytest.mark.alone
 def test_the_peer_moves_money_durably_and_loses_none() -> None:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         Path(directory).chmod(0o755)  # for the user that PostgreSQL runs as
-        servers = postgres.Servers(Path(directory))
+        servers = postgres.TwoPhaseSubject(Path(directory))
         try:
             servers.start()
             servers.load(100, 1000)
-            point = clients.measure(servers.arguments(), 2, 100, 0.5)
+            point = loadgen.measure(servers.arguments(), 2, 100, 0.5)
             assert point.transfers > 0
             assert point.failures == {}
             assert servers.total() == 100 * 1000
@@ -151,8 +151,8 @@ def test_the_peer_moves_money_durably_and_loses_none() -> None:
 @pytest.mark.alone
 def test_the_cost_of_a_call_is_measured_in_both_forms() -> None:
     command = [sys.executable, "-m", "benchmarks.client", "--threads", "1,4", "--seconds", "0.3"]
-    said = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT_S).stdout.splitlines()
-    assert [line.split()[:2] for line in said] == [
+    output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT_S).stdout.splitlines()
+    assert [line.split()[:2] for line in output] == [
         [form, width] for form in ("blocking", "awaited") for width in ("1:", "4:")
     ]
-    assert all(0 < float(line.split()[2]) < 100_000 for line in said)
+    assert all(0 < float(line.split()[2]) < 100_000 for line in output)

@@ -23,8 +23,8 @@ CORES = ["tests/core", "tests/contract", "tests/wire"]
 
 def run(*arguments: str, root: Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
     """Runs a separate Python process, as a node is."""
-    command, surroundings = [sys.executable, *arguments], {**os.environ, **variables}
-    return subprocess.run(command, cwd=root, env=surroundings, capture_output=True, text=True)
+    command, environment = [sys.executable, *arguments], {**os.environ, **variables}
+    return subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True)
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def copy() -> Path:
     """Compiles the nodes, unless `make test-long` already has."""
     made = run("-m", "nodes.compile")
     assert made.returncode == 0, made.stderr
-    return compiled.place()
+    return compiled.output_dir()
 
 
 @pytest.mark.long
@@ -45,6 +45,7 @@ def test_nodes_run_compiled_code_unless_that_is_turned_off(copy: Path) -> None:
 @pytest.mark.long
 def test_compiled_code_is_ignored_when_the_sources_change(copy: Path, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "txstore").symlink_to(ROOT / "txstore")
     (tmp_path / "build").symlink_to(ROOT / "build")
     assert run("-c", WHERE, root=tmp_path).stdout.startswith(f"{tmp_path}/build/nodes/{copy.name}/")
     with (tmp_path / "nodes/core/raft/log.py").open("a") as source:
@@ -54,17 +55,17 @@ def test_compiled_code_is_ignored_when_the_sources_change(copy: Path, tmp_path: 
 
 @pytest.mark.long
 def test_machine_code_passes_the_tests_of_the_cores(copy: Path) -> None:
-    told = run("-m", "pytest", "-p", "tests.support.compiled", "-m", "not long", *CORES)
-    assert told.returncode == 0, told.stdout
-    assert f"nodes: {copy}\n" in told.stdout
+    result = run("-m", "pytest", "-p", "tests.support.compiled", "-m", "not long", *CORES)
+    assert result.returncode == 0, result.stdout
+    assert f"nodes: {copy}\n" in result.stdout
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(copy: Path) -> None:
     """`make test` runs these on interpreted nodes."""
-    told = run("-m", "pytest", "-m", "not long", "tests/e2e/transactions", "tests/pgwire/test_against_postgres.py")
-    assert told.returncode == 0, told.stdout
+    result = run("-m", "pytest", "-m", "not long", "tests/e2e/transactions", "tests/pgwire/test_against_postgres.py")
+    assert result.returncode == 0, result.stdout
 
 
 def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> None:
@@ -83,8 +84,9 @@ def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> N
 
 def test_a_missing_compiler_is_reported_and_nothing_changes(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
-    told = run("-m", "nodes.compile", root=tmp_path, PATH=str(tmp_path))
-    assert told.returncode == 2
-    assert "there is no gcc" in told.stderr
-    assert "apt-get install gcc python3-dev" in told.stderr
+    (tmp_path / "txstore").symlink_to(ROOT / "txstore")
+    result = run("-m", "nodes.compile", root=tmp_path, PATH=str(tmp_path))
+    assert result.returncode == 2
+    assert "there is no gcc" in result.stderr
+    assert "apt-get install gcc python3-dev" in result.stderr
     assert not (tmp_path / "build").exists()

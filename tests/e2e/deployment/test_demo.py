@@ -19,14 +19,14 @@ from tests.support.up import Up, node_pid, ports
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 
 CLAIMS = 6
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
-    started = Up(Home(tmp_path_factory.mktemp("demo") / "home"), **ports())
+    started = Up(DataDir(tmp_path_factory.mktemp("demo") / "cluster"), **ports())
     try:
         started.wait_ready()
         yield started
@@ -36,140 +36,140 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
 
 @pytest.fixture
 def client(running: Up) -> Iterator[Cluster]:
-    addresses = ",".join(running.home.node_addresses())
-    with Cluster.connect(addresses, secret=running.home.cluster_secret()) as connected:
+    addresses = ",".join(running.data_dir.node_addresses())
+    with Cluster.connect(addresses, secret=running.data_dir.cluster_secret()) as connected:
         yield connected
 
 
-def begin(home: Path, *options: str) -> subprocess.Popen[str]:
+def begin(data_dir: Path, *options: str) -> subprocess.Popen[str]:
     command = [sys.executable, str(ROOT / "manage.py"), "demo", *options]
-    environment = {**os.environ, "TXSTORE_HOME": str(home)}
+    environment = {**os.environ, "TXSTORE_HOME": str(data_dir)}
     pipe = subprocess.PIPE
     return subprocess.Popen(
         command, env=environment, stdin=subprocess.DEVNULL, stdout=pipe, stderr=subprocess.STDOUT, text=True
     )
 
 
-def run(home: Path, *options: str) -> tuple[int, str]:
+def run(data_dir: Path, *options: str) -> tuple[int, str]:
     """Returns (exit status, output)."""
-    process = begin(home, *options)
-    said, _ = process.communicate(timeout=TIMEOUT_S)
-    return process.returncode, said
+    process = begin(data_dir, *options)
+    output, _ = process.communicate(timeout=TIMEOUT_S)
+    return process.returncode, output
 
 
-def begin_moving(home: Home, client: Cluster, *options: str) -> subprocess.Popen[str]:
+def begin_moving(data_dir: DataDir, client: Cluster, *options: str) -> subprocess.Popen[str]:
     """Starts a demo and waits until its first transfers are in the ledger."""
     with suppress(BadRequest):  # No demo was run before, so there is no ledger.
         client.execute("DELETE FROM demo_ledger WHERE id > 0")
-    process = begin(home.path, "--accounts", "100", "--clients", "2", "--no-kill", *options)
+    process = begin(data_dir.path, "--accounts", "100", "--clients", "2", "--no-kill", *options)
     eventually(lambda: has_rows(client, "demo_ledger", 1))
     return process
 
 
-def has_rows(client: Cluster, table: str, least: int) -> bool:
+def has_rows(client: Cluster, table: str, minimum: int) -> bool:
     try:
-        return bool(client.query(f"SELECT COUNT(*) FROM {table}")[0][0] >= least)
+        return bool(client.query(f"SELECT COUNT(*) FROM {table}")[0][0] >= minimum)
     except BadRequest:
         return False
 
 
 def test_the_commands_that_up_prints_work(running: Up) -> None:
-    curl = re.search(r"^ *(curl .*)$", running.said(), re.MULTILINE)[1]
-    answer = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=TIMEOUT_S).stdout)
-    assert len(answer["nodes"]) == 3
-    psql = re.search(r"^ *(PGPASSWORD=.*)$", running.said(), re.MULTILINE)[1]
+    curl = re.search(r"^ *(curl .*)$", running.output(), re.MULTILINE)[1]
+    response = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=TIMEOUT_S).stdout)
+    assert len(response["nodes"]) == 3
+    psql = re.search(r"^ *(PGPASSWORD=.*)$", running.output(), re.MULTILINE)[1]
     assert subprocess.check_output(["sh", "-c", f"{psql} -Atc 'SELECT 6 * 7'"], timeout=TIMEOUT_S) == b"42\n"
 
 
 def test_a_node_is_killed_and_comes_back_and_the_proof_holds(running: Up) -> None:
-    before = {node: node_pid(running.home, node) for node in (1, 2, 3)}
-    status, said = run(running.home.path, "--accounts", "700", "--seconds", "8", "--clients", "4", "--yes")
-    assert status == 0, said
-    assert "kill -9 of n" in said
-    assert "has started n" in said
-    assert "Before the kill" in said
-    assert said.count("✔") == CLAIMS
-    assert "on 700 accounts" in said
-    assert "The proof holds." in said
-    after = {node: node_pid(running.home, node) for node in (1, 2, 3)}
+    before = {node: node_pid(running.data_dir, node) for node in (1, 2, 3)}
+    status, output = run(running.data_dir.path, "--accounts", "700", "--seconds", "8", "--clients", "4", "--yes")
+    assert status == 0, output
+    assert "kill -9 of n" in output
+    assert "has started n" in output
+    assert "Before the kill" in output
+    assert output.count("✔") == CLAIMS
+    assert "on 700 accounts" in output
+    assert "The proof holds." in output
+    after = {node: node_pid(running.data_dir, node) for node in (1, 2, 3)}
     assert len([node for node in before if before[node] != after[node]]) == 1
 
 
 @pytest.mark.long
 def test_it_may_be_run_again_with_the_same_and_with_other_numbers(running: Up, client: Cluster) -> None:
     for accounts in (900, 300, 300):
-        status, said = run(
-            running.home.path, "--accounts", str(accounts), "--seconds", "3", "--clients", "2", "--no-kill"
+        status, output = run(
+            running.data_dir.path, "--accounts", str(accounts), "--seconds", "3", "--clients", "2", "--no-kill"
         )
-        assert status == 0, said
-        assert "kill" not in said
-        assert f"on {accounts} accounts" in said
+        assert status == 0, output
+        assert "kill" not in output
+        assert f"on {accounts} accounts" in output
         assert client.query("SELECT COUNT(*) FROM demo_accounts")[0][0] == accounts
 
 
 @pytest.mark.long
 def test_no_node_is_killed_without_confirmation(running: Up) -> None:
-    before = [node_pid(running.home, node) for node in (1, 2, 3)]
-    status, said = run(running.home.path, "--accounts", "100", "--seconds", "3", "--clients", "1")
-    assert status == 0, said
-    assert "nobody to ask" in said
-    assert [node_pid(running.home, node) for node in (1, 2, 3)] == before
+    before = [node_pid(running.data_dir, node) for node in (1, 2, 3)]
+    status, output = run(running.data_dir.path, "--accounts", "100", "--seconds", "3", "--clients", "1")
+    assert status == 0, output
+    assert "nobody to ask" in output
+    assert [node_pid(running.data_dir, node) for node in (1, 2, 3)] == before
 
 
 @pytest.mark.long
 def test_the_proof_detects_extra_money(running: Up, client: Cluster) -> None:
-    process = begin_moving(running.home, client, "--seconds", "5")
+    process = begin_moving(running.data_dir, client, "--seconds", "5")
     client.execute("UPDATE demo_accounts SET balance = balance + 1 WHERE id = 7", timeout=TIMEOUT_S)
-    said, _ = process.communicate(timeout=TIMEOUT_S)
-    assert process.returncode == 1, said
-    assert "account 7 has" in said
-    assert "The proof does not hold." in said
+    output, _ = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode == 1, output
+    assert "account 7 has" in output
+    assert "The proof does not hold." in output
 
 
 @pytest.mark.long
 def test_ctrl_c_ends_the_transfers_early_and_still_proves_them(running: Up, client: Cluster) -> None:
-    process = begin_moving(running.home, client, "--seconds", "60")
-    second = run(running.home.path, "--accounts", "100", "--no-kill")
+    process = begin_moving(running.data_dir, client, "--seconds", "60")
+    second = run(running.data_dir.path, "--accounts", "100", "--no-kill")
     assert second[0] == 2
     assert "Another demo runs on" in second[1]
     process.send_signal(signal.SIGINT)
-    said, _ = process.communicate(timeout=TIMEOUT_S)
-    assert process.returncode == 0, said
-    assert "Stopped early." in said
-    assert said.count("✔") == CLAIMS
+    output, _ = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode == 0, output
+    assert "Stopped early." in output
+    assert output.count("✔") == CLAIMS
 
 
 @pytest.mark.long
 def test_the_next_run_works_after_ctrl_c_during_loading(running: Up, client: Cluster) -> None:
-    process = begin(running.home.path, "--accounts", "200000", "--no-kill")
+    process = begin(running.data_dir.path, "--accounts", "200000", "--no-kill")
     eventually(lambda: has_rows(client, "demo_accounts", 2_000))
     process.send_signal(signal.SIGINT)
-    said, _ = process.communicate(timeout=TIMEOUT_S)
-    assert process.returncode == 130, said
-    assert "Traceback" not in said
-    status, said = run(running.home.path, "--accounts", "400", "--seconds", "3", "--clients", "2", "--no-kill")
-    assert status == 0, said
+    output, _ = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode == 130, output
+    assert "Traceback" not in output
+    status, output = run(running.data_dir.path, "--accounts", "400", "--seconds", "3", "--clients", "2", "--no-kill")
+    assert status == 0, output
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [(["--accounts", "1"], "from 2 to"), (["--seconds", "x"], "whole number"), (["--clients", "0"], "from 1 to")],
 )
-def test_invalid_options_are_refused(tmp_path: Path, options: list[str], words: str) -> None:
-    status, said = run(tmp_path / "nowhere", *options)
+def test_invalid_options_are_refused(tmp_path: Path, options: list[str], message: str) -> None:
+    status, output = run(tmp_path / "nowhere", *options)
     assert status == 2
-    assert words in said
+    assert message in output
 
 
 @pytest.mark.long
 def test_without_a_cluster_it_says_how_to_start_one(tmp_path: Path, running: Up) -> None:
-    status, said = run(tmp_path / "nowhere", "--yes")
+    status, output = run(tmp_path / "nowhere", "--yes")
     assert status == 2
-    assert "start one with `make up`" in said
+    assert "start one with `make up`" in output
     assert not (tmp_path / "nowhere").exists()
-    stopped = Home(tmp_path / "stopped")
+    stopped = DataDir(tmp_path / "stopped")
     first = int(ports()["TXSTORE_NODE_PORT"])
-    stopped.create(running.home.shape(), {node: f"127.0.0.1:{first + node}" for node in (1, 2, 3)})
-    status, said = run(stopped.path, "--yes")
+    stopped.create(running.data_dir.topology(), {node: f"127.0.0.1:{first + node}" for node in (1, 2, 3)})
+    status, output = run(stopped.path, "--yes")
     assert status == 2
-    assert "Start it with `make up`" in said
+    assert "Start it with `make up`" in output

@@ -15,24 +15,24 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
-from tests.support import composition, containers, image
+from tests.support import compose_file, containers, image
 from tests.support.cluster import unready
 from tests.support.compose import TABLE, ask, cluster_of, composed, wait_ready
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.server.config.home import Shape
+from txstore.server.config.data_dir import Topology
 
-DEFAULT = Shape()
+DEFAULT = Topology()
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[containers.Containers]:
-    with composed(tmp_path_factory.mktemp("composition"), composition.read(), *composition.MONITORING) as started:
+    with composed(tmp_path_factory.mktemp("composition"), compose_file.read(), *compose_file.MONITORING) as started:
         yield started
 
 
-def test_nothing_is_wrong_in_the_composition():
-    assert composition.complaints(composition.read()) == []
+def test_nothing_is_wrong_in_the_compose_stack():
+    assert compose_file.problems(compose_file.read()) == []
 
 
 def test_the_image_runs_as_a_user_of_its_own_and_ends_by_sigterm():
@@ -40,14 +40,14 @@ def test_the_image_runs_as_a_user_of_its_own_and_ends_by_sigterm():
     settings = image.settings_of(stages, stages[-1])
     assert settings.user == "txstore"
     assert settings.stop_signal == "SIGTERM"
-    assert settings.command == composition.read()["services"]["n1"]["command"]
+    assert settings.command == compose_file.read()["services"]["n1"]["command"]
     assert f"useradd --system --uid {containers.USER} " in dict(stages[-1].steps[:1])["RUN"]
 
 
 def test_every_service_with_a_health_check_is_healthy(running):
     wait_ready(running)
     for name in running.all:
-        if composition.health_command(running.compose["services"][name]):
+        if compose_file.health_command(running.compose["services"][name]):
             running.wait_healthy(name)
 
 
@@ -58,7 +58,7 @@ def test_nodes_of_an_image_run_compiled(running):
     assert f"n1 runs {code} code" in running["n1"].log.read_text()
 
 
-def test_money_moves_through_the_web_server_of_the_composition(running):
+def test_money_moves_through_the_web_server_of_the_compose_stack(running):
     wait_ready(running)
     statements = [{"sql": "INSERT INTO accounts (id, balance) VALUES (1, 10), (2, 20), (3, 30)"}]
     for each in ([{"sql": TABLE}], statements):
@@ -68,7 +68,7 @@ def test_money_moves_through_the_web_server_of_the_composition(running):
         assert int(cluster.query("SELECT SUM(balance) FROM accounts")[0][0]) == 60
 
 
-def test_the_sql_server_of_the_composition_lets_the_admin_in(running):
+def test_the_sql_server_of_the_compose_stack_lets_the_admin_in(running):
     wait_ready(running)
     running.wait_healthy("sql")
     password = (running.directory / "secrets" / "admin-password").read_text().strip()
@@ -78,13 +78,13 @@ def test_the_sql_server_of_the_composition_lets_the_admin_in(running):
         assert sql.execute("SELECT 6 * %s", [7]).fetchall() == [(42,)]
 
 
-def test_the_web_server_of_the_composition_has_the_documentation(running):
+def test_the_web_server_of_the_compose_stack_has_the_documentation(running):
     wait_ready(running)
     status, text = ask(running, "GET", "/docs/errors")
     assert (status, '<h2 id="conflict">' in text) == (200, True)
 
 
-def test_prometheus_accepts_the_metrics_of_the_composition(running):
+def test_prometheus_accepts_the_metrics_of_the_compose_stack(running):
     wait_ready(running)
     status, text = ask(running, "GET", "/metrics")
     assert (status, "# TYPE txstore_node_ready " in text) == (200, True)
@@ -92,7 +92,7 @@ def test_prometheus_accepts_the_metrics_of_the_composition(running):
 
 
 def test_the_worker_runs_the_checks_that_beat_sends_through_redis(running):
-    def why() -> str:
+    def reason() -> str:
         status, text = ask(running, "GET", "/api/v1/health")
         checks = {check["check"]: check for check in json.loads(text)["checks"]} if status == 200 else {}
         checks.pop("self_check", None)  # it is off by default
@@ -100,7 +100,7 @@ def test_the_worker_runs_the_checks_that_beat_sends_through_redis(running):
         well = checks and all(checks[name]["state"] == "ok" for name in ("node_answers", "group_leader", "canary"))
         return "" if well and not silent else f"{silent} {text}"
 
-    containers.wait_until("every check has run", why)
+    containers.wait_until("every check has run", reason)
 
 
 def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(running):
@@ -117,7 +117,7 @@ def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(running):
 def test_a_credential_is_replaced_in_the_containers_while_they_run(running):
     folder = running.directory / "secrets"
     for verb in ("rotate", "end"):
-        subprocess.run(["sh", composition.FOLDER / "secrets.sh", verb, "cluster-secret", folder], check=True)
+        subprocess.run(["sh", compose_file.FOLDER / "secrets.sh", verb, "cluster-secret", folder], check=True)
         wait_ready(running)
         with cluster_of(running, "n1", "n2", "n3") as cluster:
             cluster.status()
@@ -147,7 +147,7 @@ def test_a_node_that_is_stopped_ends_with_0_and_comes_back_with_its_data(running
     wait_ready(running)
     with cluster_of(running, "n2", "n3") as others:
         running["n1"].signal(signal.SIGTERM)
-        assert running["n1"].wait(composition.seconds(running.compose["services"]["n1"]["stop_grace_period"])) == 0
+        assert running["n1"].wait(compose_file.seconds(running.compose["services"]["n1"]["stop_grace_period"])) == 0
         containers.wait_until("other nodes lead all groups", lambda: without_leader(others))
         assert running["n1"].run(["python", "-m", "nodes", "check"]).returncode == 1
         running["n1"].start()
@@ -165,7 +165,7 @@ def without_leader(cluster: Cluster) -> str:
 
 
 @pytest.mark.parametrize(
-    ("service", "key", "value", "words"),
+    ("service", "key", "value", "message"),
     [
         ("n1", "ports", ["127.0.0.1:7101:7101"], "n1: publishes 127.0.0.1:7101:7101"),
         ("web", "ports", ["8000:8000"], "web: publishes 8000:8000"),
@@ -184,14 +184,14 @@ def without_leader(cluster: Cluster) -> str:
         ("n1", "build", {"context": ".."}, "one service builds the image, and the others take it"),
     ],
 )
-def test_each_mistake_in_a_composition_is_reported(service, key, value, words):
-    compose = composition.read()
+def test_each_mistake_in_a_compose_file_is_reported(service, key, value, message):
+    compose = compose_file.read()
     compose["services"][service][key] = value
-    assert words in composition.complaints(compose)
+    assert message in compose_file.problems(compose)
 
 
 @pytest.mark.parametrize(
-    ("service", "variable", "value", "words"),
+    ("service", "variable", "value", "message"),
     [
         ("n1", "TXSTORE_SHARD", "6", "n1: TXSTORE_SHARD is missing, or nobody reads it"),
         ("n1", "TXSTORE_ENGINE", None, "n1: TXSTORE_ENGINE is missing, or nobody reads it"),
@@ -200,17 +200,17 @@ def test_each_mistake_in_a_composition_is_reported(service, key, value, words):
         ("n1", "TXSTORE_NODE", "2", "n2: n1 cannot be reached at n1:7101"),
     ],
 )
-def test_a_wrong_variable_in_a_composition_is_reported(service, variable, value, words):
-    compose = composition.read()
+def test_a_wrong_variable_in_a_compose_file_is_reported(service, variable, value, message):
+    compose = compose_file.read()
     variables = {**compose["services"][service]["environment"], variable: value}
     compose["services"][service]["environment"] = {name: each for name, each in variables.items() if each is not None}
-    assert words in composition.complaints(compose)
+    assert message in compose_file.problems(compose)
 
 
 def test_a_secret_that_the_script_does_not_create_is_reported():
-    compose = composition.read()
+    compose = compose_file.read()
     compose["secrets"]["certificate"] = {"file": "secrets/certificate"}
-    assert "secrets: secrets/certificate is not made by secrets.sh" in composition.complaints(compose)
+    assert "secrets: secrets/certificate is not made by secrets.sh" in compose_file.problems(compose)
 
 
 def test_secrets_are_made_once_and_only_for_their_owner(tmp_path):
@@ -222,13 +222,13 @@ def test_secrets_are_made_once_and_only_for_their_owner(tmp_path):
     assert (tmp_path / "secrets").stat().st_mode & 0o777 == 0o700
 
 
-def test_variables_of_a_composition_are_filled_in(tmp_path):
+def test_variables_of_a_compose_file_are_filled_in(tmp_path):
     file = tmp_path / "compose.yaml"
     file.write_text('a: ["${X:-1}:${Y:-2}", $$HOME]\n')
-    assert composition.read(file, {"Y": "3"}) == {"a": ["1:3", "$HOME"]}
+    assert compose_file.read(file, {"Y": "3"}) == {"a": ["1:3", "$HOME"]}
     file.write_text("a: ${X}\n")
     with pytest.raises(ValueError, match="NAME:-default"):
-        composition.read(file)
+        compose_file.read(file)
 
 
 def test_an_instruction_that_is_not_known_is_refused():
@@ -238,9 +238,13 @@ def test_an_instruction_that_is_not_known_is_refused():
 
 def test_the_build_context_has_the_copied_files_and_no_private_ones():
     files = image.context_files()
-    assert {"manage.py", "requirements.txt", "nodes/__main__.py", "txstore/server/wsgi.py", "docs/errors.md"} <= set(
-        files
-    )
+    assert {
+        "manage.py",
+        "requirements.txt",
+        "nodes/__main__.py",
+        "txstore/server/wsgi.py",
+        "docs/reference/errors.md",
+    } <= set(files)
     product = {"nodes", "monitoring", "txstore", "templates", "docs"}
     stages = image.parse(image.DOCKERFILE.read_text())
     copied = {arguments.split()[0] for name, arguments in stages[-1].steps if name == "COPY"}

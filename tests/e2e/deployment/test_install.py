@@ -1,5 +1,5 @@
 """Tests the wheel in clean environments: `txstore up` without the repository, another Django project as a client, and
-the steps of docs/postgres.md."""
+the steps of docs/tutorials/postgres.md."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
 from tests.support.cluster import ROOT
 from tests.support.docs import EXAMPLE
-from tests.support.postgres import Server
+from tests.support.postgres import PostgresServer
+from tests.support.rest import http_client
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 
 pytestmark = pytest.mark.long
 
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
 # A user may have modules with these names in the current folder. The server must not import them.
-STRANGERS = ("nodes.py", "txstore.py", "monitoring.py", "redis.py")
+SHADOWING_MODULES = ("nodes.py", "txstore.py", "monitoring.py", "redis.py")
 
 SETTINGS = """
 INSTALLED_APPS += ["txstore"]
@@ -36,42 +36,47 @@ TXSTORE_SECRET = "{secret}"
 
 # The other project has its own module with the same name as one of the server's apps.
 MONITORING = """
-from txstore.transactional import current, transactional
+from txstore import current_transaction, transactional
 
 @transactional
 def move(source, target, amount):
     for account, change in ((source, -amount), (target, amount)):
-        current().execute("UPDATE purses SET coins = coins + $1 WHERE id = $2", [change, account], expect_rows=1)
+        current_transaction().execute(
+            "UPDATE purses SET coins = coins + $1 WHERE id = $2", [change, account], expect_rows=1
+        )
 """
 
 PROGRAM = """
 import sys
 from monitoring import move
 from txstore.errors import ConstraintViolation
-from txstore.client.django_settings import cluster
+from txstore import get_cluster
 
-cluster().execute("CREATE TABLE purses (id BIGINT PRIMARY KEY, coins BIGINT NOT NULL CHECK (coins >= 0))")
-cluster().execute("INSERT INTO purses (id, coins) VALUES (1, 10), (2, 10)")
+get_cluster().execute("CREATE TABLE purses (id BIGINT PRIMARY KEY, coins BIGINT NOT NULL CHECK (coins >= 0))")
+get_cluster().execute("INSERT INTO purses (id, coins) VALUES (1, 10), (2, 10)")
 move(1, 2, 4)
 try:
     move(1, 2, 7)
 except ConstraintViolation:
-    print(cluster().query("SELECT id, coins FROM purses ORDER BY id")[:])
-print([name for name in ("txstore.settings", "txstore.server.models", "txstore.server.config.home") if name in sys.modules])
+    print(get_cluster().query("SELECT id, coins FROM purses ORDER BY id")[:])
+server = ("txstore.settings", "txstore.server.models", "txstore.server.config.data_dir")
+print([name for name in server if name in sys.modules])
 """
 
 
 def run(command: list[str | Path], cwd: Path, code: int = 0) -> str:
     """Asserts the command's exit status and returns its output."""
-    done = subprocess.run(command, cwd=cwd, env=surroundings(cwd, {}), text=True, stdout=-1, stderr=-2, check=False)
+    done = subprocess.run(
+        command, cwd=cwd, env=clean_environment(cwd, {}), text=True, stdout=-1, stderr=-2, check=False
+    )
     assert done.returncode == code, done.stdout
     return done.stdout
 
 
-def surroundings(home: Path, variables: Mapping[str, str]) -> dict[str, str]:
+def clean_environment(user_home: Path, variables: Mapping[str, str]) -> dict[str, str]:
     """Returns an environment without any path to the repository."""
     pip = {name: value for name, value in os.environ.items() if name.startswith("PIP_")}
-    return {"PATH": os.environ["PATH"], "HOME": str(home), "LANG": "C.UTF-8", **pip, **variables}
+    return {"PATH": os.environ["PATH"], "HOME": str(user_home), "LANG": "C.UTF-8", **pip, **variables}
 
 
 @pytest.fixture(scope="module")
@@ -94,19 +99,19 @@ def install(wheel: Path, extra: str = "") -> Path:
 
 
 @pytest.fixture(scope="module")
-def served(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Home, dict[str, str]]]:
-    """Runs `txstore up` in a user's folder, and yields its home and its ports."""
+def served(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DataDir, dict[str, str]]]:
+    """Runs `txstore up` in a user's folder, and yields its data directory and its ports."""
     programs, folder, chosen = install(wheel, "[server]"), tmp_path_factory.mktemp("user"), ports()
-    for name in STRANGERS:
+    for name in SHADOWING_MODULES:
         (folder / name).write_text("raise SystemExit('this is not the module that was looked for')\n")
-    environment = surroundings(folder, {**chosen, "DJANGO_SETTINGS_MODULE": "shop.settings"})
-    said = folder / "said"
-    with said.open("wb") as out:
+    environment = clean_environment(folder, {**chosen, "DJANGO_SETTINGS_MODULE": "shop.settings"})
+    output = folder / "output"
+    with output.open("wb") as out:
         up = subprocess.Popen([programs / "txstore", "up"], cwd=folder, env=environment, stdout=out, stderr=out)
     try:
-        eventually(lambda: "txstore is ready" in said.read_text() or up.poll() is not None)
-        assert up.poll() is None, said.read_text()
-        yield Home(folder / ".local" / "share" / "txstore"), chosen
+        eventually(lambda: "txstore is ready" in output.read_text() or up.poll() is not None)
+        assert up.poll() is None, output.read_text()
+        yield DataDir(folder / ".local" / "share" / "txstore"), chosen
         up.send_signal(signal.SIGINT)
         assert up.wait(TIMEOUT_S) == 0
     finally:
@@ -114,8 +119,8 @@ def served(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tu
         up.wait()
 
 
-def test_txstore_up_needs_no_repository(served: tuple[Home, dict[str, str]]) -> None:
-    home, variables = served
+def test_txstore_up_needs_no_repository(served: tuple[DataDir, dict[str, str]]) -> None:
+    data_dir, variables = served
     pages = {
         "admin/login/": "password",
         "docs/": "The Python client",
@@ -123,49 +128,51 @@ def test_txstore_up_needs_no_repository(served: tuple[Home, dict[str, str]]) -> 
         "static/monitoring/monitoring.css": "{",
         "static/unfold/js/alpine/alpine.js": "Alpine",
     }
-    for path, words in pages.items():
-        with urlopen(f"http://127.0.0.1:{variables['TXSTORE_WEB_PORT']}/{path}", timeout=TIMEOUT_S) as answer:
-            assert words in answer.read().decode(), path
-    eventually(lambda: "celery@" in home.log_file("worker").read_text())
-    eventually(lambda: "celery beat" in home.log_file("beat").read_text())
+    for path, message in pages.items():
+        with http_client(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}") as http:
+            assert message in http.get(path, follow_redirects=True).raise_for_status().text, path
+    eventually(lambda: "celery@" in data_dir.log_file("worker").read_text())
+    eventually(lambda: "celery beat" in data_dir.log_file("beat").read_text())
 
 
-def test_another_django_project_is_a_client(served: tuple[Home, dict[str, str]], wheel: Path, tmp_path: Path) -> None:
-    home, _ = served
+def test_another_django_project_is_a_client(
+    served: tuple[DataDir, dict[str, str]], wheel: Path, tmp_path: Path
+) -> None:
+    data_dir, _ = served
     programs = install(wheel)
     python = programs / "python"
     brought = {path.name.partition("-")[0].lower() for path in programs.parent.rglob("*.dist-info")}
     assert brought == {"asgiref", "django", "msgspec", "sqlparse", "txstore"}
     run([programs / "django-admin", "startproject", "shop", "."], tmp_path)
     with (tmp_path / "shop" / "settings.py").open("a") as settings:
-        settings.write(SETTINGS.format(nodes=",".join(home.node_addresses()), secret=home.cluster_secret()))
+        settings.write(SETTINGS.format(nodes=",".join(data_dir.node_addresses()), secret=data_dir.cluster_secret()))
     (tmp_path / "monitoring.py").write_text(MONITORING)
     assert "no issues" in run([python, "manage.py", "check"], tmp_path)
     assert "txstore" not in run([python, "manage.py", "showmigrations"], tmp_path)
-    said = run([python, "manage.py", "shell", "--no-imports", "-c", PROGRAM], tmp_path)
-    assert said == "[[1, 6], [2, 14]]\n[]\n"
+    output = run([python, "manage.py", "shell", "--no-imports", "-c", PROGRAM], tmp_path)
+    assert output == "[[1, 6], [2, 14]]\n[]\n"
     assert "pip install 'txstore[server]'" in run([programs / "txstore", "up"], tmp_path, code=2)
 
 
-def test_the_guide_to_postgresql_does_what_it_says(served: tuple[Home, dict[str, str]], tmp_path: Path) -> None:
+def test_the_guide_to_postgresql_does_what_it_says(served: tuple[DataDir, dict[str, str]], tmp_path: Path) -> None:
     """A Python block is appended to a project file. A shell block is run, and its output is compared."""
-    home, _ = served
+    data_dir, _ = served
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     for name in filter(None, listed.split("\0")):
         (tmp_path / "txstore" / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / "txstore" / name)
-    (tmp_path / "txstore" / "var").symlink_to(home.path)
-    project, server = tmp_path / "project", Server()
+    (tmp_path / "txstore" / "var").symlink_to(data_dir.path)
+    project, server = tmp_path / "project", PostgresServer()
     project.mkdir()
     server.start()
     try:
         reached = dict(part.split("=") for part in server.address.split())
-        environment = surroundings(tmp_path, {
+        environment = clean_environment(tmp_path, {
             "PGHOST": reached["host"], "PGPORT": reached["port"], "PGUSER": reached["user"],
-            "TXSTORE_NODES_AT": ",".join(home.node_addresses()), "TXSTORE_SECRET": home.cluster_secret(),
+            "TXSTORE_NODES_AT": ",".join(data_dir.node_addresses()), "TXSTORE_SECRET": data_dir.cluster_secret(),
             "XDG_CONFIG_HOME": os.environ.get("XDG_CONFIG_HOME", str(Path.home() / ".config")),
         })  # fmt: skip
-        _, _, steps = (ROOT / "docs" / "postgres.md").read_text().partition("## An atomic checkout")
+        _, _, steps = (ROOT / "docs" / "tutorials/postgres.md").read_text().partition("## An atomic checkout")
         for language, code, shown in EXAMPLE.findall(steps.partition("\n## ")[0]):
             if language == "python":
                 file, _, _ = code.removeprefix("# ").partition("\n")

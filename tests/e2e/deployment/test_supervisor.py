@@ -27,20 +27,20 @@ from pathlib import Path
 from txstore.server.launcher import supervisor
 
 supervisor.STOP_S = float(sys.argv[2])
-supervisor.LOG_BYTES_MAX = 100_000
+supervisor.MAX_LOG_BYTES = 100_000
 paths = lambda fields: {k: Path(v) if k in ("log", "pid_file", "lock") else v for k, v in fields.items()}
 programs = [supervisor.Program(**paths(fields)) for fields in json.loads(sys.argv[1])]
-supervisor.Supervisor(programs, dict(os.environ), lambda words: print(words, flush=True)).run()
+supervisor.Supervisor(programs, dict(os.environ), lambda line: print(line, flush=True)).run()
 """
 WAITS = "import signal; signal.pause()"
-ENDS_WELL = """
+EXITS_CLEANLY = """
 import signal, sys
 signal.signal(signal.SIGTERM, lambda *_: (print("handed over", flush=True), sys.exit(0)))
 print("up", flush=True)
 while True:
     signal.pause()
 """
-IS_STUBBORN = """
+IGNORES_SIGTERM = """
 import os, signal
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"goes on"))
 print("up", flush=True)
@@ -149,7 +149,7 @@ def test_a_fixed_wait_stays_fixed(supervise, tmp_path):
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_lets_programs_end_by_themselves(supervise, tmp_path, number):
-    up = supervise(program(tmp_path, "a", ENDS_WELL))
+    up = supervise(program(tmp_path, "a", EXITS_CLEANLY))
     pid = pid_in(tmp_path / "a")
     eventually(lambda: (tmp_path / "a.log").read_text() == "up\n")
     up.send_signal(number)
@@ -159,7 +159,7 @@ def test_a_signal_lets_programs_end_by_themselves(supervise, tmp_path, number):
 
 
 def test_a_program_that_does_not_end_is_killed(supervise, tmp_path):
-    up = supervise(program(tmp_path, "a", IS_STUBBORN), stop_s=0.3)
+    up = supervise(program(tmp_path, "a", IGNORES_SIGTERM), stop_s=0.3)
     pid = pid_in(tmp_path / "a")
     eventually(lambda: (tmp_path / "a.log").read_text())
     up.terminate()
@@ -177,7 +177,7 @@ def test_a_stopped_program_is_killed_too(supervise, tmp_path):
 
 
 def test_a_second_signal_does_not_wait(supervise, tmp_path):
-    up = supervise(program(tmp_path, "a", IS_STUBBORN), stop_s=10 * TIMEOUT_S)
+    up = supervise(program(tmp_path, "a", IGNORES_SIGTERM), stop_s=10 * TIMEOUT_S)
     pid = pid_in(tmp_path / "a")
     eventually(lambda: (tmp_path / "a.log").read_text())
     up.send_signal(signal.SIGINT)
@@ -190,7 +190,7 @@ def test_a_second_signal_does_not_wait(supervise, tmp_path):
 
 def test_kill_9_of_the_supervisor_leaves_no_child_nor_grandchild(supervise, tmp_path):
     forks = FORKS.format(tie="die_with_parent(parent)", file=str(tmp_path / "grandchild"))
-    up = supervise(program(tmp_path, "a", forks), program(tmp_path, "b", IS_STUBBORN))
+    up = supervise(program(tmp_path, "a", forks), program(tmp_path, "b", IGNORES_SIGTERM))
     pids = [pid_in(tmp_path / name) for name in ("a", "b", "grandchild")]
     up.kill()
     eventually(lambda: not any(is_alive(pid) for pid in pids))

@@ -14,24 +14,24 @@ import pytest
 
 from tests.support.cluster import ROOT
 from tests.support.processes import is_alive
-from tests.support.rest import Door
+from tests.support.rest import ApiClient
 from tests.support.up import Up, node_pid, ports, processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 from txstore.server.launcher.up import is_free
 
 
 @pytest.fixture
-def home(tmp_path) -> Home:
-    return Home(tmp_path / "home")
+def data_dir(tmp_path) -> DataDir:
+    return DataDir(tmp_path / "cluster")
 
 
 @pytest.fixture
-def start(home) -> Iterator[type[Up]]:
+def start(data_dir) -> Iterator[type[Up]]:
     started: list[Up] = []
 
     def start_up(**variables: str) -> Up:
-        started.append(Up(home, **{**ports(), **variables}))
+        started.append(Up(data_dir, **{**ports(), **variables}))
         return started[-1]
 
     yield start_up
@@ -40,8 +40,8 @@ def start(home) -> Iterator[type[Up]]:
         up.process.wait()
 
 
-def wait_for_line(log: Path, words: str) -> None:
-    eventually(lambda: log.exists() and words in log.read_text())
+def wait_for_line(log: Path, message: str) -> None:
+    eventually(lambda: log.exists() and message in log.read_text())
 
 
 def wait_for_web(variables: dict[str, str]) -> None:
@@ -49,19 +49,19 @@ def wait_for_web(variables: dict[str, str]) -> None:
     eventually(lambda: not is_free(int(variables["TXSTORE_WEB_PORT"])))
 
 
-def test_an_invalid_setting_exits_with_2_and_creates_nothing(home, start):
+def test_an_invalid_setting_exits_with_2_and_creates_nothing(data_dir, start):
     up = start(TXSTORE_NODES="2")
     assert up.process.wait(TIMEOUT_S) == 2
-    assert "TXSTORE_REPLICAS is 3, but there are only 2 nodes" in up.said()
-    assert not home.path.exists()
+    assert "TXSTORE_REPLICAS is 3, but there are only 2 nodes" in up.output()
+    assert not data_dir.path.exists()
 
 
 @pytest.mark.long
-def test_kill_9_leaves_nothing_and_the_home_is_free_at_once(home, start):
+def test_kill_9_leaves_nothing_and_the_data_dir_is_free_at_once(data_dir, start):
     variables = ports()
     first = start(**variables)
     wait_for_web(variables)
-    wait_for_line(home.log_file("worker"), "celery@")
+    wait_for_line(data_dir.log_file("worker"), "celery@")
     before = first.pids()
     assert len(before) >= 4
     first.process.kill()
@@ -69,10 +69,10 @@ def test_kill_9_leaves_nothing_and_the_home_is_free_at_once(home, start):
     eventually(lambda: not any(is_alive(pid) for pid in before) and not first.pids())
     second = start(**variables)
     eventually(lambda: len(second.pids()) >= 4 or second.process.poll() is not None)
-    assert second.process.poll() is None, second.said()
+    assert second.process.poll() is None, second.output()
     third = subprocess.run(
         [sys.executable, str(ROOT / "manage.py"), "up"],
-        env={**os.environ, "TXSTORE_HOME": str(home.path), **variables},
+        env={**os.environ, "TXSTORE_HOME": str(data_dir.path), **variables},
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -85,36 +85,36 @@ def test_kill_9_leaves_nothing_and_the_home_is_free_at_once(home, start):
 
 
 @pytest.mark.long
-def test_up_ends_with_the_make_that_started_it(home, tmp_path):
+def test_up_ends_with_the_make_that_started_it(data_dir, tmp_path):
     up = [sys.executable, str(ROOT / "manage.py"), "up", "--with-parent"]
     makefile = tmp_path / "Makefile"
     makefile.write_text(f"up:\n\t@{shlex.join(up)}\n")
     variables = ports()
-    environment = {**os.environ, "TXSTORE_HOME": str(home.path), **variables}
+    environment = {**os.environ, "TXSTORE_HOME": str(data_dir.path), **variables}
     make = subprocess.Popen(["make", "-f", str(makefile)], env=environment, stdout=subprocess.DEVNULL)
     try:
         wait_for_web(variables)
     finally:
         make.kill()
         make.wait()
-    eventually(lambda: processes_of(home) == [])
+    eventually(lambda: processes_of(data_dir) == [])
 
 
 @pytest.mark.long
-def test_up_restarts_nodes_and_runs_again(home, start):
+def test_up_restarts_nodes_and_runs_again(data_dir, start):
     variables = ports()
     first = start(**variables)
     first.wait_ready()
-    door = Door(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", home.api_token())
-    eventually(lambda: door.ask("GET", "/api/v1/health").body["state"] == "ok")
-    killed = node_pid(home, 2)
+    api = ApiClient(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", data_dir.api_token())
+    eventually(lambda: api.request("GET", "/api/v1/health").body["state"] == "ok")
+    killed = node_pid(data_dir, 2)
     os.kill(killed, signal.SIGKILL)
-    eventually(lambda: node_pid(home, 2) not in (0, killed))
-    wait_for_line(home.log_file("worker"), "node_answers n2: ok -> warn: n2 restarted (boot 2)")
-    wait_for_line(home.log_file("worker"), "node_answers n2: warn -> ok: n2 answers")
+    eventually(lambda: node_pid(data_dir, 2) not in (0, killed))
+    wait_for_line(data_dir.log_file("worker"), "node_answers n2: ok -> warn: n2 restarted (boot 2)")
+    wait_for_line(data_dir.log_file("worker"), "node_answers n2: warn -> ok: n2 answers")
     assert first.end(signal.SIGINT) == 0
     assert first.pids() == []
-    assert not any(node_pid(home, node) for node in (1, 2, 3))
+    assert not any(node_pid(data_dir, node) for node in (1, 2, 3))
     second = start(**variables)
     second.wait_ready()
     assert second.end(signal.SIGINT) == 0

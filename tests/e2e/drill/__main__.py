@@ -13,42 +13,41 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from tests.e2e.drill.faults import FAULTS, Fault
-from tests.e2e.drill.site import Site, running
+from tests.e2e.drill.faults import FAULTS, DrillFault
+from tests.e2e.drill.testbed import DrillTestbed, running
 from tests.support.cluster import kept_if_failed
-from tests.support.containers import wait_until
 
 LIMITS_S = {"alert": 15, "baseline": 60}
-RECOVERY_S, REST_S = 360, 20
+RECOVERY_S, PAUSE_S = 360, 20
 MINUTES = """import json, time
 from monitoring.history import store
 now = int(time.time()) // 60
 print(json.dumps(store.minutes(range(now - {minutes}, now))))"""
 
 
-def steady(site: Site, minutes: int) -> bool:
+def steady(testbed: DrillTestbed, minutes: int) -> bool:
     """Lets the load run, and returns whether no alert has fired."""
     print(f"The load runs for {minutes} minutes without a fault.", flush=True)
     time.sleep(60 * minutes)
-    fired = site.alerts("firing") + site.alerts("resolved")
+    fired = testbed.alerts("firing") + testbed.alerts("resolved")
     print(f"It has raised {len(fired)} alerts.", *(f"{each['since']} {each['words']}" for each in fired), sep="\n  ")
     return not fired
 
 
-def strike(site: Site, fault: Fault, table: Table) -> bool:
+def inject(testbed: DrillTestbed, fault: DrillFault, table: Table) -> bool:
     """Causes a fault, adds its row to the table, and returns whether it was reported in time and with its cause."""
-    known, reports, named = site.anomalies(), dict[tuple[str, str], float](), ""
-    with fault.cause(site) as pattern:
+    known, reports, named = testbed.anomalies(), dict[tuple[str, str], float](), ""
+    with fault.cause(testbed) as pattern:
         began = time.monotonic()
         while not named and time.monotonic() - began < LIMITS_S["baseline"]:
             time.sleep(0.25)
-            alerts, anomalies, seconds = site.alerts("firing"), site.anomalies(), time.monotonic() - began
+            alerts, anomalies, seconds = testbed.alerts("firing"), testbed.anomalies(), time.monotonic() - began
             for id in anomalies.keys() - known.keys():
                 if anomalies[id].startswith(fault.series):
                     reports.setdefault(("baseline", anomalies[id]), seconds)
             for alert in alerts:
                 reports.setdefault(("alert", alert["check"]), seconds)
-                if re.search(pattern, site.admin.get(f"/admin/alerts/{alert['id']}/")):
+                if re.search(pattern, testbed.admin.get(f"/admin/alerts/{alert['id']}/")):
                     named = f"yes, after {seconds:.1f} s: {alert['words']}"
     is_in_time = any(seconds <= LIMITS_S[kind] for (kind, _), seconds in reports.items())
     first = next(((" ".join(by), f"{seconds:.1f} s") for by, seconds in reports.items()), ("nothing", "-"))
@@ -56,19 +55,26 @@ def strike(site: Site, fault: Fault, table: Table) -> bool:
     return is_in_time
 
 
+def wait_until_healthy(testbed: DrillTestbed) -> None:
+    deadline = time.monotonic() + RECOVERY_S
+    while problems := testbed.problems():
+        assert time.monotonic() < deadline, f"the cluster is not healthy after {RECOVERY_S} s: {problems}"
+        time.sleep(0.5)
+
+
 def drill(directory: Path, options: argparse.Namespace) -> int:
     table = Table("fault", "reported first by", "after", "in time", "the page names the cause")
-    with running(directory) as site:
-        passed = [steady(site, options.steady)]
+    with running(directory) as testbed:
+        passed = [steady(testbed, options.steady)]
         if options.record:
-            options.record.write_text(site.web.manage("shell", "-v0", "-c", MINUTES.format(minutes=options.steady)))
+            options.record.write_text(testbed.web.manage("shell", "-v0", "-c", MINUTES.format(minutes=options.steady)))
         try:
             for name in options.only:
-                wait_until("the cluster is healthy", site.problems, RECOVERY_S)
+                wait_until_healthy(testbed)
                 print(f"Next fault: {FAULTS[name].title}", flush=True)
-                passed.append(strike(site, FAULTS[name], table))
-                time.sleep(REST_S + random.uniform(0, 5))  # Faults must not keep step with the checks.
-            wait_until("the cluster is healthy", site.problems, RECOVERY_S)
+                passed.append(inject(testbed, FAULTS[name], table))
+                time.sleep(PAUSE_S + random.uniform(0, 5))  # Faults must not keep step with the checks.
+            wait_until_healthy(testbed)
         finally:
             Console(width=140).print(table)
     return 0 if all(passed) else 1

@@ -9,17 +9,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple
 
-from tests.e2e.drill.site import ADD, Site
+from tests.e2e.drill.testbed import ADD, DrillTestbed
 from tests.support import small_disk
-from tests.support.processes import tied_to_us
+from tests.support.processes import die_with_parent
 
 SYNC_DELAY_US, HELD_S, TRIES = 300_000, 60, 100
 
 
 @contextmanager
-def killed_coordinator(site: Site) -> Iterator[str]:
+def killed_coordinator(testbed: DrillTestbed) -> Iterator[str]:
     """Freezes the leader of c1 until another node holds a prepared transaction without its decision, then kills it."""
-    cluster, leader = site.cluster, site.cluster.leader_of("c1")
+    cluster, leader = testbed.cluster, testbed.cluster.leader_of("c1")
     for _ in range(TRIES):
         cluster.pause(leader)
         time.sleep(0.1)
@@ -35,17 +35,17 @@ def killed_coordinator(site: Site) -> Iterator[str]:
 
 
 @contextmanager
-def hung_node(site: Site) -> Iterator[str]:
-    site.cluster.pause(2)
+def hung_node(testbed: DrillTestbed) -> Iterator[str]:
+    testbed.cluster.pause(2)
     yield "n2 .* did not answer"
-    site.cluster.resume(2)
+    testbed.cluster.resume(2)
 
 
 @contextmanager
-def slow_disk(site: Site) -> Iterator[str]:
-    calls, pid = "fsync,fdatasync", site.cluster.processes[2].pid
+def slow_disk(testbed: DrillTestbed) -> Iterator[str]:
+    calls, pid = "fsync,fdatasync", testbed.cluster.processes[2].pid
     options = f"-qq -f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={SYNC_DELAY_US} -p {pid}"
-    with subprocess.Popen([*tied_to_us(), "strace", *options.split()]) as tracer:
+    with subprocess.Popen([*die_with_parent(), "strace", *options.split()]) as tracer:
         try:
             yield "the disk of n2 is slow"
         finally:
@@ -53,15 +53,15 @@ def slow_disk(site: Site) -> Iterator[str]:
 
 
 @contextmanager
-def full_disk(site: Site) -> Iterator[str]:
-    with small_disk.filled(site.disk):
+def full_disk(testbed: DrillTestbed) -> Iterator[str]:
+    with small_disk.filled(testbed.disk):
         yield "n3 refuses writes: .*(disk|space)"
 
 
 @contextmanager
-def held_lock(site: Site) -> Iterator[str]:
+def held_lock(testbed: DrillTestbed) -> Iterator[str]:
     """Locks 20 accounts, so that the load runs into one of them at once."""
-    with site.cluster.client(timeout=10.0) as client, client.transaction() as txn, ThreadPoolExecutor(1) as thread:
+    with testbed.cluster.client(timeout=10.0) as client, client.transaction() as txn, ThreadPoolExecutor(1) as thread:
 
         def hold() -> None:
             for _ in range(HELD_S // 5):
@@ -76,25 +76,25 @@ def held_lock(site: Site) -> Iterator[str]:
 
 
 @contextmanager
-def doubled_aborts(site: Site) -> Iterator[str]:
-    site.overdrafts *= 2
+def doubled_aborts(testbed: DrillTestbed) -> Iterator[str]:
+    testbed.overdrafts *= 2
     yield "the main cause is constraint"
-    site.overdrafts /= 2
+    testbed.overdrafts /= 2
 
 
-class Fault(NamedTuple):
+class DrillFault(NamedTuple):
     """A baseline counts as reporting the fault only if its series begins with one of `series`."""
 
     title: str
-    cause: Callable[[Site], AbstractContextManager[str]]
+    cause: Callable[[DrillTestbed], AbstractContextManager[str]]
     series: tuple[str, ...]
 
 
 FAULTS = {
-    "aborts": Fault("abort rate doubled", doubled_aborts, ("aborts",)),
-    "coordinator": Fault("coordinator's leader killed", killed_coordinator, ("in_doubt",)),
-    "hung": Fault("node hangs", hung_node, ("p99", "lag")),
-    "slow_disk": Fault("disk slow", slow_disk, ("fsync:n2",)),
-    "full_disk": Fault("disk full", full_disk, ("disk:n3",)),
-    "lock": Fault("lock held for a minute", held_lock, ("blocking", "lock_wait")),
+    "aborts": DrillFault("abort rate doubled", doubled_aborts, ("aborts",)),
+    "coordinator": DrillFault("coordinator's leader killed", killed_coordinator, ("in_doubt",)),
+    "hung": DrillFault("node hangs", hung_node, ("p99", "lag")),
+    "slow_disk": DrillFault("disk slow", slow_disk, ("fsync:n2",)),
+    "full_disk": DrillFault("disk full", full_disk, ("disk:n3",)),
+    "lock": DrillFault("lock held for a minute", held_lock, ("blocking", "lock_wait")),
 }

@@ -43,7 +43,7 @@ WITH_STATEMENTS = {
     "POST /api/v1/transactions": "Transaction",
     "POST /api/v1/transactions/{id}/statements": "Statements",
 }
-FATE = "GET /api/v1/transactions/{id}"
+GET_STATUS = "GET /api/v1/transactions/{id}"
 # A membership change may be refused with these messages.
 OF_NODES = ("for 3 replicas", "there is a node")
 
@@ -90,16 +90,16 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
 
     These reasons are the meaning of the SQL, a reused key (both have an SQLSTATE), the current nodes, a key for an
     interactive transaction, and an integer with a decimal point. A 429 after many wrong tokens is fine too. So is
-    the fate of a transaction after DELETE, which ends the transaction and keeps its outcome.
+    the status of a transaction after DELETE, which ends the transaction and keeps its outcome.
     """
-    if failure.code == "ST301" and case.operation.label == FATE:
+    if failure.code == "ST301" and case.operation.label == GET_STATUS:
         return response.json()["state"] in (ACTIVE, UNDECIDED)
     if failure.code == "ST401":
         return "got `429" not in failure.message
     if failure.code != "ST202" or response.status_code not in (400, 413, 422):
         return True
     problem = response.json()
-    if "/api/v1/nodes/" in case.operation.label and any(words in problem["detail"] for words in OF_NODES):
+    if "/api/v1/nodes/" in case.operation.label and any(message in problem["detail"] for message in OF_NODES):
         return False
     if "takes no Idempotency-Key" in problem["detail"]:
         return False

@@ -16,14 +16,14 @@ import pytest
 from celery import Celery
 from redis import Redis
 
-from monitoring.checks.rules import CHECKS, WATCH
-from tests.support.admin import AdminDoor
+from monitoring.checks.rules import CHECKS, WATCHDOG
+from tests.support.admin import AdminClient
 from tests.support.cluster import ROOT
 from tests.support.redis import redis_server
-from tests.support.rest import Door
-from tests.support.up import Up, end, ports, refuse_bad_logs
+from tests.support.rest import ApiClient
+from tests.support.up import Up, assert_clean_logs, end, ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.home import Home, Shape
+from txstore.server.config.data_dir import DataDir, Topology
 
 pytestmark = pytest.mark.long
 
@@ -35,35 +35,35 @@ django.setup()
 from django.contrib.sessions.backends.db import SessionStore
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
-from monitoring.checks.record import Run, record, thin
+from monitoring.health.record import CheckRun, prune, record
 from monitoring.checks.rules import CHECKS
-from monitoring.checks.verdicts import STATES, Sample
+from monitoring.checks.states import STATES, CheckSample
 
 for turn in range(int(sys.argv[1])):
     for check in CHECKS:
-        samples = [Sample(f"n{node}", STATES[(turn + node) % 4], f"turn {turn}", turn) for node in range(3)]
-        record(Run(uuid.uuid4().hex, check, timezone.now(), 1), samples, 1)
+        samples = [CheckSample(f"n{node}", STATES[(turn + node) % 4], f"turn {turn}", turn) for node in range(3)]
+        record(CheckRun(uuid.uuid4().hex, check, timezone.now(), 1), samples, 1)
     session = SessionStore()
     session["turn"] = turn
     session.save()
     PeriodicTask.objects.get(name="Check: canary").save()
-    thin(timezone.now())
+    prune(timezone.now())
 """
 
 
-def new_home(path: Path) -> Home:
-    """Creates a home with secrets and the broker's folders. Its nodes are never started."""
-    home = Home(path)
-    home.create(Shape(), {node: f"127.0.0.1:{node}" for node in (1, 2, 3)})
-    return home
+def new_data_dir(path: Path) -> DataDir:
+    """Creates a data directory with secrets and the broker's folders. Its nodes are never started."""
+    data_dir = DataDir(path)
+    data_dir.create(Topology(), {node: f"127.0.0.1:{node}" for node in (1, 2, 3)})
+    return data_dir
 
 
-def environment(home: Home, **variables: str) -> dict[str, str]:
+def environment(data_dir: DataDir, **variables: str) -> dict[str, str]:
     return {
         **os.environ,
         "PYTHONPATH": str(ROOT),
         "DJANGO_SETTINGS_MODULE": "txstore.settings",
-        "TXSTORE_HOME": str(home.path),
+        "TXSTORE_HOME": str(data_dir.path),
         **variables,
     }
 
@@ -85,21 +85,21 @@ def database(url: str, name: str) -> str:
 @pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.alone), "postgres"])
 def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_path, kind):
     """SQLite has no queue for its lock, so on a busy machine a writer can wait for longer than its 20 s."""
-    home = new_home(tmp_path / "home")
-    known = environment(home, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
+    data_dir = new_data_dir(tmp_path / "cluster")
+    known = environment(data_dir, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
     prepare(known)
-    with reading(home) if kind == "sqlite" else nullcontext():
+    with reading(data_dir) if kind == "sqlite" else nullcontext():
         command = [sys.executable, "-c", WRITER, "20"]
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         writers = [subprocess.Popen(command, env=known, **output) for _ in range(4)]
-        said = [writer.communicate()[0].decode() for writer in writers]
-    assert [writer.returncode for writer in writers] == [0] * 4, said
+        printed = [writer.communicate()[0].decode() for writer in writers]
+    assert [writer.returncode for writer in writers] == [0] * 4, printed
 
 
 @contextmanager
-def reading(home: Home) -> Iterator[None]:
+def reading(data_dir: DataDir) -> Iterator[None]:
     """Holds a read transaction open, as a slow page does."""
-    with closing(sqlite3.connect(home.database_file, isolation_level=None)) as connection:
+    with closing(sqlite3.connect(data_dir.database_file, isolation_level=None)) as connection:
         connection.execute("BEGIN")
         connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()
         yield
@@ -121,30 +121,30 @@ def cut_off(url: str, name: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("pool", ["false", "true"])
 def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
-    home, mine = Home(tmp_path / "home"), database(url, f"front_{pool}")
+    data_dir, mine = DataDir(tmp_path / "cluster"), database(url, f"front_{pool}")
     variables = ports()
-    up = Up(home, **variables, DATABASE_URL=f"{mine}?pool={pool}")
+    up = Up(data_dir, **variables, DATABASE_URL=f"{mine}?pool={pool}")
     try:
         up.wait_ready()
         address = f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}"
-        door, admin = Door(address, home.api_token()), AdminDoor(address)
-        eventually(lambda: door.ask("GET", "/api/v1/health").body["state"] == "ok")
-        admin.log_in(home.admin_password())
-        assert "n1 answers" in admin.get("/admin/monitoring/standing/")
+        api, admin = ApiClient(address, data_dir.api_token()), AdminClient(address)
+        eventually(lambda: api.request("GET", "/api/v1/health").body["state"] == "ok")
+        admin.log_in(data_dir.admin_password())
+        assert "n1 answers" in admin.get("/admin/monitoring/checkstate/")
         with psycopg.connect(mine) as connection:
             checks = connection.execute("SELECT DISTINCT check_name FROM monitoring_checkresult").fetchall()
             users = connection.execute("SELECT username FROM auth_user ORDER BY 1").fetchall()
-        assert {name for (name,) in checks} - {WATCH} == set(CHECKS)
+        assert {name for (name,) in checks} - {WATCHDOG} == set(CHECKS)
         assert users == [("admin",), ("txstore-health-check",)]
-        assert not home.database_file.exists()
-        refuse_bad_logs(home)
+        assert not data_dir.database_file.exists()
+        assert_clean_logs(data_dir)
         cut_off(url, f"front_{pool}", seconds=8.0)
         with psycopg.connect(mine, autocommit=True) as connection:
             count = "SELECT count(*) FROM monitoring_checkresult"
             before = connection.execute(count).fetchone()[0]
             eventually(lambda: connection.execute(count).fetchone()[0] >= before + 2 * len(CHECKS))
         assert up.process.poll() is None
-        assert "n1 answers" in admin.get("/admin/monitoring/standing/")
+        assert "n1 answers" in admin.get("/admin/monitoring/checkstate/")
     finally:
         end(up)
 
@@ -167,7 +167,7 @@ def worker_and_beat(known: dict[str, str], folder: Path) -> Iterator[dict[str, P
 
 def test_worker_and_beat_wait_for_the_migration_and_then_go_on(url, tmp_path):
     mine = database(url, "late")
-    known = environment(new_home(tmp_path / "home"), DATABASE_URL=mine)
+    known = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=mine)
     with worker_and_beat(known, tmp_path) as logs:
         for log in logs.values():
             eventually(lambda log=log: "waiting for Django's database" in log.read_text())
@@ -181,7 +181,7 @@ def test_worker_and_beat_wait_for_the_migration_and_then_go_on(url, tmp_path):
 def test_checks_resume_after_a_redis_outage(url, tmp_path):
     mine = database(url, "without_redis")
     with redis_server() as redis, psycopg.connect(mine, autocommit=True) as connection:
-        known = environment(new_home(tmp_path / "home"), DATABASE_URL=mine, TXSTORE_BROKER_URL=redis.url)
+        known = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=mine, TXSTORE_BROKER_URL=redis.url)
         prepare(known)
 
         def results() -> int:

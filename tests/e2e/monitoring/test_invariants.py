@@ -10,12 +10,13 @@ import pytest
 from django.contrib.auth.models import Group, User
 from django.test import Client
 
-from monitoring.checks import collect, health, runs
-from monitoring.invariants import checking, status
-from monitoring.invariants.models import Invariant, Violation
-from nodes.reports.trace import NEWEST_KEPT
-from tests.support.cluster import served
-from tests.support.statuses import forget
+from monitoring import collect
+from monitoring.health import overall, runs
+from monitoring.invariants import checking
+from monitoring.models import Invariant, Violation
+from nodes.recorders.trace import NEWEST_KEPT
+from tests.support.cluster import running_cluster
+from tests.support.statuses import reset_caches
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
 
 pytestmark = pytest.mark.django_db
@@ -27,7 +28,7 @@ class Bank:
 
     def __init__(self, client, monkeypatch):
         monkeypatch.setattr(collect, "cluster", lambda: client)
-        forget(monkeypatch)
+        reset_caches(monkeypatch)
         self.client, self.table = client, f"accounts_{uuid.uuid4().hex}"
         self.query = f"SELECT sum(balance) FROM {self.table}"
         self.change = f"UPDATE {self.table} SET balance = balance + $1 WHERE id = $2"
@@ -75,10 +76,10 @@ def test_the_first_break_is_named_although_it_healed_and_the_verdict_fails_until
     for path in (PAGE, f"{PAGE}{bank.invariant.pk}/change/"):
         assert f"/admin/transactions/{first}/" in admin_client.get(path).text
     runs.run_check("1", "invariants", {})
-    assert "The invariant total has been broken" in [each.headline for each in health.verdict().reasons]
+    assert "The invariant total has been broken" in [each.headline for each in overall.verdict().reasons]
     bank.add(-10, 1)
     assert bank.check().ended_at is not None
-    assert [each.state for each in status.samples()] == ["ok"]
+    assert [each.state for each in checking.samples()] == ["ok"]
 
 
 @pytest.mark.long
@@ -107,7 +108,7 @@ def test_an_interrupted_search_names_the_transaction_after_all_nodes_were_killed
     with monkeypatch.context() as patch:
         patch.setattr(collect, "cluster", unreachable)
         assert bank.check().conclusion == ""
-        assert [each.state for each in status.samples()] == ["fail"]
+        assert [each.state for each in checking.samples()] == ["fail"]
     local_cluster.kill(*local_cluster.numbers)
     local_cluster.wait_ready(caught_up=True)
     assert blamed(bank.check()) == [culprit]
@@ -124,9 +125,12 @@ def test_an_invariant_that_is_declared_too_late_still_finds_the_transaction(bank
 @pytest.mark.long
 def test_nobody_is_blamed_when_the_history_is_gone(tmp_path, monkeypatch):
     constants = {"history_kept_ms": 1_000, "watermark_every_ms": 200}
-    with served(tmp_path, nodes=1, shards=1, replicas=1, constants=constants) as cluster, cluster.client() as client:
+    with (
+        running_cluster(tmp_path, nodes=1, shards=1, replicas=1, constants=constants) as cluster,
+        cluster.client() as client,
+    ):
         bank = Bank(client, monkeypatch)
-        broke_at = client.fate(bank.add(1, 5)).commit_ts
+        broke_at = client.txn_status(bank.add(1, 5)).commit_ts
 
         def work_until_forgotten():
             while client.query(bank.query, as_of=broke_at):
@@ -142,7 +146,7 @@ def test_nobody_is_blamed_when_the_history_is_gone(tmp_path, monkeypatch):
 def test_a_query_that_fails_is_a_warning_and_no_violation(bank):
     bank.client.execute(f"DROP TABLE {bank.table}")
     assert bank.check() is None
-    assert [each.state for each in status.samples()] == ["warn"]
+    assert [each.state for each in checking.samples()] == ["warn"]
 
 
 def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(bank, admin_client):
@@ -161,16 +165,16 @@ def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(
 
 
 @pytest.mark.parametrize(
-    ("groups", "answers"), [([], [403, 403]), (["readers"], [200, 403]), (["readers", "operators"], [200, 200])]
+    ("groups", "responses"), [([], [403, 403]), (["readers"], [200, 403]), (["readers", "operators"], [200, 200])]
 )
-def test_readers_see_invariants_and_operators_declare_them(groups, answers):
+def test_readers_see_invariants_and_operators_declare_them(groups, responses):
     user, browser = User.objects.create(username="olga", is_staff=True), Client()
     user.groups.set(Group.objects.filter(name__in=groups))
     browser.force_login(user)
-    assert [browser.get(path).status_code for path in (PAGE, f"{PAGE}add/")] == answers
+    assert [browser.get(path).status_code for path in (PAGE, f"{PAGE}add/")] == responses
 
 
-def test_wrong_questions_about_commits_are_refused(client):
+def test_invalid_requests_about_commits_are_refused(client):
     with pytest.raises(NotFound):
         client.commits("x", 1, 2)
     for arguments in ((0, 1), (2, 1), (1, 1 << 63), (1, 2, "no cursor")):

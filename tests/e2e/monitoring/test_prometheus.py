@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import httpx
 import pytest
-import requests
 from playwright.sync_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 
 from nodes.metrics.definitions import METRICS, NODE
-from tests.support import composition
+from tests.support import compose_file
 from tests.support.browser import Window
 from tests.support.compose import TABLE, ask, cluster_of, composed, wait_ready
 from tests.support.containers import Containers, wait_until
@@ -35,7 +35,7 @@ ADD = "UPDATE accounts SET balance = balance + 987654321 WHERE id = 1"
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Containers]:
     """The worker also sends its own alerts to Alertmanager, so that both directions are tested."""
-    compose = composition.read(environment={"TXSTORE_ALLOWED_HOSTS": "*"})
+    compose = compose_file.read(environment={"TXSTORE_ALLOWED_HOSTS": "*"})
     compose["services"]["worker"]["networks"].append("monitoring")
     compose["services"]["worker"]["environment"]["TXSTORE_ALERTMANAGER_URL"] = "http://alertmanager:9093"
     with composed(tmp_path_factory.mktemp("monitoring"), compose, "grafana") as started:
@@ -49,12 +49,11 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Containers]:
         yield started
 
 
-def get(running: Containers, service: str, port_and_path: str, **params: str) -> requests.Response:
-    with requests.Session() as session:
-        session.trust_env = False
-        answer = session.get(f"http://{running.address(service)}:{port_and_path}", params=params, timeout=TIMEOUT_S)
-    assert answer.status_code == 200, answer.text
-    return answer
+def get(running: Containers, service: str, port_and_path: str, **params: str) -> httpx.Response:
+    url = httpx.URL(f"http://{running.address(service)}:{port_and_path}").copy_merge_params(params)
+    response = httpx.get(url, timeout=TIMEOUT_S, trust_env=False, verify=False)
+    assert response.status_code == 200, response.text
+    return response
 
 
 def query(running: Containers, promql: str) -> list[float]:
@@ -97,7 +96,7 @@ def test_every_defined_metric_is_served_with_its_labels_and_without_secrets(runn
 
 
 def test_every_query_of_every_grafana_panel_returns_data(running):
-    dashboards = [json.loads(file.read_text()) for file in composition.FOLDER.glob("grafana/dashboards/*.json")]
+    dashboards = [json.loads(file.read_text()) for file in compose_file.FOLDER.glob("grafana/dashboards/*.json")]
     queries = [target["expr"] for each in dashboards for panel in each["panels"] for target in panel["targets"]]
 
     def empty() -> list[str]:
@@ -127,13 +126,13 @@ def test_a_holder_counts_as_blocking_across_waiters_that_give_up(running):
         assert blocking() == []
 
 
-def test_strangers_who_hold_connections_do_not_stop_the_scrapes_of_a_node(running):
+def test_anonymous_clients_who_hold_connections_do_not_stop_the_scrapes_of_a_node(running):
     with contextlib.ExitStack() as stack:
         for junk in [b"", b"GET /metr", b"\xff" * 20_000, b"GET /metrics HTTP/1.1\r\n"] * 10:
-            stranger = stack.enter_context(socket.create_connection((running.address("n1"), 9101), 30))
-            stranger.sendall(junk)
+            anonymous = stack.enter_context(socket.create_connection((running.address("n1"), 9101), 30))
+            anonymous.sendall(junk)
         assert "txstore_node_ready" in get(running, "n1", "9101/metrics").text
-        assert stranger.recv(1) == b""
+        assert anonymous.recv(1) == b""
 
 
 def test_a_killed_node_fires_reaches_the_admin_through_alertmanager_and_resolves(running, browser):

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.core.txn import steps
+from nodes.core.txn import trace_events
 from tests.support.cluster import LocalCluster
 from tests.support.load import ACCOUNTS, CREDIT, DEBIT, open_bank, transfer
 from tests.support.waiting import eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotFound
 from txstore.protocol import ids
-from txstore.protocol.requests import Step, Trace
+from txstore.protocol.requests import Trace, TraceStep
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,11 @@ def complete(client: Cluster, id: str) -> Trace:
 
     def complete_trace() -> Trace | None:
         trace = client.trace(id)
-        ended = [step for step in trace.steps if step.step in (steps.ENDED, steps.COMMITTED, steps.ABORTED)]
+        ended = [
+            step
+            for step in trace.steps
+            if step.step in (trace_events.ENDED, trace_events.COMMITTED, trace_events.ABORTED)
+        ]
         if not trace.silent and trace.transaction is not None and len(ended) >= len(trace.transaction.shards) > 0:
             return trace
         return None
@@ -49,24 +53,24 @@ def complete(client: Cluster, id: str) -> Trace:
 def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluster, local_cluster: LocalCluster) -> None:
     reply = transfer(bank, *pair_of_two_shards(bank))
     trace = complete(bank, reply.id)
-    assert trace.fate is not None
+    assert trace.status is not None
     assert trace.transaction is not None
-    assert (trace.fate.state, trace.fate.commit_ts, trace.silent) == ("committed", reply.commit_ts, [])
+    assert (trace.status.state, trace.status.commit_ts, trace.silent) == ("committed", reply.commit_ts, [])
     assert trace.transaction.gateway == ids.node_of(ids.from_text(reply.id))
     assert [(one.sql, one.params) for one in trace.transaction.statements] == [
         (DEBIT, ["integer", "integer"]),
         (CREDIT, ["integer", "integer"]),
     ]
     for shard in reply.shards:
-        own = [step.step for step in trace.steps if step.group == shard and step.step != steps.WAITS]
-        assert own == [steps.ARRIVED, steps.EVALUATED, steps.PREPARED, steps.ENDED]
-    decisions = [step for step in trace.steps if step.step == steps.DECISION]
+        own = [step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT]
+        assert own == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.PREPARED, trace_events.ENDED]
+    decisions = [step for step in trace.steps if step.step == trace_events.DECISION]
     assert {(step.group, step.detail["slot"], step.detail["commit_ts"]) for step in decisions} == {
         ("c1", decisions[0].detail["slot"], reply.commit_ts)
     }
     gateway = [step.step for step in trace.steps if step.group == ""]
-    assert gateway[0] == steps.BEGUN
-    assert gateway[-2:] == [steps.DECIDED, steps.ANSWERED]
+    assert gateway[0] == trace_events.BEGUN
+    assert gateway[-2:] == [trace_events.DECIDED, trace_events.ANSWERED]
     assert sorted(trace.since_us) == local_cluster.numbers
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
@@ -79,15 +83,15 @@ def test_every_node_returns_a_programs_notes_in_the_trace(bank: Cluster, local_c
     id, at_us = transfer(bank, 1, 2).id, time.time_ns() // 1_000
     notes = [(id, at_us, "prepared", "billing", ""), (id, at_us + 700, "committed", "billing", "by recovery")]
     with pytest.raises(Forbidden):
-        bank.on_behalf_of(7).note(notes)
+        bank.on_behalf_of(7).annotate(notes)
     with pytest.raises(BadRequest):
-        bank.note([*notes, (id, 0, "committed", "sales", "")])
-    bank.note(notes)
+        bank.annotate([*notes, (id, 0, "committed", "sales", "")])
+    bank.annotate(notes)
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
             assert [step for step in from_all_nodes(client.trace, id).steps if not step.node] == [
-                Step(at_us, 0, "billing", "prepared"),
-                Step(at_us + 700, 0, "billing", "committed", {"note": "by recovery"}),
+                TraceStep(at_us, 0, "billing", "prepared"),
+                TraceStep(at_us + 700, 0, "billing", "committed", {"note": "by recovery"}),
             ]
 
 
@@ -102,15 +106,15 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
             trace = from_all_nodes(client.trace, txn.id)
-            assert trace.fate is not None
+            assert trace.status is not None
             assert trace.transaction is not None
-            assert (trace.fate.state, trace.fate.commit_ts, trace.transaction.commit_ts) == ("committed", 0, 0)
+            assert (trace.status.state, trace.status.commit_ts, trace.transaction.commit_ts) == ("committed", 0, 0)
             assert (trace.transaction.state, trace.transaction.shards) == ("committed", txn.reply.shards)
             for shard in txn.reply.shards:
-                own = [step.step for step in trace.steps if step.group == shard and step.step != steps.WAITS]
-                assert own == [steps.ARRIVED, steps.EVALUATED, steps.RELEASED]
+                own = [step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT]
+                assert own == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.RELEASED]
             gateway = [step.step for step in trace.steps if step.group == ""]
-            assert gateway[-3:] == [steps.CONFIRMED, steps.CONFIRMED, steps.ANSWERED]
+            assert gateway[-3:] == [trace_events.CONFIRMED, trace_events.CONFIRMED, trace_events.ANSWERED]
 
 
 def test_an_interactive_transaction_is_listed_with_its_shards_even_after_a_rollback(
@@ -141,7 +145,7 @@ def test_a_refused_statement_is_listed_as_aborted_with_its_cause(bank: Cluster) 
     one = found[caught.value.info.transaction]
     assert (one.state, one.code, one.cause) == ("aborted", "constraint", str(caught.value))
     trace = complete(bank, one.id)
-    assert steps.ABORTED in [step.step for step in trace.steps]
+    assert trace_events.ABORTED in [step.step for step in trace.steps]
 
 
 def test_the_lists_are_paged_without_a_gap(bank: Cluster) -> None:
@@ -171,18 +175,18 @@ def test_invalid_filters_and_ids_are_refused(bank: Cluster) -> None:
     for wrong in ({"filter": "fastest"}, {"limit": 0}, {"after": "x"}):
         with pytest.raises(BadRequest):
             bank.transactions(**wrong)  # type: ignore[arg-type]
-    foreign = ids.to_text(ids.mint(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
+    foreign = ids.to_text(ids.new_txn_id(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
     for id in ("nonsense", foreign):
         with pytest.raises(NotFound):
             bank.trace(id)
 
 
-def test_an_id_that_was_never_begun_has_no_steps_and_a_fate(bank: Cluster) -> None:
+def test_an_id_that_was_never_begun_has_no_steps_and_a_status(bank: Cluster) -> None:
     known = ids.from_text(transfer(bank, 1, 2).id)
-    unused = ids.to_text(ids.mint(ids.time_of(known), 1, 1, 1 << 39, "c2", known[22:]))
+    unused = ids.to_text(ids.new_txn_id(ids.time_of(known), 1, 1, 1 << 39, "c2", known[22:]))
     trace = bank.trace(unused)
-    assert trace.fate is not None
-    assert (trace.steps, trace.transaction, trace.fate.state) == ([], None, "undecided")
+    assert trace.status is not None
+    assert (trace.steps, trace.transaction, trace.status.state) == ([], None, "undecided")
     assert all(since_us > 0 for since_us in trace.since_us.values())
 
 
@@ -195,8 +199,8 @@ def test_a_restarted_node_does_not_trace_replayed_entries(bank: Cluster, local_c
     local_cluster.wait_ready(caught_up=True)
     after = bank.trace(id)
     assert (after.silent, [step for step in after.steps if step.node == victim]) == ([], [])
-    assert after.fate is not None
-    assert after.fate.state == "committed"
+    assert after.status is not None
+    assert after.status.state == "committed"
 
 
 def test_the_status_has_rates_per_second_and_changes(bank: Cluster, local_cluster: LocalCluster) -> None:

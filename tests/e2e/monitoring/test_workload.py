@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import http.client
 import re
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 
 import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
+from tests.support.rest import ApiClient, http_client
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
-from tests.support.web import RestClient, WebServer
+from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden, TransactionAborted
-from txstore.protocol.workload import READING, Period, Search
+from txstore.protocol.workload import READING, StatisticsPeriod, TxnSearch
 
 
 def make_table(client: Cluster, name: str, rows: int = 20) -> str:
@@ -64,17 +63,17 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
         page.get_by_role("button", name="End it").click()
         expect(page.get_by_text("It was ended")).to_be_visible()
         assert second.result().row_count == 1
-        assert client.fate(root.id).state == "aborted"
+        assert client.txn_status(root.id).state == "aborted"
         root.rollback()
     window.open("/admin/txstore/operation/")
     expect(page.get_by_text(f"end {root.id}")).to_be_visible()
 
-    def most_waiting() -> str:
+    def max_waiting() -> str:
         window.open("/admin/statements/?order=lock_wait_s")
         return " ".join(page.locator("ol.tx-card li").first.inner_text().split())
 
     wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .* Calls 13 Rows 13 .* Lock waits [\d.]+ m?s"
-    eventually(lambda: re.match(wanted, most_waiting()))
+    eventually(lambda: re.match(wanted, max_waiting()))
     look_at(window, "statements")
     window.open("/admin/tables/")
     table = page.locator("section", has=page.get_by_role("heading", name="accounts"))
@@ -83,7 +82,7 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
     table.get_by_role("link").first.click()
     expect(page.locator(".tx-line")).to_have_count(13)
     look_at(window, "search")
-    eventually(lambda: client.transactions(search=Search("txstore_canary")).transactions)
+    eventually(lambda: client.transactions(search=TxnSearch("txstore_canary")).transactions)
     assert "txstore_canary" not in repr(client.transactions(limit=200))
 
 
@@ -108,20 +107,20 @@ def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
     for first in range(0, 10_000, 500):
         client.execute(f"INSERT INTO texts VALUES {', '.join(f'({id})' for id in range(first, first + 500))}")
     sql = "SELECT count(*) FROM texts WHERE " + " OR ".join(f"CAST(id + {n} AS TEXT) || $1 LIKE $2" for n in range(10))
-    rest = RestClient(web.address, web.token)
+    rest = ApiClient(web.address, web.token)
     with ThreadPoolExecutor() as threads, local_cluster.client(3) as other:
         read = threads.submit(other.on_behalf_of(77).query, sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"], TIMEOUT_S)
 
         def listed() -> list[dict[str, str]]:
             assert not read.done(), read.result()
-            found = rest.send("GET", "/api/v1/running")[2]["results"]
+            found = rest.request("GET", "/api/v1/running").body["results"]
             return [each for each in found if (each["statements"], each["state"]) == ([sql], READING)]
 
         (found,) = eventually(listed)
         assert (found["node"], found["user"]) == ("n3", "user 77")
         with pytest.raises(Forbidden):
             client.on_behalf_of(78).cancel(found["id"])
-        assert rest.send("DELETE", f"/api/v1/transactions/{found['id']}")[2]["ended"]
+        assert rest.request("DELETE", f"/api/v1/transactions/{found['id']}").body["ended"]
         assert read.exception().info.sqlstate == "57014"
         assert not client.on_behalf_of(77).cancel(found["id"])
 
@@ -131,7 +130,7 @@ def test_every_node_can_search_a_table_as_soon_as_it_exists(local_cluster: Local
         with local_cluster.client(node) as other:
             for name in (f"new_{node}_{number}" for number in range(5)):
                 client.execute(f"CREATE TABLE {name} (id INT PRIMARY KEY)")
-                assert other.transactions(search=Search(table=name, key="1")).transactions == []
+                assert other.transactions(search=TxnSearch(table=name, key="1")).transactions == []
 
 
 def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> None:
@@ -140,7 +139,7 @@ def test_transactions_are_found_by_statement_table_and_key(client: Cluster) -> N
     first, second, third = (client.execute_many([(insert, key)]).id for key in (["a, b", 1], ["a, b", 2], ["c", 1]))
 
     def found(**terms: str) -> set[str]:
-        return {each.id for each in from_all_nodes(client.transactions, search=Search(**terms)).transactions}
+        return {each.id for each in from_all_nodes(client.transactions, search=TxnSearch(**terms)).transactions}
 
     assert found(statement="into LINES") == {first, second, third} <= found(table="lines")
     assert found(table="lines", key='"a, b"') == {first, second}
@@ -166,9 +165,8 @@ def test_a_caller_cannot_choose_the_codec(web: WebServer, parameter: str) -> Non
         ("GET", "/api/v1/transactions?statement=%41", 200),
         ("POST", "/api/v1/transactions", 415),
     ]:
-        with closing(http.client.HTTPConnection(web.address)) as connection:
-            connection.request(method, path, "{}", headers)
-            assert connection.getresponse().status == status
+        with http_client(web.address) as http:
+            assert http.request(method, path, content="{}", headers=headers).status_code == status
 
 
 def test_gathered_statements_are_counted_and_computed_defaults_are_listed(client: Cluster) -> None:
@@ -177,7 +175,7 @@ def test_gathered_statements_are_counted_and_computed_defaults_are_listed(client
     for number in range(10):
         client.execute("INSERT INTO mails (address) VALUES ($1)", [str(number)])
 
-    periods: list[Period] = []
+    periods: list[StatisticsPeriod] = []
 
     def writes() -> int:
         periods.extend(client.statistics({each.node: each.number for each in periods}).periods)

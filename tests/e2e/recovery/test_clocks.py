@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from tests.support import bank
-from tests.support.clocks import ClockedCluster, clocked, set_clock
+from tests.support.clocks import ClockedCluster, faketime_environment, set_clock
 from tests.support.cluster import serving
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
@@ -34,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[ClockedCluster]:
 
 def pay(cluster: ClockedCluster, client: Cluster, key: str) -> Reply:
     rows = sorted(bank.counter_ids(cluster.shards).values())[:2]
-    statements = [Statement(bank.COUNT_UP, [row], 1) for row in rows]
+    statements = [Statement(bank.INCREMENT, [row], 1) for row in rows]
     return client.submit(Request(statements, TIMEOUT_MS, key=key))
 
 
@@ -62,9 +62,9 @@ def test_a_payment_happens_once_under_its_key_however_clocks_are_set(cluster: Cl
 def test_a_relative_as_of_keeps_advancing_after_the_clocks_are_set_back(cluster: ClockedCluster) -> None:
     with cluster.client() as client:
         cluster.set_clocks(-1)
-        assert cluster.set_by(1) == ["by -3,600.0 s"]
+        assert cluster.clock_jumps(1) == ["by -3,600.0 s"]
         row = min(bank.counter_ids(cluster.shards).values())
-        now = client.execute(bank.COUNT_UP, [row]).rows
+        now = client.execute(bank.INCREMENT, [row]).rows
         eventually(lambda: _five_seconds_ago(client, row) == now, "the past stands still")
 
 
@@ -77,7 +77,7 @@ def _five_seconds_ago(client: Cluster, row: int) -> list[list[Any]]:
 @pytest.mark.long
 def test_incomplete_requests_still_time_out_after_the_clock_is_set_back(cluster: ClockedCluster) -> None:
     clock = cluster.directory / "clock"
-    web = WebServer(cluster, TXSTORE_WEB_READ_S="1", **clocked(clock))
+    web = WebServer(cluster, TXSTORE_WEB_READ_S="1", **faketime_environment(clock))
     web.start()
     try:
         set_clock(clock, -1)

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from nodes.core.raft.messages import RequestVote
-from nodes.runtime.messages import peers
-from tests.runtime.scene import refusal
+from nodes.messages import peer_codec
+from tests.runtime.harness import refusal
 from tests.support import bank
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -18,7 +18,7 @@ from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, StoreError
 from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
 from txstore.protocol.ids import group_code
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 
 ROLES = (NODE, CLIENT, OPERATOR)
 TERM = 10_000
@@ -31,24 +31,24 @@ def counters(local_cluster: LocalCluster) -> None:
 
 
 def secret(cluster: LocalCluster, role: str) -> bytes:
-    return Home(cluster.directory).credential_file(role).read_bytes()
+    return DataDir(cluster.directory).credential_file(role).read_bytes()
 
 
 def log_of(cluster: LocalCluster, node: int) -> str:
-    return (cluster.home(node) / "log").read_text()
+    return (cluster.data_dir(node) / "log").read_text()
 
 
 @pytest.mark.parametrize(
-    ("wants", "has"), [(wants, has) for wants in ROLES for has in (*ROLES, "stranger") if wants != has]
+    ("wants", "has"), [(wants, has) for wants in ROLES for has in (*ROLES, "unknown") if wants != has]
 )
 def test_no_credential_works_for_another_role(local_cluster: LocalCluster, wants: str, has: str) -> None:
     """With a single shared secret, any client could pose as n3 and manipulate elections."""
-    text = b"a guess of 16 bytes" if has == "stranger" else secret(local_cluster, has)
-    vote = peers.encode([(group_code("s1"), RequestVote(TERM, 1 << 40, 1 << 40, True))])
+    text = b"a guess of 16 bytes" if has == "unknown" else secret(local_cluster, has)
+    vote = peer_codec.encode([(group_code("s1"), RequestVote(TERM, 1 << 40, 1 << 40, True))])
     number, port = 3 if wants == NODE else 0, int(local_cluster.addresses[1].rpartition(":")[2])
-    words = asyncio.run(refusal(port, number, vote, role=wants, secret=text, cluster=b""))
-    expected = "no credential of this cluster" if has == "stranger" else f"the credential of {has}s, not of {wants}s"
-    assert expected in words
+    message = asyncio.run(refusal(port, number, vote, role=wants, secret=text, cluster=b""))
+    expected = "no credential of this cluster" if has == "unknown" else f"the credential of {has}s, not of {wants}s"
+    assert expected in message
     assert expected in log_of(local_cluster, 1)
     assert max(group["epoch"] for group in local_cluster.status()["groups"]) < TERM
 
@@ -63,9 +63,9 @@ def test_a_client_cannot_act_as_an_operator_or_end_foreign_transactions(local_cl
             lambda cluster: cluster.remove_node(3, fewer=True),
             lambda cluster: cluster.replace_node(2, 3),
             lambda cluster: cluster.fence(foreign.id),
-            lambda cluster: cluster.opened(foreign.id).rollback(),
+            lambda cluster: cluster.attach(foreign.id).rollback(),
         ]
-        foreign.execute(bank.COUNT_UP, [1])
+        foreign.execute(bank.INCREMENT, [1])
         for order in orders:
             with pytest.raises(Forbidden):
                 order(client)
@@ -73,13 +73,13 @@ def test_a_client_cannot_act_as_an_operator_or_end_foreign_transactions(local_cl
         assert operator.fence(foreign.id).state == "aborted"
 
 
-class Load:
+class WriteLoad:
     """Writes until the block ends, and records every failure."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.done, self.failures = 0, list[str]()
-        home = Home(cluster.directory)
-        self._client = Cluster.connect(",".join(cluster.addresses.values()), secret=home.cluster_secret_file)
+        data_dir = DataDir(cluster.directory)
+        self._client = Cluster.connect(",".join(cluster.addresses.values()), secret=data_dir.cluster_secret_file)
         self._rows = sorted(bank.counter_ids(cluster.shards).values())
         self._is_over = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=(row,)) for row in self._rows[:4]]
@@ -87,12 +87,12 @@ class Load:
     def _work(self, row: int) -> None:
         while not self._is_over.is_set():
             try:
-                self._client.execute(bank.COUNT_UP, [row], expect_rows=1)
+                self._client.execute(bank.INCREMENT, [row], expect_rows=1)
                 self.done += 1
             except StoreError as error:
                 self.failures.append(f"{type(error).__name__}: {error}")
 
-    def __enter__(self) -> Load:
+    def __enter__(self) -> WriteLoad:
         for thread in self._threads:
             thread.start()
         return self
@@ -116,7 +116,7 @@ def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_clus
     former = {role: secret(local_cluster, role) for role in ROLES}
     with Cluster.connect(",".join(local_cluster.addresses.values()), secret=former[CLIENT]) as outdated:
         assert not is_refused(outdated)
-        with Load(local_cluster) as load:
+        with WriteLoad(local_cluster) as load:
             rotations = [local_cluster.rotate(role, overlap_s=8) for role in ROLES]
             assert [each.wait(TIMEOUT_S) for each in rotations] == [0, 0, 0]
             eventually(lambda: load.done > 100)
@@ -124,9 +124,9 @@ def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_clus
         eventually(lambda: is_refused(outdated))  # it stays connected until the nodes reread the file
     for role in ROLES:
         number, port = 3 if role == NODE else 0, int(local_cluster.addresses[1].rpartition(":")[2])
-        words = asyncio.run(refusal(port, number, role=role, secret=former[role], cluster=b""))
-        assert "no credential of this cluster" in words
+        message = asyncio.run(refusal(port, number, role=role, secret=former[role], cluster=b""))
+        assert "no credential of this cluster" in message
     secrets = [*former.values(), *(secret(local_cluster, role) for role in ROLES)]
-    told = "".join(log_of(local_cluster, node) for node in local_cluster.numbers)
-    assert not [text for text in secrets if text.decode() in told]
+    response = "".join(log_of(local_cluster, node) for node in local_cluster.numbers)
+    assert not [text for text in secrets if text.decode() in response]
     local_cluster.secret = secret(local_cluster, CLIENT)

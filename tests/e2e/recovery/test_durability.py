@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from nodes.sql.keys import shard_of_slot, shard_slot
-from tests.e2e.recovery import trace
+from tests.e2e.recovery import strace
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.mutants import copy_with
 from txstore.client import Cluster
@@ -32,13 +32,13 @@ class Traced:
     def __init__(self, reply: Reply, marks: list[bytes], ports: set[int]) -> None:
         self.reply, self.marks, self.ports = reply, marks, ports
 
-    def unsafe(self, nodes: list[list[trace.Call]]) -> list[str]:
+    def unsafe(self, nodes: list[list[strace.Syscall]]) -> list[str]:
         """Lists the records that no quorum had synced when the reply was sent."""
-        sent = trace.sent_at(nodes, self.marks[0], self.ports)
+        sent = strace.sent_at(nodes, self.marks[0], self.ports)
         assert sent is not None, "the reply must be found in the trace"
         found = []
         for mark in (*self.marks, self.reply.commit_ts.to_bytes(8, "big")):
-            safe = [at for at in (trace.synced_at(node, mark) for node in nodes) if at is not None and at < sent]
+            safe = [at for at in (strace.synced_at(node, mark) for node in nodes) if at is not None and at < sent]
             if len(safe) < QUORUM:
                 found.append(f"{mark!r} was safe on {len(safe)} nodes when the reply left")
         return found
@@ -46,17 +46,17 @@ class Traced:
 
 def key_pairs(shards: int) -> tuple[int, int, int]:
     """Returns three keys, of which the last two are on different shards."""
-    homes = {key: shard_of_slot(shard_slot(("INT",), (key,)), shards) for key in range(1, 100)}
-    return 1, 2, next(key for key in homes if key > 2 and homes[key] != homes[2])
+    shard_by_key = {key: shard_of_slot(shard_slot(("INT",), (key,)), shards) for key in range(1, 100)}
+    return 1, 2, next(key for key in shard_by_key if key > 2 and shard_by_key[key] != shard_by_key[2])
 
 
 def write_under_strace(directory: Path, code: Path) -> list[str]:
     """Writes to one shard and to two, on nodes that run `code`. Returns the durability violations."""
-    cluster = LocalCluster(directory / "home", restart_s=None, code=code)
+    cluster = LocalCluster(directory / "cluster", restart_s=None, code=code)
     traces = {node: directory / f"trace-n{node}" for node in cluster.numbers}
     try:
         for node, prefix in traces.items():
-            cluster.wrapper = tuple(trace.command(prefix, SYNC_DELAY_US))
+            cluster.wrapper = tuple(strace.command(prefix, SYNC_DELAY_US))
             cluster.start(node)
         cluster.wait_ready()
         with cluster.client() as client:
@@ -66,8 +66,8 @@ def write_under_strace(directory: Path, code: Path) -> list[str]:
     finally:
         cluster.terminate()
     assert not cluster.unexpected, cluster.unexpected
-    nodes = [trace.calls(prefix, SYNC_DELAY_US) for prefix in traces.values()]
-    return [words for each in writes for words in each.unsafe(nodes)]
+    nodes = [strace.calls(prefix, SYNC_DELAY_US) for prefix in traces.values()]
+    return [message for each in writes for message in each.unsafe(nodes)]
 
 
 def write(client: Cluster, keys: list[int]) -> Traced:
@@ -75,7 +75,7 @@ def write(client: Cluster, keys: list[int]) -> Traced:
     marks = [f"mark-{uuid.uuid4()}" for _ in keys]
     reply = client.execute_many([(INSERT, [key, mark]) for key, mark in zip(keys, marks, strict=True)], expect_rows=1)
     assert len(reply.shards) == len(keys), "each key is on a shard of its own"
-    return Traced(reply, [mark.encode() for mark in marks], trace.own_ports())
+    return Traced(reply, [mark.encode() for mark in marks], strace.own_ports())
 
 
 def test_a_reply_is_sent_only_after_a_quorum_has_synced_its_records(tmp_path: Path) -> None:

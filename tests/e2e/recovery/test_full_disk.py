@@ -15,18 +15,21 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 
+import httpx
+import psutil
 import pytest
 
-from nodes.storage.reserve import Reserve
-from tests.support.cluster import LocalCluster, served
+from nodes.storage.reserve import DiskReserve
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.rest import ApiClient
 from tests.support.small_disk import filled, mounted
 from tests.support.waiting import TIMEOUT_S, eventually
-from tests.support.web import RestClient, RestError, WebServer
+from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import DID_NOT_HAPPEN, StoreError, Unavailable
 
 SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
-INSERT = "INSERT INTO notes (id, words) VALUES ($1, $2)"
+INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
 
 
 @pytest.fixture
@@ -42,7 +45,7 @@ class Writer:
         self.acknowledged: list[int] = []
         self.refused: list[StoreError] = []
         self._client, self._next = client, 0
-        client.execute("CREATE TABLE notes (id INT PRIMARY KEY, words TEXT NOT NULL)")
+        client.execute("CREATE TABLE notes (id INT PRIMARY KEY, body TEXT NOT NULL)")
 
     def write(self, seconds: float) -> None:
         until = time.monotonic() + seconds
@@ -70,20 +73,20 @@ class Writer:
 
 
 def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path) -> None:
-    reserve, answers = Reserve(disk), []
+    reserve, responses = DiskReserve(disk), []
     for used in [*range(0, 300, 5), *range(300, -1, -5)]:
         with (disk / "filler").open("ab") as file, suppress(OSError):
             file.truncate(used << 20)
             os.posix_fallocate(file.fileno(), 0, max(1, used << 20))
-        first, *later = [bool(reserve.look()) for _ in range(4)]
+        first, *later = [bool(reserve.check()) for _ in range(4)]
         assert later == [first] * 3, f"{used} MiB"
-        answers.append(first)
-    assert [answer for answer, _ in groupby(answers)] == [False, True, False]
+        responses.append(first)
+    assert [response for response, _ in groupby(responses)] == [False, True, False]
     assert (disk / "reserve").stat().st_size > 0
 
 
 def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(disk: Path) -> None:
-    with served(disk / "home", constants=SMALL) as cluster, cluster.client() as client:
+    with running_cluster(disk / "cluster", constants=SMALL) as cluster, cluster.client() as client:
         writer = Writer(client)
         writer.until_taken(50)
         with filled(disk):
@@ -101,7 +104,7 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
 
 @pytest.mark.long
 def test_nothing_is_lost_when_not_even_the_reserve_is_left_and_a_node_is_killed(disk: Path) -> None:
-    with served(disk / "home", constants=SMALL) as cluster, cluster.client() as client:
+    with running_cluster(disk / "cluster", constants=SMALL) as cluster, cluster.client() as client:
         writer = Writer(client)
         writer.until_taken(50)
         with filled(disk, is_greedy=True):
@@ -118,7 +121,7 @@ def test_nothing_is_lost_when_not_even_the_reserve_is_left_and_a_node_is_killed(
 def without_descriptors(pid: int) -> Iterator[None]:
     """Lowers the process's file limit below its current use, so that it can neither open nor accept anything."""
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-    in_use = len(list(Path(f"/proc/{pid}/fd").iterdir()))
+    in_use = psutil.Process(pid).num_fds()
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (in_use // 2, limits[1]))
     try:
         yield
@@ -138,7 +141,7 @@ def test_a_node_without_free_descriptors_survives_and_catches_up_later(local_clu
         writer.until_taken()
         local_cluster.wait_ready(caught_up=True)
         assert writer.missing() == set()
-        assert "n1 refuses writes: Too many open files" in (local_cluster.home(1) / "log").read_text()
+        assert "n1 refuses writes: Too many open files" in (local_cluster.data_dir(1) / "log").read_text()
 
 
 @pytest.mark.long
@@ -153,11 +156,11 @@ def test_a_web_server_without_a_free_descriptor_answers_again_when_it_has_some(l
                     held.enter_context(socket.create_connection((host, int(port)), timeout=0.2))
             time.sleep(2)
 
-        def answers() -> bool:
-            with suppress(RestError):
-                return RestClient(web.address, web.token).send("GET", "/api/v1/cluster")[0] == 200
+        def responses() -> bool:
+            with suppress(httpx.TransportError):
+                return ApiClient(web.address, web.token).request("GET", "/api/v1/cluster").status == 200
             return False
 
-        eventually(answers)
+        eventually(responses)
     finally:
         web.stop()

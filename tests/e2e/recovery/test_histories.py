@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e import histories
-from tests.e2e.histories import FaultyCluster
-from tests.e2e.proxy import FAIR, Weather
+from tests.e2e.faults import histories
+from tests.e2e.faults.histories import FaultyCluster
+from tests.e2e.faults.proxy import NO_FAULTS, MessageFaults
 from tests.support.waiting import eventually
 from txstore.errors import StoreError
 
@@ -20,12 +20,12 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyCluster]:
-    with histories.faulty_cluster(tmp_path_factory.mktemp("histories") / "home") as started:
+    with histories.faulty_cluster(tmp_path_factory.mktemp("histories") / "cluster") as started:
         yield started
 
 
 def test_histories_under_faults_have_no_anomaly(cluster: FaultyCluster) -> None:
-    findings = histories.one_round(cluster, clients=2, tell=print)
+    findings = histories.one_round(cluster, clients=2, report=print)
     print(histories.summary(findings), cluster.proxies.summary(), sep="\n")
     assert histories.failures(findings) == []
     assert len(findings) == 9
@@ -37,10 +37,10 @@ def test_nothing_is_written_while_all_messages_between_nodes_are_dropped(cluster
     cluster.wait_ready()
     with cluster.client() as client:
         client.execute("CREATE TABLE IF NOT EXISTS dropped (id BIGINT PRIMARY KEY)")
-        cluster.proxies.weather = Weather(dropped=1.0)
+        cluster.proxies.message_faults = MessageFaults(dropped=1.0)
         with pytest.raises(StoreError):
             client.execute("INSERT INTO dropped (id) VALUES (1)", timeout=2)
-        cluster.proxies.weather = FAIR
+        cluster.proxies.message_faults = NO_FAULTS
         cluster.wait_ready()
         client.execute("INSERT INTO dropped (id) VALUES (2)")
         assert [2] in client.query("SELECT id FROM dropped")

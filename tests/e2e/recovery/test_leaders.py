@@ -35,10 +35,10 @@ def preferred(cluster: LocalCluster) -> dict[str, int]:
     return {group["group"]: group["members"][0] for group in cluster.status()["groups"]}
 
 
-def count_up(client: Cluster, shards: int) -> None:
+def increment(client: Cluster, shards: int) -> None:
     """Writes to every shard."""
     rows = sorted(bank.counter_ids(shards).values())
-    assert client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1).state == "committed"
+    assert client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1).state == "committed"
 
 
 @pytest.mark.parametrize("group", ["s1", "c2", "s0", "c1"])
@@ -50,12 +50,12 @@ def test_leadership_moves_to_the_requested_node_and_back(
     taken = client.transfer_leader(group, other)
     assert (taken.group, taken.leader) == (group, other)
     assert local_cluster.leader_of(group) == other
-    count_up(client, local_cluster.shards)
+    increment(client, local_cluster.shards)
     assert client.transfer_leader(group, other) == taken  # a repeat changes nothing
     back = client.transfer_leader(group, before)
     assert back.leader == before
     assert back.epoch > taken.epoch
-    count_up(client, local_cluster.shards)
+    increment(client, local_cluster.shards)
 
 
 def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
@@ -73,7 +73,7 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
         time.sleep(2)  # longer than an election timeout
         with local_cluster.operator(leader) as operator, pytest.raises(Unavailable, match="leader has not changed"):
             operator.transfer_leader(group, down, timeout=4.0)
-        count_up(client, local_cluster.shards)
+        increment(client, local_cluster.shards)
         assert local_cluster.leader_of(group) == leader
     finally:
         local_cluster.resume(down)
@@ -90,11 +90,11 @@ def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCl
         lambda: 1 not in leaders(local_cluster).values() and None not in leaders(local_cluster).values(),
         lambda: f"still {leaders(local_cluster)}",
     )
-    count_up(client, local_cluster.shards)
+    increment(client, local_cluster.shards)
     local_cluster.restart_s = 0.0
     expected = wanted | {chosen: 3}  # n2 was never down, so the manual transfer stays in effect
     eventually(lambda: leaders(local_cluster) == expected, lambda: f"{leaders(local_cluster)}")
-    count_up(client, local_cluster.shards)
+    increment(client, local_cluster.shards)
 
 
 @pytest.mark.alone

@@ -10,11 +10,11 @@ from uuid import uuid4
 
 import pytest
 
-from nodes.network.known_nodes import GONE_S
-from nodes.runtime.node import MUST_NOT_RUN
+from nodes.network.known_nodes import REMOVED_GRACE_S
+from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import bank
-from tests.support.cluster import LocalCluster, served
-from tests.support.transfers import Movers, judge
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.transfers import TransferLoad, verify
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, NotFound
@@ -26,13 +26,13 @@ STORED_S = 2.0  # by then the stores hold all applied entries, so a restarted no
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """Runs three nodes with the bank."""
-    with served(tmp_path / "home") as started:
+    with running_cluster(tmp_path / "cluster") as started:
         with started.operator() as client:
             bank.create(client, started.shards)
         yield started
 
 
-def let_in(cluster: LocalCluster, client: Cluster, node: int) -> None:
+def add_node(cluster: LocalCluster, client: Cluster, node: int) -> None:
     """Starts and adds a new node, and waits until it serves."""
     cluster.join(node)
     eventually(lambda: node in [each[0] for each in client.status()["waiting"]], client.status)
@@ -52,57 +52,57 @@ def voters(client: Cluster) -> dict[str, set[int]]:
 
 
 def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost(cluster: LocalCluster) -> None:
-    cluster.part(2)
+    cluster.mark_removed(2)
     with cluster.operator() as client:
-        movers = Movers(client, cluster.shards)
+        transfer_load = TransferLoad(client, cluster.shards)
         try:
-            movers.wait_for_more(50)
+            transfer_load.wait_for_more(50)
             cluster.kill(2)
-            movers.wait_for_more(50)
-            let_in(cluster, client, 4)
+            transfer_load.wait_for_more(50)
+            add_node(cluster, client, 4)
             assert client.replace_node(2, 4).leaving == {2: 4}
             assert client.replace_node(2, 4).gone in ([], [2])  # a repeat is not an error
             client.add_node(4)
             wait_gone(client, 2)
-            movers.wait_for_more(50)
+            transfer_load.wait_for_more(50)
         finally:
-            movers.stop()
+            transfer_load.stop()
         cluster.wait_ready(caught_up=True)
-        judge(client, movers)
+        verify(client, transfer_load)
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 3, 4})}
         assert all(not group["learners"] for group in client.status()["groups"])
-        time.sleep(GONE_S + 1)  # until the others refuse its connections
+        time.sleep(REMOVED_GRACE_S + 1)  # until the others refuse its connections
         for old in ("its data", "the mark that it was removed"):
             cluster.start(2)
-            assert cluster.wait_ended(2) == MUST_NOT_RUN, old
+            assert cluster.wait_ended(2) == EXIT_NOT_A_MEMBER, old
         assert client.replace_node(2, 4).gone == [2]
         assert client.remove_node(2).gone == [2]
         with pytest.raises(BadRequest, match="a number is given once"):
             client.add_node(2)
         eventually(lambda: all(group["leader"] for group in client.status()["groups"]), client.status)
-        judge(client, movers)
+        verify(client, transfer_load)
 
 
 @pytest.mark.long
 def test_a_running_node_is_removed_if_another_can_take_its_replicas(cluster: LocalCluster) -> None:
     with cluster.operator(1, 2) as client:
-        let_in(cluster, client, 4)
-        movers = Movers(client, cluster.shards)
+        add_node(cluster, client, 4)
+        transfer_load = TransferLoad(client, cluster.shards)
         try:
-            movers.wait_for_more(20)
-            cluster.part(3)
+            transfer_load.wait_for_more(20)
+            cluster.mark_removed(3)
             assert client.remove_node(3).leaving == {3: 0}
             client.remove_node(3)  # a repeat is not an error
             wait_gone(client, 3)
-            assert cluster.wait_ended(3) == MUST_NOT_RUN
-            movers.wait_for_more(20)
+            assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+            transfer_load.wait_for_more(20)
         finally:
-            movers.stop()
+            transfer_load.stop()
         cluster.wait_ready(caught_up=True)
-        judge(client, movers)
+        verify(client, transfer_load)
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 2, 4})}
     with cluster.operator(4) as alone:  # the new node accepts requests like any other
-        judge(alone, movers)
+        verify(alone, transfer_load)
 
 
 @pytest.mark.long
@@ -122,17 +122,17 @@ def test_impossible_changes_are_refused_and_missing_replicas_return_with_a_new_n
             client.remove_node(3)
         status = client.status()
         assert (status["leaving"], status["gone"], status["waiting"]) == ([], [], [])
-        cluster.part(3)
+        cluster.mark_removed(3)
         client.remove_node(3, fewer=True)
         wait_gone(client, 3)
-        assert cluster.wait_ended(3) == MUST_NOT_RUN
+        assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 2})}
         rows = sorted(bank.counter_ids(cluster.shards).values())
-        client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1)
-        let_in(cluster, client, 4)
+        client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1)
+        add_node(cluster, client, 4)
         eventually(lambda: all(held == {1, 2, 4} for held in voters(client).values()), lambda: voters(client))
         cluster.kill(1)  # the cluster tolerates one failure again
-        client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1, idempotency_key=uuid4())
+        client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1, idempotency_key=uuid4())
 
 
 @pytest.mark.long
@@ -140,19 +140,19 @@ def test_a_removed_node_without_data_learns_of_its_removal_from_freshly_restarte
     cluster: LocalCluster,
 ) -> None:
     with cluster.operator(1, 2) as client:
-        cluster.part(3)
+        cluster.mark_removed(3)
         client.remove_node(3, fewer=True)
         wait_gone(client, 3)
-    assert cluster.wait_ended(3) == MUST_NOT_RUN
-    shutil.rmtree(cluster.home(3) / "data")
-    (cluster.home(3) / "log").unlink()
+    assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+    shutil.rmtree(cluster.data_dir(3) / "data")
+    (cluster.data_dir(3) / "log").unlink()
     time.sleep(STORED_S)
     for node in (1, 2):
         cluster.kill(node)
     cluster.start(3)
-    assert cluster.wait_ended(3) == MUST_NOT_RUN
-    assert "replace it" not in (cluster.home(3) / "log").read_text()
-    assert (cluster.home(3) / "data" / "removed").exists()
+    assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+    assert "replace it" not in (cluster.data_dir(3) / "log").read_text()
+    assert (cluster.data_dir(3) / "data" / "removed").exists()
     cluster.wait_ready()
 
 
@@ -161,17 +161,17 @@ def test_a_node_that_lost_its_data_is_refused_under_its_number_and_comes_back_un
     cluster: LocalCluster,
 ) -> None:
     with cluster.operator(1, 3) as client:
-        let_in(cluster, client, 4)
-        for lost in (2, 4):  # a founder, and one that joined
-            cluster.part(lost)
+        add_node(cluster, client, 4)
+        for lost in (2, 4):  # an initial node, and one that joined
+            cluster.mark_removed(lost)
             cluster.kill(lost)
             cluster.processes[lost].wait()
-            shutil.rmtree(cluster.home(lost) / "data")
-            (cluster.home(lost) / "data").mkdir()
+            shutil.rmtree(cluster.data_dir(lost) / "data")
+            (cluster.data_dir(lost) / "data").mkdir()
             cluster.start(lost)
-            assert cluster.wait_ended(lost) == MUST_NOT_RUN
-            assert f"was n{lost}; replace it" in (cluster.home(lost) / "log").read_text()
-            let_in(cluster, client, lost + 3)
+            assert cluster.wait_ended(lost) == EXIT_NOT_A_MEMBER
+            assert f"was n{lost}; replace it" in (cluster.data_dir(lost) / "log").read_text()
+            add_node(cluster, client, lost + 3)
             client.replace_node(lost, lost + 3)
             wait_gone(client, lost)
         assert set(map(frozenset, voters(client).values())) <= {frozenset({1, 3, 5}), frozenset({1, 3, 7})}, voters(
@@ -179,4 +179,4 @@ def test_a_node_that_lost_its_data_is_refused_under_its_number_and_comes_back_un
         )
         assert client.status()["gone"] == [2, 4]
         rows = sorted(bank.counter_ids(cluster.shards).values())
-        client.execute_many([(bank.COUNT_UP, [row]) for row in rows], expect_rows=1)
+        client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support import bank
-from tests.support.cluster import served
+from tests.support.cluster import running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.protocol.requests import ABORTED, IN_DOUBT
@@ -18,14 +18,14 @@ def prepared_shards(client: Cluster) -> set[str]:
 
 def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_shards(tmp_path: Path) -> None:
     """With five nodes, the coordinator group can lose its majority while two shards keep theirs."""
-    with served(tmp_path, nodes=5, shards=5, restart_s=None) as cluster, ThreadPoolExecutor(1) as thread:
+    with running_cluster(tmp_path, nodes=5, shards=5, restart_s=None) as cluster, ThreadPoolExecutor(1) as thread:
         members = {group["group"]: group["members"] for group in cluster.status()["groups"]}
         deciders = members["c1"][:2]
         others = [node for node in cluster.numbers if node not in deciders]
         rows = {f"s{shard}": row for shard, row in bank.counter_ids(cluster.shards).items()}
         shards = {shard for shard in rows if set(members[shard][:2]) <= set(others)}
         assert len(shards) == 2
-        steps = [(bank.COUNT_UP, [rows[shard]]) for shard in sorted(shards)]
+        steps = [(bank.INCREMENT, [rows[shard]]) for shard in sorted(shards)]
         with cluster.client(*others) as client:
             bank.create(client, cluster.shards)
             txn = client.transaction()
@@ -44,5 +44,5 @@ def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_sha
                 cluster.start(node)
             cluster.wait_ready()
             eventually(lambda: not prepared_shards(client))
-            assert (client.fate(txn.id).state, commit.exception() is None) == (ABORTED, False)
+            assert (client.txn_status(txn.id).state, commit.exception() is None) == (ABORTED, False)
             assert [result.rows for result in client.execute_many(steps).results] == [[[1]], [[1]]]

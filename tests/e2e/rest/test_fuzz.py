@@ -13,11 +13,11 @@ from random import Random
 
 import pytest
 
-from tests.support.addresses import addresses
-from tests.support.admin import AdminDoor
+from tests.support.admin import AdminClient
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.logs import faults
-from tests.support.rest import Door
+from tests.support.rest import ApiClient
+from tests.support.urls import addresses
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
@@ -70,18 +70,18 @@ def fuzz(web: WebServer, folder: Path, seed: int) -> subprocess.CompletedProcess
 def test_every_answer_is_one_that_the_document_describes(
     web: WebServer, local_cluster: LocalCluster, tmp_path: Path, seed: int
 ) -> None:
-    door = Door(web.address, web.token)
+    api = ApiClient(web.address, web.token)
     columns = "b BIGINT NOT NULL CHECK (b >= 0), n TEXT, d DOUBLE PRECISION, y BYTEA, u UUID"
     create = f"CREATE TABLE fuzzed (id BIGINT PRIMARY KEY, {columns}, z TIMESTAMPTZ DEFAULT now())"
-    assert door.transact((create, [])).status == 200
+    assert api.transact((create, [])).status == 200
     run = fuzz(web, tmp_path, seed)
     assert run.returncode == 0, run.stdout[-20_000:] + run.stderr[-5_000:]
     # schemathesis leaves out the address of the document itself.
-    described = sum(map(len, door.ask("GET", "/api/schema/").body["paths"].values())) - 1
+    described = sum(map(len, api.request("GET", "/api/schema/").body["paths"].values())) - 1
     assert f"Tested: {described}\n" in run.stdout, run.stdout[-5_000:]
     assert faults(local_cluster.directory) == []
-    assert door.ask("GET", "/api/v1/tables/fuzzed").status == 200
-    eventually(lambda: door.ask("GET", "/api/v1/cluster").body["in_doubt"]["count"] == 0)
+    assert api.request("GET", "/api/v1/tables/fuzzed").status == 200
+    eventually(lambda: api.request("GET", "/api/v1/cluster").body["in_doubt"]["count"] == 0)
 
 
 def addresses_to_try(rng: Random) -> Iterator[tuple[str, dict[str, str]]]:
@@ -98,7 +98,7 @@ def test_no_page_fails_whatever_its_address_and_headers_say(
     web: WebServer, local_cluster: LocalCluster, seed: int
 ) -> None:
     """Each page is requested anonymously and as a superuser."""
-    staff = AdminDoor(web.address)
+    staff = AdminClient(web.address)
     staff.log_in(web.password)
     for address, headers in addresses_to_try(Random(seed)):
         for cookie in ("", staff.cookie()):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.accounts import ADD, BALANCE, balance, create_accounts
 from tests.support.cluster import LocalCluster
-from tests.support.rest import PATH, Door, check_problem, post
+from tests.support.rest import PATH, ApiClient, check_problem, post
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.protocol import ids
@@ -22,65 +22,65 @@ def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def door(web: WebServer, bank: Cluster) -> Door:
-    return Door(web.address, web.token)
+def api(web: WebServer, bank: Cluster) -> ApiClient:
+    return ApiClient(web.address, web.token)
 
 
-def test_a_transaction_over_rest_runs_from_begin_to_fate(door: Door, bank: Cluster) -> None:
+def test_a_transaction_over_rest_runs_from_begin_to_status(api: ApiClient, bank: Cluster) -> None:
     before = balance(bank, 11)
-    begun = post(door, PATH, mode="interactive")
+    begun = post(api, PATH, mode="interactive")
     assert (begun.status, begun.body["state"], begun.body["idle_ms"]) == (201, "active", 30_000)
     at = begun.headers["location"]
     assert at == f"{PATH}/{begun.body['id']}"
     step = {"sql": ADD + " RETURNING balance", "params": [1, 11], "expect_rows": 1}
     for count in (1, 2):
-        ran = post(door, f"{at}/statements", statements=[step], timeout_ms=5_000)
+        ran = post(api, f"{at}/statements", statements=[step], timeout_ms=5_000)
         assert (ran.status, ran.body["state"]) == (200, "active"), ran
         assert ran.body["results"] == [{"columns": ["balance"], "rows": [[before + count]], "row_count": 1}]
-    assert post(door, f"{at}/savepoints", name="here").body == {"id": begun.body["id"], "state": "active"}
-    assert post(door, f"{at}/statements", statements=[step]).status == 200
-    assert post(door, f"{at}/savepoints/here/rollback").status == 200
-    check_problem(post(door, f"{at}/savepoints/nowhere/rollback"), 400, "bad_request", "3B001")
+    assert post(api, f"{at}/savepoints", name="here").body == {"id": begun.body["id"], "state": "active"}
+    assert post(api, f"{at}/statements", statements=[step]).status == 200
+    assert post(api, f"{at}/savepoints/here/rollback").status == 200
+    check_problem(post(api, f"{at}/savepoints/nowhere/rollback"), 400, "bad_request", "3B001")
     assert balance(bank, 11) == before
-    told = post(door, f"{at}/commit", timeout_ms=5_000)
-    assert (told.status, told.body["state"], told.body["id"]) == (200, "committed", begun.body["id"])
+    response = post(api, f"{at}/commit", timeout_ms=5_000)
+    assert (response.status, response.body["state"], response.body["id"]) == (200, "committed", begun.body["id"])
     assert balance(bank, 11) == before + 2
-    fate = door.ask("GET", at).body
-    assert (fate["state"], fate["commit_ts"]) == ("committed", told.body["commit_ts"])
+    status = api.request("GET", at).body
+    assert (status["state"], status["commit_ts"]) == ("committed", response.body["commit_ts"])
     for verb, body in (("statements", {"statements": [step]}), ("savepoints", {"name": "late"})):
-        check_problem(post(door, f"{at}/{verb}", **body), 409, "aborted", "25P01", outcome="happened")
-    again = post(door, f"{at}/commit")
-    assert (again.status, again.body["commit_ts"]) == (200, told.body["commit_ts"])
+        check_problem(post(api, f"{at}/{verb}", **body), 409, "aborted", "25P01", outcome="happened")
+    again = post(api, f"{at}/commit")
+    assert (again.status, again.body["commit_ts"]) == (200, response.body["commit_ts"])
     assert balance(bank, 11) == before + 2
     bank.execute(ADD, [-2, 11])
 
 
-def test_a_rollback_may_be_repeated_and_a_later_commit_is_refused(door: Door, bank: Cluster) -> None:
+def test_a_rollback_may_be_repeated_and_a_later_commit_is_refused(api: ApiClient, bank: Cluster) -> None:
     before = balance(bank, 12)
-    at = post(door, PATH, mode="interactive").headers["location"]
-    assert post(door, f"{at}/statements", statements=[{"sql": ADD, "params": [1, 12]}]).status == 200
+    at = post(api, PATH, mode="interactive").headers["location"]
+    assert post(api, f"{at}/statements", statements=[{"sql": ADD, "params": [1, 12]}]).status == 200
     for _ in range(2):
-        answer = post(door, f"{at}/rollback")
-        assert (answer.status, answer.body["state"]) == (200, "aborted"), answer
-    check_problem(post(door, f"{at}/commit"), 409, "aborted")
+        response = post(api, f"{at}/rollback")
+        assert (response.status, response.body["state"]) == (200, "aborted"), response
+    check_problem(post(api, f"{at}/commit"), 409, "aborted")
     assert balance(bank, 12) == before
 
 
-def test_a_failed_statement_is_reported_with_its_index(door: Door, bank: Cluster) -> None:
-    at = post(door, PATH, mode="interactive").headers["location"]
+def test_a_failed_statement_is_reported_with_its_index(api: ApiClient, bank: Cluster) -> None:
+    at = post(api, PATH, mode="interactive").headers["location"]
     steps = [{"sql": ADD, "params": [1, 1]}, {"sql": ADD, "params": [-1_000, 2]}]
-    problem = check_problem(post(door, f"{at}/statements", statements=steps), 409, "constraint", "23514")
+    problem = check_problem(post(api, f"{at}/statements", statements=steps), 409, "constraint", "23514")
     assert problem["statement"] == 1
-    check_problem(post(door, f"{at}/statements", statements=[steps[0]]), 409, "aborted", "25P02")
-    check_problem(post(door, f"{at}/commit"), 409, "aborted", "25P02")
+    check_problem(post(api, f"{at}/statements", statements=[steps[0]]), 409, "aborted", "25P02")
+    check_problem(post(api, f"{at}/commit"), 409, "aborted", "25P02")
     assert (balance(bank, 1), balance(bank, 2)) == (BALANCE, BALANCE)
 
 
-def test_foreign_and_unused_ids_are_refused(door: Door) -> None:
-    known = ids.from_text(post(door, PATH, mode="interactive").body["id"])
-    foreign = ids.to_text(ids.mint(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
-    unused = ids.to_text(ids.mint(ids.time_of(known), 1, 1, 1 << 39, "c1", known[22:], ids.owner_of(known)))
+def test_foreign_and_unused_ids_are_refused(api: ApiClient) -> None:
+    known = ids.from_text(post(api, PATH, mode="interactive").body["id"])
+    foreign = ids.to_text(ids.new_txn_id(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
+    unused = ids.to_text(ids.new_txn_id(ids.time_of(known), 1, 1, 1 << 39, "c1", known[22:], ids.owner_of(known)))
     select = [{"sql": "SELECT 1"}]
     for text in (foreign, "t1"):
-        check_problem(post(door, f"{PATH}/{text}/statements", statements=select), 404, "not_found")
-    check_problem(post(door, f"{PATH}/{unused}/statements", statements=select), 409, "aborted", outcome="unknown")
+        check_problem(post(api, f"{PATH}/{text}/statements", statements=select), 404, "not_found")
+    check_problem(post(api, f"{PATH}/{unused}/statements", statements=select), 409, "aborted", outcome="unknown")

@@ -1,4 +1,4 @@
-"""Checks that transactions, idempotency keys and ages belong to one user, and that others cannot affect them.
+"""Checks that transactions, idempotency keys and priorities belong to one user, and that others cannot affect them.
 
 Two writers, an operator and programs take part, over REST and through the Python client.
 """
@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.accounts import ADD, balance, create_accounts
 from tests.support.cluster import LocalCluster
-from tests.support.rest import PATH, Answer, Door, check_problem, post
+from tests.support.rest import PATH, ApiClient, ApiResponse, check_problem, post
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import Forbidden
@@ -43,48 +43,48 @@ def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def doors(web: WebServer) -> list[Door]:
+def apis(web: WebServer) -> list[ApiClient]:
     tokens = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
-    return [Door(web.address, token) for token in tokens]
+    return [ApiClient(web.address, token) for token in tokens]
 
 
 @pytest.fixture
-def alice(doors: list[Door]) -> Door:
-    return doors[0]
+def alice(apis: list[ApiClient]) -> ApiClient:
+    return apis[0]
 
 
 @pytest.fixture
-def alice_elsewhere(doors: list[Door]) -> Door:
+def alice_elsewhere(apis: list[ApiClient]) -> ApiClient:
     """Acts as the same user with another token."""
-    return doors[1]
+    return apis[1]
 
 
 @pytest.fixture
-def mallory(doors: list[Door]) -> Door:
-    return doors[2]
+def mallory(apis: list[ApiClient]) -> ApiClient:
+    return apis[2]
 
 
 @pytest.fixture
-def olga(doors: list[Door]) -> Door:
+def olga(apis: list[ApiClient]) -> ApiClient:
     """Acts as an operator, who may not write."""
-    return doors[3]
+    return apis[3]
 
 
-def begun(door: Door, account: int, **fields: str) -> str:
+def begun(api: ApiClient, account: int, **fields: str) -> str:
     """Begins a transaction that adds 5 to an account, and returns its path."""
-    at = post(door, PATH, mode="interactive", **fields).headers["location"]
-    ran = post(door, f"{at}/statements", statements=[{"sql": ADD, "params": [5, account]}])
+    at = post(api, PATH, mode="interactive", **fields).headers["location"]
+    ran = post(api, f"{at}/statements", statements=[{"sql": ADD, "params": [5, account]}])
     assert ran.status == 200, ran
     return at
 
 
 def test_another_user_can_do_nothing_with_an_open_transaction(
-    alice: Door, alice_elsewhere: Door, mallory: Door, bank: Cluster
+    alice: ApiClient, alice_elsewhere: ApiClient, mallory: ApiClient, bank: Cluster
 ) -> None:
     before = balance(bank, 3)
     at = begun(alice, 3)
     assert post(alice, f"{at}/savepoints", name="here").status == 200
-    assert at.rpartition("/")[2] in [each["id"] for each in mallory.ask("GET", PATH).body["results"]]
+    assert at.rpartition("/")[2] in [each["id"] for each in mallory.request("GET", PATH).body["results"]]
     tries = [
         post(mallory, f"{at}/statements", statements=[READ]),
         post(mallory, f"{at}/statements", statements=[{"sql": ADD, "params": [-5, 3]}]),
@@ -94,25 +94,25 @@ def test_another_user_can_do_nothing_with_an_open_transaction(
         post(mallory, f"{at}/rollback"),
         post(mallory, f"{at}/fence"),
     ]
-    for answer in tries:
-        problem = check_problem(answer, 403, "forbidden", "42501")
+    for response in tries:
+        problem = check_problem(response, 403, "forbidden", "42501")
         assert "belongs to another user, so nothing was done" in problem["detail"]
         assert not problem["retryable"]
-    fate = mallory.ask("GET", at).body
-    assert fate["state"] == "active"
+    status = mallory.request("GET", at).body
+    assert status["state"] == "active"
     assert post(alice_elsewhere, f"{at}/commit").body["state"] == "committed"
     assert balance(bank, 3) == before + 5
 
 
-def test_anybody_can_read_a_fate_but_only_the_owner_can_fence(alice: Door, mallory: Door) -> None:
+def test_anybody_can_read_a_status_but_only_the_owner_can_fence(alice: ApiClient, mallory: ApiClient) -> None:
     id = alice.transact((ADD, [0, 3])).body["id"]
-    assert mallory.fate(id).body["state"] == "committed"
+    assert mallory.txn_status(id).body["state"] == "committed"
     check_problem(mallory.fence(id), 403, "forbidden", "42501")
     assert alice.fence(id).body["state"] == "committed"
 
 
 def test_an_operator_can_end_any_transaction_and_that_is_logged(
-    web: WebServer, alice: Door, olga: Door, bank: Cluster
+    web: WebServer, alice: ApiClient, olga: ApiClient, bank: Cluster
 ) -> None:
     before = balance(bank, 4)
     for verb in ("rollback", "fence"):
@@ -125,25 +125,25 @@ def test_an_operator_can_end_any_transaction_and_that_is_logged(
     listing = (
         "from txstore.server.models import Operation; print(*Operation.objects.values_list('by', 'what'), sep='\\n')"
     )
-    told = web.manage("shell", "--verbosity", "0", "-c", listing)
+    response = web.manage("shell", "--verbosity", "0", "-c", listing)
     id = at.rpartition("/")[2]
-    assert f"('olga', 'resolve {id}')" in told
-    assert "('olga', 'roll-back t" in told
+    assert f"('olga', 'resolve {id}')" in response
+    assert "('olga', 'roll-back t" in response
 
 
 def test_a_program_needs_the_operator_credential_to_use_a_users_transaction(
-    local_cluster: LocalCluster, alice: Door, bank: Cluster
+    local_cluster: LocalCluster, alice: ApiClient, bank: Cluster
 ) -> None:
     before = balance(bank, 5)
     id = begun(alice, 5).rpartition("/")[2]
     with pytest.raises(Forbidden):
-        bank.opened(id).commit()
+        bank.attach(id).commit()
     with local_cluster.operator() as operator:
-        operator.opened(id).commit()
+        operator.attach(id).commit()
     assert balance(bank, 5) == before + 5
 
 
-def test_a_user_cannot_use_a_programs_transaction(alice: Door, bank: Cluster) -> None:
+def test_a_user_cannot_use_a_programs_transaction(alice: ApiClient, bank: Cluster) -> None:
     with bank.transaction() as txn:
         txn.execute(ADD, [0, 5])
         check_problem(post(alice, f"{PATH}/{txn.id}/commit"), 403, "forbidden")
@@ -152,47 +152,47 @@ def test_a_user_cannot_use_a_programs_transaction(alice: Door, bank: Cluster) ->
 # -- idempotency keys
 
 
-def keyed(door: Door, key: str, amount: int) -> Answer:
+def keyed(api: ApiClient, key: str, amount: int) -> ApiResponse:
     steps = [{"sql": ADD + " RETURNING balance", "params": [amount, 6]}]
-    return door.ask("POST", PATH, json.dumps({"statements": steps}).encode(), Idempotency_Key=key)
+    return api.request("POST", PATH, json.dumps({"statements": steps}).encode(), Idempotency_Key=key)
 
 
 def test_the_same_key_means_a_separate_request_for_each_user(
-    alice: Door, alice_elsewhere: Door, mallory: Door, bank: Cluster
+    alice: ApiClient, alice_elsewhere: ApiClient, mallory: ApiClient, bank: Cluster
 ) -> None:
     before, key = balance(bank, 6), str(uuid4())
     first = keyed(alice, key, 1)
-    check_problem(mallory.fate(key), 404, "not_found")
+    check_problem(mallory.txn_status(key), 404, "not_found")
     assert "repeated" not in keyed(mallory, key, 1).body
     assert keyed(mallory, key, 1).body["results"][0]["rows"] == [[before + 2]]
-    for door in (alice, alice_elsewhere):
-        repeat = keyed(door, key, 1)
+    for api in (alice, alice_elsewhere):
+        repeat = keyed(api, key, 1)
         assert (repeat.body["id"], repeat.body["repeated"]) == (first.body["id"], True)
         assert repeat.body["results"][0]["rows"] == [[before + 1]]
-    assert alice_elsewhere.fate(key).body["transaction"] == first.body["id"]
+    assert alice_elsewhere.txn_status(key).body["transaction"] == first.body["id"]
     assert balance(bank, 6) == before + 2
 
 
-def test_a_fence_of_a_key_stops_nobody_else(alice: Door, mallory: Door) -> None:
+def test_a_fence_of_a_key_stops_nobody_else(alice: ApiClient, mallory: ApiClient) -> None:
     key = str(uuid4())
     assert mallory.fence(key).body["state"] == "aborted"
     assert keyed(alice, key, 0).status == 200
     check_problem(keyed(mallory, key, 0), 409, "aborted")
 
 
-# -- ages
+# -- priorities
 
 
-def test_an_age_is_accepted_only_from_the_user_who_received_it(alice: Door, mallory: Door) -> None:
+def test_a_priority_is_accepted_only_from_the_user_who_received_it(alice: ApiClient, mallory: ApiClient) -> None:
     older = post(alice, PATH, mode="interactive").headers["location"]
     younger = begun(alice, 7)
     assert post(alice, f"{older}/statements", statements=[{"sql": ADD, "params": [0, 7]}]).status == 200
-    age = check_problem(post(alice, f"{younger}/commit"), 409, "conflict")["age"]
-    assert age.startswith(ids.age_of(ids.from_text(younger.rpartition("/")[2])).hex())
-    problem = check_problem(post(mallory, PATH, mode="interactive", age=age), 400, "bad_request", "22023")
+    priority = check_problem(post(alice, f"{younger}/commit"), 409, "conflict")["age"]
+    assert priority.startswith(ids.priority_of(ids.from_text(younger.rpartition("/")[2])).hex())
+    problem = check_problem(post(mallory, PATH, mode="interactive", age=priority), 400, "bad_request", "22023")
     assert "age belongs to another user" in problem["detail"]
-    for forged in ("00" * 32, "00" * 20 + age[40:], age[:-1] + ("0" if age[-1] != "0" else "1")):
+    for forged in ("00" * 32, "00" * 20 + priority[40:], priority[:-1] + ("0" if priority[-1] != "0" else "1")):
         problem = check_problem(post(alice, PATH, mode="interactive", age=forged), 400, "bad_request", "22023")
         assert "did not come from an error" in problem["detail"]
     assert post(alice, f"{older}/rollback").status == 200
-    assert post(alice, f"{begun(alice, 7, age=age)}/rollback").status == 200
+    assert post(alice, f"{begun(alice, 7, age=priority)}/rollback").status == 200

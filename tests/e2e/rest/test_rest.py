@@ -12,7 +12,7 @@ import pytest
 
 from monitoring.checks.rules import TITLES
 from tests.support.cluster import LocalCluster
-from tests.support.rest import PATH, Answer, Door, check_problem, transfer
+from tests.support.rest import PATH, ApiClient, ApiResponse, check_problem, transfer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.protocol import ids
@@ -24,32 +24,32 @@ TOTAL = ACCOUNTS * BALANCE
 
 
 @pytest.fixture(scope="module")
-def bank(web: WebServer) -> Door:
+def bank(web: WebServer) -> ApiClient:
     """Creates 12 accounts across the shards, and returns a REST client."""
-    door = Door(web.address, web.token)
+    api = ApiClient(web.address, web.token)
     create = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0), note TEXT)"
-    made = door.transact((create, []))
+    made = api.transact((create, []))
     assert made.status == 200, made
     assert len(made.body["shards"]) == 7
     insert = "INSERT INTO accounts (id, balance, note) VALUES ($1, $2, $3)"
-    filled = door.transact(*((insert, [number, BALANCE, f"note {number}"], 1) for number in range(1, ACCOUNTS + 1)))
+    filled = api.transact(*((insert, [number, BALANCE, f"note {number}"], 1) for number in range(1, ACCOUNTS + 1)))
     assert filled.status == 200, filled
     assert len(filled.body["shards"]) > 1
-    return door
+    return api
 
 
-def balances(door: Door) -> dict[int, int]:
-    return dict(door.rows("SELECT id, balance FROM accounts"))
+def balances(api: ApiClient) -> dict[int, int]:
+    return dict(api.rows("SELECT id, balance FROM accounts"))
 
 
 # -- what the README shows
 
 
-def test_a_transfer_is_one_request(bank: Door) -> None:
+def test_a_transfer_is_one_request(bank: ApiClient) -> None:
     before = balances(bank)
-    answer = bank.transact(*transfer(1, 2), timeout_ms=10_000)
-    assert answer.status == 200, answer
-    body = answer.body
+    response = bank.transact(*transfer(1, 2), timeout_ms=10_000)
+    assert response.status == 200, response
+    body = response.body
     assert (body["state"], body["attempts"]) == ("committed", 1)
     assert int(body["commit_ts"]) > 0
     assert 1 <= len(body["shards"]) <= 2
@@ -60,76 +60,81 @@ def test_a_transfer_is_one_request(bank: Door) -> None:
     assert balances(bank) == before | {1: before[1] - 10, 2: before[2] + 10}
 
 
-def test_a_fate_is_the_same_from_every_node_and_over_http(bank: Door, local_cluster: LocalCluster) -> None:
-    told = bank.transact(*transfer(3, 4)).body
-    expected = {"id": told["id"], "state": "committed", "outcome": "happened", "commit_ts": told["commit_ts"]}
-    assert bank.fate(told["id"]).body == {**expected, "reason": None, "transaction": None, "known_since": None}
+def test_a_status_is_the_same_from_every_node_and_over_http(bank: ApiClient, local_cluster: LocalCluster) -> None:
+    response = bank.transact(*transfer(3, 4)).body
+    expected = {"id": response["id"], "state": "committed", "outcome": "happened", "commit_ts": response["commit_ts"]}
+    assert bank.txn_status(response["id"]).body == {
+        **expected,
+        "reason": None,
+        "transaction": None,
+        "known_since": None,
+    }
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
-            fate = client.fate(told["id"])
-            assert (fate.state, str(fate.commit_ts)) == ("committed", told["commit_ts"])
+            status = client.txn_status(response["id"])
+            assert (status.state, str(status.commit_ts)) == ("committed", response["commit_ts"])
 
 
-def test_a_fence_does_not_affect_a_committed_transaction(bank: Door) -> None:
-    told = bank.transact(*transfer(5, 6)).body
-    fenced = bank.fence(told["id"])
+def test_a_fence_does_not_affect_a_committed_transaction(bank: ApiClient) -> None:
+    response = bank.transact(*transfer(5, 6)).body
+    fenced = bank.fence(response["id"])
     assert (fenced.status, fenced.body["state"], fenced.body["outcome"]) == (200, "committed", "happened")
-    assert fenced.body["commit_ts"] == told["commit_ts"]
+    assert fenced.body["commit_ts"] == response["commit_ts"]
 
 
-def keyed(door: Door, key: str, *statements: tuple[Any, ...]) -> Answer:
+def keyed(api: ApiClient, key: str, *statements: tuple[Any, ...]) -> ApiResponse:
     listed = [dict(zip(("sql", "params", "expect_rows"), each, strict=False)) for each in statements]
-    return door.ask("POST", PATH, json.dumps({"statements": listed}).encode(), Idempotency_Key=key)
+    return api.request("POST", PATH, json.dumps({"statements": listed}).encode(), Idempotency_Key=key)
 
 
-def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: Door) -> None:
+def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: ApiClient) -> None:
     key, before = str(uuid4()), balances(bank)
-    told = [keyed(bank, key, *transfer(7, 8)) for _ in range(3)]
-    assert [(each.status, each.body.get("repeated", False)) for each in told] == [
+    response = [keyed(bank, key, *transfer(7, 8)) for _ in range(3)]
+    assert [(each.status, each.body.get("repeated", False)) for each in response] == [
         (200, False),
         (200, True),
         (200, True),
     ]
-    assert len({each.body["id"] for each in told}) == 1
-    assert told[2].body["results"] == told[0].body["results"]
+    assert len({each.body["id"] for each in response}) == 1
+    assert response[2].body["results"] == response[0].body["results"]
     problem = check_problem(keyed(bank, key, *transfer(8, 7)), 422, "key_reused")
     assert problem["outcome"] == "did_not_happen"
-    fate = bank.fate(key.upper()).body
-    assert (fate["id"], fate["state"], fate["transaction"]) == (key, "committed", told[0].body["id"])
-    assert bank.ask("GET", f"{PATH}/{key}/trace").body["id"] == told[0].body["id"]
+    status = bank.txn_status(key.upper()).body
+    assert (status["id"], status["state"], status["transaction"]) == (key, "committed", response[0].body["id"])
+    assert bank.request("GET", f"{PATH}/{key}/trace").body["id"] == response[0].body["id"]
     assert balances(bank) == before | {7: before[7] - 10, 8: before[8] + 10}
     unused = str(uuid4())
-    assert "known_since" in check_problem(bank.fate(unused), 404, "not_found")
+    assert "known_since" in check_problem(bank.txn_status(unused), 404, "not_found")
     assert bank.fence(unused).body["state"] == "aborted"
     assert keyed(bank, unused, *transfer(7, 8)).status == 409
     assert balances(bank) == before | {7: before[7] - 10, 8: before[8] + 10}
 
 
-@pytest.mark.parametrize("home", ["c1", "c2", "s0", "s3"])
-def test_an_unused_id_is_undecided_until_a_fence_aborts_it(bank: Door, home: str) -> None:
+@pytest.mark.parametrize("commit_group", ["c1", "c2", "s0", "s3"])
+def test_an_unused_id_is_undecided_until_a_fence_aborts_it(bank: ApiClient, commit_group: str) -> None:
     known = ids.from_text(bank.transact(*transfer(5, 6)).body["id"])
-    unused = ids.to_text(ids.mint(ids.time_of(known), 1, 1, 1 << 39, home, known[22:]))
-    assert bank.fate(unused).body["state"] == "undecided"
-    for answer in (bank.fence(unused), bank.fate(unused), bank.fence(unused)):
-        assert (answer.status, answer.body["state"], answer.body["outcome"]) == (200, "aborted", "did_not_happen")
+    unused = ids.to_text(ids.new_txn_id(ids.time_of(known), 1, 1, 1 << 39, commit_group, known[22:]))
+    assert bank.txn_status(unused).body["state"] == "undecided"
+    for response in (bank.fence(unused), bank.txn_status(unused), bank.fence(unused)):
+        assert (response.status, response.body["state"], response.body["outcome"]) == (200, "aborted", "did_not_happen")
 
 
-def test_a_select_reads_all_shards_at_one_timestamp(bank: Door) -> None:
-    answer = bank.transact(("SELECT count(*), sum(balance) FROM accounts", []), read_only=True)
-    assert answer.status == 200, answer
-    assert answer.body["results"][0]["rows"] == [[ACCOUNTS, str(TOTAL)]]
-    assert (answer.body["commit_ts"], answer.body["shards"]) == (None, [f"s{number}" for number in range(1, 7)])
-    assert int(answer.body["ts"]) > 0
+def test_a_select_reads_all_shards_at_one_timestamp(bank: ApiClient) -> None:
+    response = bank.transact(("SELECT count(*), sum(balance) FROM accounts", []), read_only=True)
+    assert response.status == 200, response
+    assert response.body["results"][0]["rows"] == [[ACCOUNTS, str(TOTAL)]]
+    assert (response.body["commit_ts"], response.body["shards"]) == (None, [f"s{number}" for number in range(1, 7)])
+    assert int(response.body["ts"]) > 0
     ordered = bank.rows("SELECT id, note FROM accounts WHERE balance >= $1 ORDER BY id DESC LIMIT 2", 0)
     assert ordered == [[ACCOUNTS, f"note {ACCOUNTS}"], [ACCOUNTS - 1, f"note {ACCOUNTS - 1}"]]
 
 
-def test_a_select_without_a_table_is_answered(bank: Door) -> None:
+def test_a_select_without_a_table_is_answered(bank: ApiClient) -> None:
     assert bank.rows("SELECT 1 + 1") == [[2]]
     assert bank.rows("SELECT $1 + 1", 41) == [[42]]
 
 
-def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: Door) -> None:
+def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: ApiClient) -> None:
     is_over = threading.Event()
     sums: list[list[Any]] = []
 
@@ -142,11 +147,13 @@ def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: Door) -> None:
     try:
         with ThreadPoolExecutor(8) as threads:
             moves = [(1 + n % ACCOUNTS, 1 + (n * 5 + 1) % ACCOUNTS) for n in range(80)]
-            answers = list(threads.map(lambda move: bank.transact(*transfer(*move, 1)), moves))
+            responses = list(threads.map(lambda move: bank.transact(*transfer(*move, 1)), moves))
     finally:
         is_over.set()
         reader.join()
-    assert {answer.status for answer in answers} == {200}, [answer for answer in answers if answer.status != 200]
+    assert {response.status for response in responses} == {200}, [
+        response for response in responses if response.status != 200
+    ]
     assert sums
     assert set(map(tuple, sums)) == {(ACCOUNTS, str(TOTAL))}
 
@@ -154,7 +161,7 @@ def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: Door) -> None:
 # -- requests that must change nothing
 
 
-def test_a_row_count_that_is_not_met_undoes_the_other_statements(bank: Door) -> None:
+def test_a_row_count_that_is_not_met_undoes_the_other_statements(bank: ApiClient) -> None:
     before = balances(bank)
     for steps in (transfer(1, 2, 1_000_000), list(reversed(transfer(1, 2, 1_000_000))), transfer(1, 999)):
         problem = check_problem(bank.transact(*steps), 409, "expectation_failed")
@@ -200,7 +207,7 @@ WRONG: dict[str, tuple[str, list[Any], int, str, str]] = {
 
 @pytest.mark.parametrize(("sql", "params", "status", "code", "sqlstate"), WRONG.values(), ids=WRONG.keys())
 def test_a_wrong_statement_undoes_the_right_one_before_it(
-    bank: Door, sql: str, params: list[Any], status: int, code: str, sqlstate: str
+    bank: ApiClient, sql: str, params: list[Any], status: int, code: str, sqlstate: str
 ) -> None:
     before = bank.rows("SELECT * FROM accounts ORDER BY id")
     problem = check_problem(bank.transact(MARK, (sql, params)), status, code, sqlstate)
@@ -209,13 +216,13 @@ def test_a_wrong_statement_undoes_the_right_one_before_it(
     assert check_problem(bank.transact(("SELECT * FROM late", [])), 400, "bad_request", "42P01")
 
 
-def test_creating_a_table_twice_is_refused_and_keeps_the_first(bank: Door) -> None:
+def test_creating_a_table_twice_is_refused_and_keeps_the_first(bank: ApiClient) -> None:
     again = bank.transact(("CREATE TABLE accounts (id INT PRIMARY KEY)", []))
     check_problem(again, 400, "bad_request", "42P07")
     assert bank.rows("SELECT count(*) FROM accounts") == [[ACCOUNTS]]
 
 
-def test_a_read_only_request_does_not_write(bank: Door) -> None:
+def test_a_read_only_request_does_not_write(bank: ApiClient) -> None:
     before = balances(bank)
     check_problem(bank.transact(("UPDATE accounts SET balance = 0", []), read_only=True), 400, "bad_request", "25006")
     assert balances(bank) == before
@@ -250,25 +257,25 @@ BODIES: dict[str, tuple[bytes, int, str]] = {
 
 
 @pytest.mark.parametrize(("body", "status", "code"), BODIES.values(), ids=BODIES.keys())
-def test_a_malformed_body_changes_nothing(bank: Door, body: bytes, status: int, code: str) -> None:
+def test_a_malformed_body_changes_nothing(bank: ApiClient, body: bytes, status: int, code: str) -> None:
     before = balances(bank)
-    check_problem(bank.ask("POST", PATH, body), status, code)
+    check_problem(bank.request("POST", PATH, body), status, code)
     assert balances(bank) == before
 
 
-def test_headers_and_paths_that_are_not_known_are_refused(bank: Door) -> None:
+def test_headers_and_paths_that_are_not_known_are_refused(bank: ApiClient) -> None:
     before = balances(bank)
     body = b'{"statements": [{"sql": "DELETE FROM accounts"}]}'
-    check_problem(bank.ask("POST", PATH, body, Content_Type="text/plain"), 415, "unsupported_media_type")
-    check_problem(bank.ask("POST", PATH, body, Idempotency_Key="0197"), 400, "bad_request")
-    check_problem(bank.ask("POST", f"{PATH}?dry_run=1", body), 400, "bad_request")
-    check_problem(bank.ask("DELETE", PATH), 405, "method_not_allowed")
-    check_problem(bank.ask("GET", "/api/v1/nothing"), 404, "not_found")
+    check_problem(bank.request("POST", PATH, body, Content_Type="text/plain"), 415, "unsupported_media_type")
+    check_problem(bank.request("POST", PATH, body, Idempotency_Key="0197"), 400, "bad_request")
+    check_problem(bank.request("POST", f"{PATH}?dry_run=1", body), 400, "bad_request")
+    check_problem(bank.request("DELETE", PATH), 405, "method_not_allowed")
+    check_problem(bank.request("GET", "/api/v1/nothing"), 404, "not_found")
     assert balances(bank) == before
 
 
 @pytest.mark.parametrize("header", ["", "Bearer wrong", "Bearer", "Basic eDp5", "Bearer é"])
-def test_every_request_needs_a_valid_token(bank: Door, header: str) -> None:
+def test_every_request_needs_a_valid_token(bank: ApiClient, header: str) -> None:
     before = balances(bank)
     body = b'{"statements": [{"sql": "DELETE FROM accounts"}]}'
     for method, path in (
@@ -277,34 +284,34 @@ def test_every_request_needs_a_valid_token(bank: Door, header: str) -> None:
         ("POST", f"{PATH}/t1/fence"),
         ("GET", "/api/v1/cluster"),
     ):
-        answer = bank.ask(method, path, body, Authorization=header)
-        check_problem(answer, 401, "unauthenticated")
-        assert answer.headers["www-authenticate"].startswith("Bearer")
+        response = bank.request(method, path, body, Authorization=header)
+        check_problem(response, 401, "unauthenticated")
+        assert response.headers["www-authenticate"].startswith("Bearer")
     assert balances(bank) == before
 
 
-def test_a_malformed_or_foreign_id_is_not_found(bank: Door) -> None:
-    foreign = ids.to_text(ids.mint(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
+def test_a_malformed_or_foreign_id_is_not_found(bank: ApiClient) -> None:
+    foreign = ids.to_text(ids.new_txn_id(1 << 20, 1, 1, 1, "c1", b"another cluster!"))
     for text in ("t1", "nonsense", "t" + "a" * 500, foreign):
-        check_problem(bank.fate(text), 404, "not_found")
+        check_problem(bank.txn_status(text), 404, "not_found")
         check_problem(bank.fence(text), 404, "not_found")
 
 
 # -- health
 
 
-def test_readiness_needs_no_token_and_names_only_the_checks(web: WebServer, bank: Door) -> None:
-    stranger = Door(web.address, "")
-    assert stranger.ask("GET", "/healthz")[::2] == (200, "ok\n")
-    ready = stranger.ask("GET", "/readyz")
+def test_readiness_needs_no_token_and_names_only_the_checks(web: WebServer, bank: ApiClient) -> None:
+    anonymous = ApiClient(web.address, "")
+    assert anonymous.request("GET", "/healthz")[::2] == (200, "ok\n")
+    ready = anonymous.request("GET", "/readyz")
     assert ready.status == 200, ready
     lines = [line.split("\t") for line in ready.body.splitlines()]
     assert lines[0][1] == "ready"
     assert {name for _, name in lines[1:]} == TITLES.keys() - {"self_check"}
 
 
-def test_the_cluster_is_shown(bank: Door) -> None:
-    cluster = bank.ask("GET", "/api/v1/cluster").body
+def test_the_cluster_is_shown(bank: ApiClient) -> None:
+    cluster = bank.request("GET", "/api/v1/cluster").body
     assert [node["name"] for node in cluster["nodes"] if node["up"]] == ["n1", "n2", "n3"]
     assert len(cluster["groups"]) == 10
     assert all(len(group["replicas"]) == 3 for group in cluster["groups"])
@@ -313,75 +320,75 @@ def test_the_cluster_is_shown(bank: Door) -> None:
 # -- a lost majority
 
 
-def move(door: Door, number: int) -> Answer:
+def move(api: ApiClient, number: int) -> ApiResponse:
     """Runs a transfer that also inserts its number."""
     mark = ("INSERT INTO moves (id) VALUES ($1)", [number], 1)
-    return door.transact(mark, *transfer(1 + number % ACCOUNTS, 1 + (number + 1) % ACCOUNTS, 1), timeout_ms=2_000)
+    return api.transact(mark, *transfer(1 + number % ACCOUNTS, 1 + (number + 1) % ACCOUNTS, 1), timeout_ms=2_000)
 
 
-def outcome_of(door: Door, answer: Answer) -> str:
+def outcome_of(api: ApiClient, response: ApiResponse) -> str:
     """Returns "committed", "aborted", or "" if there is no id. After a 504 it fences the transaction at Location."""
-    if answer.status == 200:
+    if response.status == 200:
         return "committed"
-    if answer.status != 504:
-        assert (answer.status, answer.body["code"]) in ((503, "unavailable"), (409, "conflict")), answer
-        check_problem(answer, answer.status, answer.body["code"])
+    if response.status != 504:
+        assert (response.status, response.body["code"]) in ((503, "unavailable"), (409, "conflict")), response
+        check_problem(response, response.status, response.body["code"])
         return "aborted"
-    body = check_problem(answer, 504, "outcome_unknown")
-    if "location" not in answer.headers:
+    body = check_problem(response, 504, "outcome_unknown")
+    if "location" not in response.headers:
         assert "transaction" not in body
         return ""
-    assert answer.headers["location"] == f"{PATH}/{body['transaction']}"
-    fenced = door.ask("POST", answer.headers["location"] + "/fence")
-    asked = door.ask("GET", answer.headers["location"])
+    assert response.headers["location"] == f"{PATH}/{body['transaction']}"
+    fenced = api.request("POST", response.headers["location"] + "/fence")
+    asked = api.request("GET", response.headers["location"])
     assert fenced.status == asked.status == 200, (fenced, asked)
     assert asked.body["state"] == fenced.body["state"]
     assert asked.body["state"] in ("committed", "aborted")
     return str(asked.body["state"])
 
 
-def test_without_a_majority_nothing_is_claimed_and_afterwards_every_fate_is_known(
-    bank: Door, local_cluster: LocalCluster
+def test_without_a_majority_nothing_is_claimed_and_afterwards_every_status_is_known(
+    bank: ApiClient, local_cluster: LocalCluster
 ) -> None:
     assert bank.transact(("CREATE TABLE moves (id BIGINT PRIMARY KEY)", [])).status == 200
-    told = bank.transact(*transfer(1, 2)).body["id"]
+    reported = bank.transact(*transfer(1, 2)).body["id"]
     try:
         local_cluster.restart_s = None
         is_killed = threading.Event()
-        answers: dict[int, Answer] = {}
+        responses: dict[int, ApiResponse] = {}
 
         def work(thread: int) -> None:
             number = thread * 1_000
             while not is_killed.is_set():
                 number += 1
-                answers[number] = move(bank, number)
-            answers[number + 1] = move(bank, number + 1)
+                responses[number] = move(bank, number)
+            responses[number + 1] = move(bank, number + 1)
 
         with ThreadPoolExecutor(9) as threads:
             workers = [threads.submit(work, thread) for thread in range(8)]
-            eventually(lambda: len(answers) > 40)
+            eventually(lambda: len(responses) > 40)
             for node in (2, 3):
                 local_cluster.kill(node)
             is_killed.set()
-            lost = threads.submit(bank.fate, told)
+            lost = threads.submit(bank.txn_status, reported)
             for worker in workers:
                 worker.result()
-        assert any(answer.status == 503 for answer in answers.values())
+        assert any(response.status == 503 for response in responses.values())
         check_problem(lost.result(), 504, "outcome_unknown", "08007")
-        assert lost.result().headers["location"] == f"{PATH}/{told}"
-        ready = bank.ask("GET", "/readyz")
+        assert lost.result().headers["location"] == f"{PATH}/{reported}"
+        ready = bank.request("GET", "/readyz")
         assert ready.status == 503
         assert ready.body.startswith("fail\tnot ready\nfail\tnode_answers\nfail\tgroup_leader\n")
-        assert bank.ask("GET", "/healthz").status == 200
+        assert bank.request("GET", "/healthz").status == 200
         check_problem(bank.transact(("SELECT sum(balance) FROM accounts", []), timeout_ms=500), 503, "unavailable")
     finally:
         local_cluster.restart_s = 0.0
     local_cluster.wait_ready()
-    eventually(lambda: bank.ask("GET", "/readyz").status == 200)
-    outcomes = {number: outcome_of(bank, answer) for number, answer in answers.items()}
+    eventually(lambda: bank.request("GET", "/readyz").status == 200)
+    outcomes = {number: outcome_of(bank, response) for number, response in responses.items()}
     done = {number for (number,) in bank.rows("SELECT id FROM moves")}
     assert {number for number, outcome in outcomes.items() if outcome == "committed"} <= done
     assert {number for number, outcome in outcomes.items() if outcome == "aborted"}.isdisjoint(done)
     assert bank.rows("SELECT count(*), sum(balance) FROM accounts") == [[ACCOUNTS, str(TOTAL)]]
-    assert bank.fate(told).body["state"] == "committed"
+    assert bank.txn_status(reported).body["state"] == "committed"
     assert bank.transact(*transfer(1, 2)).status == 200

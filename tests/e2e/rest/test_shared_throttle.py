@@ -6,15 +6,15 @@ Without Redis, requests are not limited, and each server counts wrong passwords 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from urllib.error import HTTPError
 
+import httpx
 import pytest
 
-from tests.support.admin import AdminDoor
+from tests.support.admin import AdminClient
 from tests.support.cluster import LocalCluster
 from tests.support.logs import faults
 from tests.support.redis import Redis, redis_server
-from tests.support.rest import Door, check_problem
+from tests.support.rest import ApiClient, check_problem
 from tests.support.web import WebServer
 from txstore.server.accounts.password_forms import USER_AT_ADDRESS
 
@@ -25,12 +25,12 @@ def redis() -> Iterator[Redis]:
         yield server
 
 
-def tried(login: AdminDoor) -> int:
+def tried(login: AdminClient) -> int:
     """Tries a wrong password and returns the HTTP status."""
     try:
         login.post("/admin/login/", {"username": "admin", "password": "wrong"})
-    except HTTPError as error:
-        return error.code
+    except httpx.HTTPStatusError as error:
+        return error.response.status_code
     return 200
 
 
@@ -40,18 +40,20 @@ def test_servers_share_one_count_while_redis_is_up(local_cluster: LocalCluster, 
     try:
         for web in webs:
             web.start()
-        first, second = (Door(web.address, web.token) for web in webs)
-        statuses = [door.ask("GET", "/api/v1/shards").status for _ in range(10) for door in (first, second)]
+        first, second = (ApiClient(web.address, web.token) for web in webs)
+        statuses = [api.request("GET", "/api/v1/shards").status for _ in range(10) for api in (first, second)]
         assert statuses == [200] * 20
-        for door in (first, second):
-            check_problem(door.ask("GET", "/api/v1/shards"), 429, "too_many_requests")
-        logins = [AdminDoor(web.address) for web in webs]
-        wrong = [tried(login) for _ in range(USER_AT_ADDRESS.most) for login in logins]
-        assert wrong == [200] * USER_AT_ADDRESS.most + [429] * USER_AT_ADDRESS.most
+        for api in (first, second):
+            check_problem(api.request("GET", "/api/v1/shards"), 429, "too_many_requests")
+        logins = [AdminClient(web.address) for web in webs]
+        wrong = [tried(login) for _ in range(USER_AT_ADDRESS.max_failures) for login in logins]
+        assert wrong == [200] * USER_AT_ADDRESS.max_failures + [429] * USER_AT_ADDRESS.max_failures
         redis.kill()
-        assert [tried(logins[0]) for _ in range(USER_AT_ADDRESS.most + 1)] == [200] * USER_AT_ADDRESS.most + [429]
-        for door in (first, second):
-            assert [door.ask("GET", "/api/v1/shards").status for _ in range(3)] == [200] * 3
+        assert [tried(logins[0]) for _ in range(USER_AT_ADDRESS.max_failures + 1)] == [
+            200
+        ] * USER_AT_ADDRESS.max_failures + [429]
+        for api in (first, second):
+            assert [api.request("GET", "/api/v1/shards").status for _ in range(3)] == [200] * 3
         assert "no rate is limited" in webs[0].log.read_text()
     finally:
         for web in webs:

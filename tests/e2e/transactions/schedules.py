@@ -20,7 +20,7 @@ ROWS = "insert into test (id, value) values ({1}, 10), ({2}, 20)"
 FINAL = "select * from test"
 _LOCKS = re.compile(r" for (update|no key update|share|key share)$")
 
-Answer = list[list[int]] | int  # the rows of a SELECT, in any order; or how many rows were changed
+StepResult = list[list[int]] | int  # the rows of a SELECT, in any order; or how many rows were changed
 REFUSED = -1  # this answer means that a constraint has refused the statement
 
 
@@ -35,7 +35,7 @@ class Tables(NamedTuple):
 TEST = Tables()
 
 
-class Step(NamedTuple):
+class ScheduleStep(NamedTuple):
     """`sql` may be begin, commit, rollback."""
 
     session: str
@@ -45,7 +45,7 @@ class Step(NamedTuple):
 class Schedule(NamedTuple):
     name: str
     title: str
-    steps: tuple[Step, ...]
+    steps: tuple[ScheduleStep, ...]
     tables: Tables = TEST
 
     @property
@@ -54,7 +54,7 @@ class Schedule(NamedTuple):
 
     def placed(self, keys: dict[str, int]) -> Schedule:
         """Substitutes these keys, such as {"{1}": 7, …}."""
-        return self._replace(steps=tuple(Step(step.session, placed(step.sql, keys)) for step in self.steps))
+        return self._replace(steps=tuple(ScheduleStep(step.session, placed(step.sql, keys)) for step in self.steps))
 
 
 class Run(NamedTuple):
@@ -63,7 +63,7 @@ class Run(NamedTuple):
 
     schedule: Schedule
     setup: list[str]
-    answers: dict[int, Answer]
+    answers: dict[int, StepResult]
     committed: list[str]
     began: dict[str, float]
     ended: dict[str, float]
@@ -82,7 +82,7 @@ def read(text: str, tables: Tables = TEST) -> dict[str, Schedule]:
     for block in re.split(r"\n\n+", re.sub(r"^#.*\n", "", text, flags=re.MULTILINE).strip()):
         head, *lines = block.splitlines()
         name, _, title = head.partition(": ")
-        steps = tuple(Step(*line.strip().split(" ", 1)) for line in lines)
+        steps = tuple(ScheduleStep(*line.strip().split(" ", 1)) for line in lines)
         found[name] = Schedule(name, title, steps, tables)
     return found
 
@@ -90,7 +90,7 @@ def read(text: str, tables: Tables = TEST) -> dict[str, Schedule]:
 SCHEDULES = read(Path(__file__).with_suffix(".txt").read_text())
 
 
-def answer(database: sqlite3.Connection, sql: str) -> Answer:
+def answer(database: sqlite3.Connection, sql: str) -> StepResult:
     """Runs a statement without its locking clause, which has no effect in a serial run."""
     try:
         cursor = database.execute(_LOCKS.sub("", sql))
@@ -106,15 +106,15 @@ def created(tables: Tables, setup: list[str]) -> sqlite3.Connection:
     return database
 
 
-def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, Answer], list[list[int]]]:
+def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, StepResult], list[list[int]]]:
     """Runs the transactions serially in this order, and returns their answers and the final rows."""
     database = created(run.schedule.tables, run.setup)
-    answers: dict[int, Answer] = {}
+    responses: dict[int, StepResult] = {}
     for session in order:
         database.execute("begin")
-        for place, step in enumerate(run.schedule.steps):
+        for index, step in enumerate(run.schedule.steps):
             if step.session == session and step.sql not in ("begin", "commit", "rollback"):
-                answers[place] = answer(database, step.sql)
+                responses[index] = answer(database, step.sql)
         answer(database, "commit")
         if database.in_transaction:  # a deferred constraint has refused the commit
             database.close()
@@ -122,24 +122,24 @@ def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, Answer], list[
     final = answer(database, run.schedule.tables.final)
     database.close()
     assert isinstance(final, list), "a SELECT gives rows"
-    return answers, final
+    return responses, final
 
 
-def wrong(run: Run) -> str:
+def find_violation(run: Run) -> str:
     """Returns why the result matches no serial execution, or "" if it does."""
-    mine = [place for place, step in enumerate(run.schedule.steps) if step.session in run.committed]
-    got = {place: run.answers[place] for place in mine if place in run.answers}
+    mine = [index for index, step in enumerate(run.schedule.steps) if step.session in run.committed]
+    got = {index: run.answers[index] for index in mine if index in run.answers}
     tried = []
     for order in permutations(run.committed):
         if any(run.ended[later] <= run.began[sooner] for sooner, later in _pairs(order)):
             continue
-        answers, final = serially(run, order)
-        if (answers, final) == (got, sorted(run.final)):
+        responses, final = serially(run, order)
+        if (responses, final) == (got, sorted(run.final)):
             return ""
-        tried.append(f"{' '.join(order) or 'nothing'}: {answers}, {final}")
-    return f"told {got}, {run.final}; possible are " + "; ".join(tried)
+        tried.append(f"{' '.join(order) or 'nothing'}: {responses}, {final}")
+    return f"got {got}, {run.final}; possible are " + "; ".join(tried)
 
 
 def _pairs(order: tuple[str, ...]) -> list[tuple[str, str]]:
     """Returns all pairs (earlier, later) of this order."""
-    return [(first, second) for place, first in enumerate(order) for second in order[place + 1 :]]
+    return [(first, second) for index, first in enumerate(order) for second in order[index + 1 :]]

@@ -1,4 +1,4 @@
-"""Runs constraint_schedules.txt on real nodes, in every order of the sessions' ages, and judges like test_schedules.py.
+"""Runs constraint_schedules.txt on real nodes, in every order of the sessions' priorities, like test_schedules.py.
 
 A session continues after a constraint has refused its statement. So that refusal must fit the serial order too.
 """
@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.transactions.actors import TRIES, ByClient, play, shown
-from tests.e2e.transactions.schedules import REFUSED, Answer, Run, Tables, answer, created, read, wrong
+from tests.e2e.transactions.actors import TRIES, ClientSession, run_schedule, transcript
+from tests.e2e.transactions.schedules import REFUSED, Run, StepResult, Tables, answer, created, find_violation, read
 from tests.support.cluster import LocalCluster
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S
@@ -42,8 +42,8 @@ ROWS = [
 SCHEDULES = read(Path(__file__).with_name("constraint_schedules.txt").read_text(), TABLES)
 
 
-class Persistent(ByClient):
-    def run(self, sql: str) -> Answer:
+class Persistent(ClientSession):
+    def run(self, sql: str) -> StepResult:
         self._txn.savepoint("before")
         try:
             return super().run(sql)
@@ -72,24 +72,26 @@ def clients(local_cluster: LocalCluster) -> Iterator[dict[str, Cluster]]:
 def test_a_schedule_is_serial(local_cluster: LocalCluster, clients: dict[str, Cluster], name: str) -> None:
     schedule, secret = SCHEDULES[name], local_cluster.secret
     committed = set()
-    for seniority in permutations(schedule.sessions):
+    for priority_order in permutations(schedule.sessions):
         for _ in range(TRIES):
-            played = play(schedule, ROWS, seniority, lambda session: Persistent(clients[session]), clients[""], secret)
-            assert wrong(played.run) == "", shown(played)
-            committed.update(played.run.committed)
-            if played.run.committed:
+            result = run_schedule(
+                schedule, ROWS, priority_order, lambda session: Persistent(clients[session]), clients[""], secret
+            )
+            assert find_violation(result.run) == "", transcript(result)
+            committed.update(result.run.committed)
+            if result.run.committed:
                 break
-    assert committed, shown(played)
+    assert committed, transcript(result)
 
 
 @pytest.mark.parametrize("name", [name for name, each in SCHEDULES.items() if ("T1", "rollback") not in each.steps])
-def test_the_judge_rejects_sessions_that_do_not_see_each_other(name: str) -> None:
+def test_the_checker_rejects_sessions_that_do_not_see_each_other(name: str) -> None:
     """Each session runs on its own copy of the rows, and all of them commit. The final rows are those of the first."""
     schedule = SCHEDULES[name]
     copies = {session: created(TABLES, ROWS) for session in schedule.sessions}
     steps = [(at, step) for at, step in enumerate(schedule.steps) if step.sql not in ("begin", "commit", "rollback")]
-    answers = {at: answer(copies[step.session], step.sql) for at, step in steps}
+    responses = {at: answer(copies[step.session], step.sql) for at, step in steps}
     final = answer(copies["T1"], TABLES.final)
     assert isinstance(final, list)
     times = dict.fromkeys(copies, 0.0), dict.fromkeys(copies, 1.0)
-    assert wrong(Run(schedule, ROWS, answers, schedule.sessions, *times, final)) != ""
+    assert find_violation(Run(schedule, ROWS, responses, schedule.sessions, *times, final)) != ""

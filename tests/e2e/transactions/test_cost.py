@@ -6,20 +6,21 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import psutil
 import pytest
 
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from txstore.client import Cluster
 
 MANY = 100
-MARKS = 1  # a leader may write one watermark entry, regardless of the load
+WATERMARK_ENTRIES = 1  # a leader may write one watermark entry, regardless of the load
 
 
 @pytest.fixture(scope="module")
 def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Watermarks are rare here, so that the counts do not depend on how long a test takes."""
-    with served(tmp_path_factory.mktemp("cluster"), constants={"watermark_every_ms": 3_600_000}) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("cluster"), constants={"watermark_every_ms": 3_600_000}) as cluster:
         yield cluster
 
 
@@ -69,7 +70,7 @@ def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalClus
     for read_only in (True, False):
         statement = "SELECT value FROM cost WHERE id = 1" + ("" if read_only else " FOR SHARE")
         entries, syncs = counted(local_cluster, lambda client, sql=statement: client.execute(sql))
-        assert all(count <= MARKS for count in entries.values()), entries
+        assert all(count <= WATERMARK_ENTRIES for count in entries.values()), entries
         if is_quiet:
             assert syncs < MANY / 2
 
@@ -79,7 +80,7 @@ def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalClus
 def test_an_interactive_transaction_that_only_reads_writes_no_entry(
     local_cluster: LocalCluster, locking: str, is_quiet: bool
 ) -> None:
-    """It spans several shards, and its home logs no decision either."""
+    """It spans several shards, and its commit group logs no decision either."""
 
     def read(client: Cluster) -> None:
         with client.transaction() as txn:
@@ -90,7 +91,7 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(
 
     before = all_slots(local_cluster)["c1"]
     entries, syncs = counted(local_cluster, read)
-    assert all(count <= MARKS for count in entries.values()), entries
+    assert all(count <= WATERMARK_ENTRIES for count in entries.values()), entries
     if is_quiet:
         assert all_slots(local_cluster)["c1"] - before < MANY / 2
         assert syncs < MANY
@@ -108,18 +109,20 @@ def test_an_interactive_transaction_that_may_have_written_is_prepared(local_clus
             txn.query("SELECT value FROM cost WHERE id = 2")
 
     entries, _ = counted(local_cluster, undo)
-    many = sorted(count for count in entries.values() if count > MARKS)
-    assert many == [pytest.approx(2 * MANY, abs=MARKS)] * 2, entries
+    many = sorted(count for count in entries.values() if count > WATERMARK_ENTRIES)
+    assert many == [pytest.approx(2 * MANY, abs=WATERMARK_ENTRIES)] * 2, entries
 
 
 @pytest.mark.usefixtures("costly")
 def test_a_write_on_one_shard_is_one_entry(local_cluster: LocalCluster) -> None:
     entries, _ = counted(local_cluster, lambda client: client.execute("UPDATE cost SET value = value + 1 WHERE id = 1"))
-    assert [count for count in entries.values() if count > MARKS] in ([MANY], [MANY + MARKS]), entries
+    assert [count for count in entries.values() if count > WATERMARK_ENTRIES] in ([MANY], [MANY + WATERMARK_ENTRIES]), (
+        entries
+    )
 
 
 def test_all_threads_of_a_node_use_batch_scheduling(local_cluster: LocalCluster) -> None:
     """Messages that arrive while another process runs are then handled in one turn."""
     for process in local_cluster.processes.values():
-        threads = os.listdir(f"/proc/{process.pid}/task")
-        assert {os.sched_getscheduler(int(thread)) for thread in threads} == {os.SCHED_BATCH}
+        threads = psutil.Process(process.pid).threads()
+        assert {os.sched_getscheduler(thread.id) for thread in threads} == {os.SCHED_BATCH}

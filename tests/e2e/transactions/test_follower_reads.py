@@ -33,7 +33,7 @@ def read(client: Cluster, staleness: float = 300, token: int = 0, timeout: float
     return client.execute_many([(ALL, ())], timeout=timeout, max_staleness=staleness, session_token=token)
 
 
-def until_near(client: Cluster, token: int) -> Reply:
+def until_served_locally(client: Cluster, token: int) -> Reply:
     """Reads until a timestamp repeats. Leaders always use a fresh one, so the local replicas must have answered."""
 
     def repeated() -> Reply | None:
@@ -62,7 +62,9 @@ def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
     local_cluster: LocalCluster, made_at: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
-        near = until_near(client, any_node.execute_many([(ALL, ())]).session_token)  # other tests change the rows too
+        near = until_served_locally(
+            client, any_node.execute_many([(ALL, ())]).session_token
+        )  # other tests change the rows too
         value = near.results[0].rows[0][1] + 1
         written = any_node.execute_many([("UPDATE near SET value = $1", [value])])
         with alone(local_cluster, node):
@@ -84,7 +86,7 @@ def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
     local_cluster: LocalCluster, made_at: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
-        near = until_near(client, made_at)
+        near = until_served_locally(client, made_at)
         later = any_node.execute_many([("UPDATE near SET value = value + 1", ())]).commit_ts
         with alone(local_cluster, node):
             again = client.execute_many([(ALL, ())], as_of=near.ts)
@@ -95,7 +97,7 @@ def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
 
 def test_a_replica_that_is_too_stale_does_not_answer(local_cluster: LocalCluster, made_at: int) -> None:
     with local_cluster.client(2) as client:
-        until_near(client, made_at)
+        until_served_locally(client, made_at)
         with alone(local_cluster, 2):
             time.sleep(1)  # the replicas become at least this stale
             with pytest.raises(Unavailable):

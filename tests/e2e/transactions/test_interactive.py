@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.accounts import ACCOUNTS, ADD, BALANCE, READ, WITHIN_IDLE_S, balance, create_accounts, total
-from tests.support.cluster import LocalCluster, served
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster, Transaction
 from txstore.errors import (
@@ -67,11 +67,11 @@ def test_a_transaction_commits_on_all_shards_at_one_timestamp(bank: Cluster, loc
     assert len(reply.shards) >= 3
     for node in local_cluster.numbers:
         with local_cluster.client(node) as client:
-            fate = client.fate(txn.id)
-            assert (fate.state, fate.commit_ts) == ("committed", reply.commit_ts)
-            then = client.query("SELECT id, balance FROM held ORDER BY id", as_of=reply.commit_ts)
+            status = client.txn_status(txn.id)
+            assert (status.state, status.commit_ts) == ("committed", reply.commit_ts)
+            at_commit = client.query("SELECT id, balance FROM held ORDER BY id", as_of=reply.commit_ts)
             before = client.query("SELECT id, balance FROM held ORDER BY id", as_of=reply.commit_ts - 1)
-            assert [now[1] - was[1] for now, was in zip(then, before, strict=True)] == [1, -1] * (ACCOUNTS // 2)
+            assert [now[1] - was[1] for now, was in zip(at_commit, before, strict=True)] == [1, -1] * (ACCOUNTS // 2)
     assert total(bank) == ACCOUNTS * BALANCE
 
 
@@ -81,14 +81,14 @@ def test_any_node_accepts_requests_for_an_open_transaction(bank: Cluster, local_
         begun = clients[holder].transaction().begin()
         assert ids.node_of(ids.from_text(begun.id)) == holder
         for client in clients.values():
-            txn = client.opened(begun.id)
+            txn = client.attach(begun.id)
             txn.execute(ADD, [1, 2], expect_rows=1)
             txn.savepoint("here")
             txn.execute(ADD, [100, 2], expect_rows=1)
             txn.rollback_to("here")
         before = balance(bank, 2)
         other = clients[holder % len(clients) + 1]
-        assert other.opened(begun.id).commit().state == "committed"
+        assert other.attach(begun.id).commit().state == "committed"
         assert balance(bank, 2) == before + len(clients)
         bank.execute(ADD, [-len(clients), 2])
     for client in clients.values():
@@ -169,7 +169,7 @@ def test_a_failed_transaction_is_not_committed(bank: Cluster) -> None:
     with pytest.raises(TransactionAborted):
         txn.commit()
     assert balance(bank, 4) == before
-    assert bank.fate(txn.id).state != "committed"
+    assert bank.txn_status(txn.id).state != "committed"
 
 
 def test_savepoints_nest_and_an_unknown_one_is_refused(bank: Cluster) -> None:
@@ -211,7 +211,7 @@ def test_a_younger_transaction_waits_for_an_older_one(bank: Cluster, local_clust
     bank.execute(ADD, [-11, 6])
 
 
-def test_a_wounded_transaction_can_keep_its_age_for_the_retry(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_a_wounded_transaction_can_keep_its_priority_for_the_retry(bank: Cluster, local_cluster: LocalCluster) -> None:
     before = balance(bank, 7)
     with local_cluster.client(2) as client:
         older, younger = client.transaction(), client.transaction()
@@ -221,16 +221,21 @@ def test_a_wounded_transaction_can_keep_its_age_for_the_retry(bank: Cluster, loc
         older.execute(ADD, [1, 7], expect_rows=1)
         with pytest.raises(Conflict) as lost:
             younger.execute(READ, [1])
-        told = lost.value.info.conflict
-        assert told is not None
-        assert (told.transaction, told.table, told.key, told.cause) == (older.id, "held", [7], "wounded")
-        age = lost.value.info.detail["age"]
-        assert age.startswith(ids.age_of(ids.from_text(younger.id)).hex())
+        response = lost.value.info.conflict
+        assert response is not None
+        assert (response.transaction, response.table, response.key, response.cause) == (
+            older.id,
+            "held",
+            [7],
+            "wounded",
+        )
+        priority = lost.value.info.detail["age"]
+        assert priority.startswith(ids.priority_of(ids.from_text(younger.id)).hex())
         older.commit()
         third = client.transaction()
         third.begin()
         third.execute(ADD, [100, 7])
-        with client.transaction(age=age) as again:  # it is now older than `third`
+        with client.transaction(priority=priority) as again:  # it is now older than `third`
             again.execute(ADD, [10, 7], expect_rows=1)
         with pytest.raises(Conflict):
             third.commit()
@@ -250,7 +255,7 @@ def test_a_request_that_begins_later_takes_no_lock_away_at_any_node(
             txn.execute(ADD, [1, 9], expect_rows=1)
             later = threads.submit(other.execute, ADD, [-1, 9])
             eventually(lambda: later.done() or blocks_another(bank, txn))
-            time.sleep(0.3)  # a request that has waited for two ticks gets its age, and could take the lock then
+            time.sleep(0.3)  # a request that has waited for two ticks gets its priority, and could take the lock then
             assert not later.done()
         assert later.result().row_count == 1
     assert balance(bank, 9) == before
@@ -269,11 +274,16 @@ def test_a_lock_timeout_names_the_holder_the_key_and_the_waiting_time(
         older.execute(ADD, [0, 8], expect_rows=1)  # its lock was held all the while
         with pytest.raises(Conflict) as late:
             younger.result()
-        told = late.value.info.conflict
-        assert told is not None
-        assert (told.transaction, told.table, told.key, told.cause) == (older.id, "held", [8], "timed_out")
-        assert 5_000 < told.waited_ms <= 8_000  # it reports the whole wait, not just the last attempt
-        assert told.help in str(late.value)
+        response = late.value.info.conflict
+        assert response is not None
+        assert (response.transaction, response.table, response.key, response.cause) == (
+            older.id,
+            "held",
+            [8],
+            "timed_out",
+        )
+        assert 5_000 < response.waited_ms <= 8_000  # it reports the whole wait, not just the last attempt
+        assert response.help in str(late.value)
     assert bank.status(wide=True)["aborts"]["timed_out"] > counted
 
 
@@ -332,7 +342,7 @@ def test_no_increment_is_lost(bank: Cluster) -> None:
 
 def test_the_locks_of_an_idle_client_are_released(tmp_path: Path) -> None:
     constants = {"interactive_idle_ms": IDLE_MS}
-    with served(tmp_path, nodes=1, replicas=1, constants=constants) as cluster, cluster.client() as bank:
+    with running_cluster(tmp_path, nodes=1, replicas=1, constants=constants) as cluster, cluster.client() as bank:
         create_accounts(bank)
         txn = bank.transaction()
         assert txn.begin().idle_ms == IDLE_MS

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support import large
-from tests.support.cluster import LocalCluster, served
+from tests.support import large_transactions
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.logs import faults
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
@@ -22,21 +22,21 @@ LOADED = [ROWS, str(ROWS)]
 def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Keeps logs so short that a node which was down needs copies of the stores."""
     short_logs = {"compact_entries": 10, "kept_entries": 2}
-    with served(tmp_path_factory.mktemp("cluster"), shards=2, restart_s=None, constants=short_logs) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("cluster"), shards=2, restart_s=None, constants=short_logs) as cluster:
         yield cluster
         assert faults(cluster.directory) == []
 
 
 @pytest.fixture(autouse=True)
 def events(client: Cluster) -> Iterator[None]:
-    client.execute(large.TABLE)
-    client.run(lambda txn: large.load(txn, range(ROWS)))
+    client.execute(large_transactions.TABLE)
+    client.run(lambda txn: large_transactions.load(txn, range(ROWS)))
     yield
     client.execute("DROP TABLE events")
 
 
 def totals(client: Cluster | Transaction) -> list[object]:
-    return client.query(large.TOTALS)[0]
+    return client.query(large_transactions.TOTALS)[0]
 
 
 def locked_totals(client: Cluster) -> list[object]:
@@ -62,17 +62,17 @@ def beside_the_leader(cluster: LocalCluster) -> tuple[int, Cluster]:
 
 def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
-        txn.execute(large.UPDATE)
+        txn.execute(large_transactions.UPDATE)
         txn.savepoint("doubled")
-        txn.execute(large.DELETE)
+        txn.execute(large_transactions.DELETE)
         assert (totals(txn), totals(client)) == ([0, None], LOADED)
         with pytest.raises(ConstraintViolation):
             txn.execute("INSERT INTO events VALUES (1, -1, '')")
         txn.rollback_to("doubled")
         txn.execute("DELETE FROM events WHERE id = 7", expect_rows=1)
     assert txn.reply is not None
-    assert client.query(large.TOTALS, as_of=txn.reply.commit_ts - 1)[0] == LOADED
-    assert client.query(large.TOTALS, as_of=txn.reply.commit_ts)[0] == [ROWS - 1, str(2 * ROWS - 2)]
+    assert client.query(large_transactions.TOTALS, as_of=txn.reply.commit_ts - 1)[0] == LOADED
+    assert client.query(large_transactions.TOTALS, as_of=txn.reply.commit_ts)[0] == [ROWS - 1, str(2 * ROWS - 2)]
 
 
 @pytest.mark.long
@@ -93,8 +93,8 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
     with beside:
         txn = beside.transaction(timeout=TIMEOUT_S)
         txn.begin()
-        txn.execute(large.UPDATE)
-        large.load(txn, range(ROWS, ROWS + large.STEP_ROWS))
+        txn.execute(large_transactions.UPDATE)
+        large_transactions.load(txn, range(ROWS, ROWS + large_transactions.STEP_ROWS))
         local_cluster.kill(leader)
         with pytest.raises(StoreError) as lost:
             txn.commit()  # this would first spill the last step
@@ -111,7 +111,7 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
 @pytest.mark.long
 def test_all_nodes_are_killed_as_it_commits(local_cluster: LocalCluster, client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
-        txn.execute(large.UPDATE)
+        txn.execute(large_transactions.UPDATE)
     local_cluster.kill(*local_cluster.numbers)  # the shards have not yet written the outcome to their stores
     for node in local_cluster.numbers:
         local_cluster.start(node)
@@ -132,7 +132,7 @@ def test_a_replica_gets_a_copy_of_a_store_with_spills(local_cluster: LocalCluste
     local_cluster.kill(follower)
     with local_cluster.client(min(leaders)) as client, client.transaction(timeout=TIMEOUT_S) as txn:
         for _ in range(2):
-            txn.execute(large.UPDATE)
+            txn.execute(large_transactions.UPDATE)
         local_cluster.start(follower)
         eventually(copies)
     assert_on_every_node(local_cluster, [ROWS, str(3 * ROWS)])

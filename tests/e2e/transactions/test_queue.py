@@ -51,7 +51,7 @@ def left(client: Cluster) -> int:
 def work(cluster: LocalCluster, worker: int) -> None:
     with cluster.client() as client:
         for number in count():
-            with suppress(*LOST):  # its fate does not matter: the number is never used again
+            with suppress(*LOST):  # its status does not matter: the number is never used again
                 if not client.run(take, worker, number) and not left(client):
                     return
 
@@ -91,8 +91,8 @@ def test_no_job_is_done_twice_and_none_is_left_while_nodes_are_killed(
 ) -> None:
     with ThreadPoolExecutor(WORKERS) as threads:
         workers = [threads.submit(work, local_cluster, worker) for worker in range(WORKERS)]
-        for node, most in ((1, JOBS * 3 // 4), (2, JOBS // 4)):
-            eventually(lambda most=most: left(jobs) <= most or any(worker.done() for worker in workers))
+        for node, limit in ((1, JOBS * 3 // 4), (2, JOBS // 4)):
+            eventually(lambda limit=limit: left(jobs) <= limit or any(worker.done() for worker in workers))
             local_cluster.kill(node)
         for worker in workers:
             worker.result(TIMEOUT_S)

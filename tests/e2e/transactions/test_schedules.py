@@ -1,6 +1,6 @@
 """Runs every schedule of schedules.txt on real nodes, and checks that the result is strictly serializable.
 
-Each runs over REST and through the client, on one shard and on three, with every order of the sessions' ages.
+Each runs over REST and through the client, on one shard and on three, with every order of the sessions' priorities.
 """
 
 from __future__ import annotations
@@ -15,10 +15,21 @@ import pytest
 
 from nodes.sql import keys
 from nodes.sql.schema import INT
-from tests.e2e.transactions.actors import TRIES, ByClient, ByRest, Session, play, shown
-from tests.e2e.transactions.schedules import FINAL, ROWS, SCHEDULES, TABLE, Answer, Run, Schedule, answer, placed, wrong
+from tests.e2e.transactions.actors import TRIES, ClientSession, RestSession, Session, run_schedule, transcript
+from tests.e2e.transactions.schedules import (
+    FINAL,
+    ROWS,
+    SCHEDULES,
+    TABLE,
+    Run,
+    Schedule,
+    StepResult,
+    answer,
+    find_violation,
+    placed,
+)
 from tests.support.cluster import LocalCluster, drop_everything
-from tests.support.rest import Door
+from tests.support.rest import ApiClient
 from tests.support.tiers import long
 from tests.support.web import WebServer
 from txstore.client import Cluster
@@ -26,7 +37,7 @@ from txstore.client import Cluster
 KEYS = {f"{{{number}}}": number for number in range(1, 5)}
 
 
-class Stage(NamedTuple):
+class ScheduleTestbed(NamedTuple):
     """Holds a cluster with the table. `keys` are spread over one shard or three."""
 
     cluster: LocalCluster
@@ -36,14 +47,14 @@ class Stage(NamedTuple):
 
 
 @pytest.fixture(scope="module", params=[long(1, id="one shard"), pytest.param(3, id="three shards")])
-def stage(request: pytest.FixtureRequest, local_cluster: LocalCluster, web: WebServer) -> Iterator[Stage]:
+def testbed(request: pytest.FixtureRequest, local_cluster: LocalCluster, web: WebServer) -> Iterator[ScheduleTestbed]:
     """Each client session uses a different node."""
     with local_cluster.operator() as observer, contextlib.ExitStack() as stack:
         observer.execute(TABLE)
         clients = {f"T{node}": stack.enter_context(local_cluster.client(node)) for node in local_cluster.numbers}
-        door = Door(web.address, web.token)
-        sessions = {"client": lambda name: ByClient(clients[name]), "REST": lambda name: ByRest(door)}
-        yield Stage(local_cluster, observer, spread(request.param, local_cluster.shards), sessions)
+        api = ApiClient(web.address, web.token)
+        sessions = {"client": lambda name: ClientSession(clients[name]), "REST": lambda name: RestSession(api)}
+        yield ScheduleTestbed(local_cluster, observer, spread(request.param, local_cluster.shards), sessions)
         drop_everything(observer)
 
 
@@ -63,39 +74,43 @@ def spread(used: int, shards: int) -> dict[str, int]:
 
 def cases() -> Iterator[tuple[str, tuple[str, ...]]]:
     for name, schedule in SCHEDULES.items():
-        for seniority in permutations(schedule.sessions):
-            yield name, seniority
+        for priority_order in permutations(schedule.sessions):
+            yield name, priority_order
 
 
-@pytest.mark.parametrize("door", ["client", "REST"])
+@pytest.mark.parametrize("api", ["client", "REST"])
 @pytest.mark.parametrize(
-    ("name", "seniority"), [pytest.param(*case, id=f"{case[0]}-{''.join(case[1])}") for case in cases()]
+    ("name", "priority_order"), [pytest.param(*case, id=f"{case[0]}-{''.join(case[1])}") for case in cases()]
 )
-def test_a_schedule_is_serial(stage: Stage, door: str, name: str, seniority: tuple[str, ...]) -> None:
-    schedule = SCHEDULES[name].placed(stage.keys)
-    setup = [placed(ROWS, stage.keys)]
+def test_a_schedule_is_serial(testbed: ScheduleTestbed, api: str, name: str, priority_order: tuple[str, ...]) -> None:
+    schedule = SCHEDULES[name].placed(testbed.keys)
+    setup = [placed(ROWS, testbed.keys)]
     for _ in range(TRIES):
-        played = play(schedule, setup, seniority, stage.sessions[door], stage.observer, stage.cluster.secret)
-        assert wrong(played.run) == "", shown(played)
-        if played.run.committed:
+        result = run_schedule(
+            schedule, setup, priority_order, testbed.sessions[api], testbed.observer, testbed.cluster.secret
+        )
+        assert find_violation(result.run) == "", transcript(result)
+        if result.run.committed:
             return
-    raise AssertionError(f"nobody was committed in {TRIES} runs\n{shown(played)}")
+    raise AssertionError(f"nobody was committed in {TRIES} runs\n{transcript(result)}")
 
 
 @pytest.mark.parametrize("name", ["G0", "P4-for-update"])
-def test_the_younger_session_waits_and_none_is_aborted(stage: Stage, name: str) -> None:
+def test_the_younger_session_waits_and_none_is_aborted(testbed: ScheduleTestbed, name: str) -> None:
     """With FOR UPDATE it already waits at its read."""
-    schedule, setup = SCHEDULES[name].placed(stage.keys), [placed(ROWS, stage.keys)]
+    schedule, setup = SCHEDULES[name].placed(testbed.keys), [placed(ROWS, testbed.keys)]
     for _ in range(TRIES):
-        played = play(schedule, setup, ["T1", "T2"], stage.sessions["REST"], stage.observer, stage.cluster.secret)
-        assert wrong(played.run) == "", shown(played)
-        if played.run.committed == ["T1", "T2"]:
-            assert 3 in played.blocked, shown(played)
+        result = run_schedule(
+            schedule, setup, ["T1", "T2"], testbed.sessions["REST"], testbed.observer, testbed.cluster.secret
+        )
+        assert find_violation(result.run) == "", transcript(result)
+        if result.run.committed == ["T1", "T2"]:
+            assert 3 in result.blocked, transcript(result)
             return
-    raise AssertionError(f"both were never committed in {TRIES} runs\n{shown(played)}")
+    raise AssertionError(f"both were never committed in {TRIES} runs\n{transcript(result)}")
 
 
-# -- the judge
+# -- the checker
 
 SERIAL_ANYWAY = {"G0", "OTV", "PMP-write"}  # their steps give a serial result even without locks
 
@@ -106,43 +121,43 @@ def without_isolation(schedule: Schedule) -> Run:
     setup = [placed(ROWS, KEYS)]
     for sql in (TABLE, *setup):
         database.execute(sql)
-    answers: dict[int, Answer] = {}
+    responses: dict[int, StepResult] = {}
     began: dict[str, float] = {}
     ended: dict[str, float] = {}
-    for place, step in enumerate(schedule.placed(KEYS).steps):
+    for index, step in enumerate(schedule.placed(KEYS).steps):
         if step.sql == "begin":
-            began[step.session] = place
+            began[step.session] = index
         elif step.sql in ("commit", "rollback"):
-            ended[step.session] = place
+            ended[step.session] = index
         else:
-            answers[place] = answer(database, step.sql)
+            responses[index] = answer(database, step.sql)
     committed = [step.session for step in schedule.steps if step.sql == "commit"]
     final = answer(database, FINAL)
     assert isinstance(final, list)
-    return Run(schedule.placed(KEYS), setup, answers, committed, began, ended, final)
+    return Run(schedule.placed(KEYS), setup, responses, committed, began, ended, final)
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_the_judge_rejects_runs_without_isolation(name: str) -> None:
+def test_the_checker_rejects_runs_without_isolation(name: str) -> None:
     run = without_isolation(SCHEDULES[name])
-    assert (wrong(run) == "") == (name in SERIAL_ANYWAY)
+    assert (find_violation(run) == "") == (name in SERIAL_ANYWAY)
 
 
-def test_the_judge_enforces_real_time_order() -> None:
+def test_the_checker_enforces_real_time_order() -> None:
     """T3 does not see T2's write. That would be serializable, but T3 began after T2 had ended."""
     schedule = Schedule("", "", tuple(SCHEDULES["G2-two-edges"].placed(KEYS).steps))
     setup = [placed(ROWS, KEYS)]
     before = [[1, 10], [2, 20]]
-    answers: dict[int, Answer] = {1: before, 3: 1, 6: before, 8: 1}
+    responses: dict[int, StepResult] = {1: before, 3: 1, 6: before, 8: 1}
     times = {"T1": 0.0, "T2": 1.0, "T3": 3.0}, {"T1": 9.0, "T2": 2.0, "T3": 4.0}
-    run = Run(schedule, setup, answers, ["T1", "T2", "T3"], *times, [[1, 0], [2, 25]])
-    assert wrong(run) != ""
-    assert wrong(run._replace(began={"T1": 0.0, "T2": 1.0, "T3": 1.5})) == ""
+    run = Run(schedule, setup, responses, ["T1", "T2", "T3"], *times, [[1, 0], [2, 25]])
+    assert find_violation(run) != ""
+    assert find_violation(run._replace(began={"T1": 0.0, "T2": 1.0, "T3": 1.5})) == ""
 
 
-def test_the_judge_rejects_mixed_writes_and_wrong_row_counts() -> None:
+def test_the_checker_rejects_mixed_writes_and_wrong_row_counts() -> None:
     run = without_isolation(SCHEDULES["G0"])
-    assert wrong(run) == ""
-    assert wrong(run._replace(final=[[1, 12], [2, 21]])) != ""
-    assert wrong(run._replace(committed=["T1"])) != ""
-    assert wrong(run._replace(answers={**run.answers, 2: 0})) != ""
+    assert find_violation(run) == ""
+    assert find_violation(run._replace(final=[[1, 12], [2, 21]])) != ""
+    assert find_violation(run._replace(committed=["T1"])) != ""
+    assert find_violation(run._replace(answers={**run.answers, 2: 0})) != ""

@@ -17,7 +17,7 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, TransactionAborted
 from txstore.protocol import ids
-from txstore.transactional import current, on_commit, transactional
+from txstore.transactions import current_transaction, on_commit, transactional
 
 clients: list[Cluster] = []
 
@@ -43,8 +43,8 @@ def named(settings: Any, bank: Cluster) -> None:
 @transactional
 def add(id: int, amount: int) -> int:
     """Reads and writes in separate requests."""
-    ((has,),) = current().query(READ, [id])
-    current().execute("UPDATE held SET balance = $1 WHERE id = $2", [has + amount, id], expect_rows=1)
+    ((has,),) = current_transaction().query(READ, [id])
+    current_transaction().execute("UPDATE held SET balance = $1 WHERE id = $2", [has + amount, id], expect_rows=1)
     return int(has) + amount
 
 
@@ -89,7 +89,7 @@ def test_a_function_is_retried_when_its_node_is_killed(bank: Cluster, local_clus
     @transactional(timeout=TIMEOUT_S)
     def work() -> int:
         add(7, 1)
-        holders.append(ids.node_of(ids.from_text(current().id)))
+        holders.append(ids.node_of(ids.from_text(current_transaction().id)))
         if len(holders) == 1:
             local_cluster.kill(holders[0])
         return add(7, 1)
@@ -106,8 +106,8 @@ def test_a_fenced_function_is_not_retried(bank: Cluster) -> None:
     @transactional
     def work() -> None:
         add(8, 1)
-        calls.append(current().id)
-        bank.fence(current().id)
+        calls.append(current_transaction().id)
+        bank.fence(current_transaction().id)
 
     with pytest.raises(TransactionAborted):
         work()

@@ -12,27 +12,27 @@ import pytest
 from aiosmtpd import controller, handlers
 from django.utils import timezone
 
-from monitoring.alerts import dispatch, notify
-from monitoring.checks import record
-from monitoring.checks.verdicts import Sample
+from monitoring.alerts import dispatch, webhooks
+from monitoring.checks.states import CheckSample
+from monitoring.health import record
 from tests.support.cluster import free_ports
-from tests.support.receiver import Receiver, receiving
+from tests.support.webhook import WebhookReceiver, receiving
 from txstore.server.config import environment
 
 
-class Watch:
+class AlertHarness:
     def __init__(self) -> None:
         self.now = timezone.now()
 
     def find(self, check: str, runs: int = 2, **states: str) -> None:
         """Records runs of a check with a patience of 2, and calls the webhook as the worker does."""
-        samples = [Sample(subject, state, f"{subject} is {state}") for subject, state in states.items()]
+        samples = [CheckSample(subject, state, f"{subject} is {state}") for subject, state in states.items()]
         for _ in range(runs):
-            for flip in record.record(
-                record.Run(uuid.uuid4().hex, check, self.now, 0, record.last_id(check)), samples, 2
+            for event in record.record(
+                record.CheckRun(uuid.uuid4().hex, check, self.now, 0, record.last_id(check)), samples, 2
             ):
-                if notify.is_news(flip.before, flip.after):
-                    notify.tell(flip.pk)
+                if webhooks.should_notify(event.before, event.after):
+                    webhooks.notify(event.pk)
 
     def wait(self, seconds: float) -> None:
         self.now += timedelta(seconds=seconds)
@@ -40,14 +40,14 @@ class Watch:
 
 
 @pytest.fixture
-def watch(db: None, told: Any, monkeypatch: pytest.MonkeyPatch) -> Watch:
-    found = Watch()
+def harness(db: None, responses: Any, monkeypatch: pytest.MonkeyPatch) -> AlertHarness:
+    found = AlertHarness()
     monkeypatch.setattr(timezone, "now", lambda: found.now)
     return found
 
 
 @pytest.fixture
-def webhook(settings: Any) -> Iterator[Receiver]:
+def webhook(settings: Any) -> Iterator[WebhookReceiver]:
     with receiving() as found:
         settings.NOTIFY_URL = found.url
         yield found

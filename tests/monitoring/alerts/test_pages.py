@@ -14,10 +14,9 @@ from django_celery_beat.models import PeriodicTask
 
 from monitoring.alerts import alertmanager
 from monitoring.alerts.catalog import EVIDENCE, INHIBITIONS
-from monitoring.alerts.models import Alert, Silence
 from monitoring.checks.rules import TITLES
 from monitoring.export.__main__ import ROOT, files
-from monitoring.history.models import Anomaly
+from monitoring.models import Alert, SeriesAnomaly, Silence
 from txstore.server.models import Operation
 
 LIST, FORM, PASSWORD = "/admin/alerts/", {"reason": "a new disk", "minutes": 60}, "a long password for the hook"
@@ -30,13 +29,13 @@ REPORTED = {
 
 
 @pytest.fixture
-def page(watch) -> str:
-    watch.find("disk_space", n2="fail")
+def page(harness) -> str:
+    harness.find("disk_space", n2="fail")
     return f"{LIST}{Alert.objects.get().pk}/"
 
 
 @pytest.fixture
-def report(watch, client, settings):
+def report(harness, client, settings):
     settings.ALERTMANAGER_PASSWORD = PASSWORD
 
     def post(password: str = PASSWORD, **changes: object) -> int:
@@ -47,19 +46,21 @@ def report(watch, client, settings):
     return post
 
 
-def test_the_page_lists_what_became_unusual_first(page, watch, admin_client):
-    now_s = int(watch.now.timestamp())
+def test_the_page_lists_what_became_unusual_first(page, harness, admin_client):
+    now_s = int(harness.now.timestamp())
     for series, ago_s in (("p99:n1", 60), ("blocking:accounts", 300), ("cpu:n1", 9_000)):
-        Anomaly.objects.create(series=series, since_s=now_s - ago_s, until_s=now_s - ago_s + 60, value=9, low=0, high=1)
+        SeriesAnomaly.objects.create(
+            series=series, since_s=now_s - ago_s, until_s=now_s - ago_s + 60, value=9, low=0, high=1
+        )
     text = admin_client.get(page).text
     assert text.index("Lock waits on accounts") < text.index("Latency p99 on n1")
     assert "CPU on n1" not in text
 
 
-def test_an_operator_acknowledges_and_silences_and_each_step_is_logged(page, watch, admin_client):
+def test_an_operator_acknowledges_and_silences_and_each_step_is_logged(page, harness, admin_client):
     assert "It is acknowledged by admin" in admin_client.post(page, FORM, follow=True).text
     assert "it is silenced by admin" in admin_client.post(page, FORM | {"silence": ""}, follow=True).text
-    assert Silence.objects.get().until == watch.now + timedelta(hours=1)
+    assert Silence.objects.get().until == harness.now + timedelta(hours=1)
     assert "silenced by" not in admin_client.post(f"{LIST}silences/{Silence.objects.get().pk}/end/", follow=True).text
     assert "It is silenced by" in admin_client.post(LIST, FORM | {"subject": "n2"}, follow=True).text
     logged = [each.what.split()[0] for each in Operation.objects.order_by("id")]
@@ -79,24 +80,24 @@ def test_nothing_is_muted_without_a_reason_and_an_end(page, admin_client, wrong)
     assert not Operation.objects.exists()
 
 
-def test_a_reported_alert_is_shown_once_notifies_nobody_and_ends(report, watch, mails, admin_client):
+def test_a_reported_alert_is_shown_once_notifies_nobody_and_ends(report, harness, mails, admin_client):
     assert (report(), report()) == (204, 204)
-    watch.wait(60)
+    harness.wait(60)
     assert "Hot" in admin_client.get(f"{LIST}{Alert.objects.open().get().pk}/").text
     assert (report(status="resolved"), Alert.objects.get().state, mails) == (204, "resolved", [])
 
 
-def test_the_hook_stores_nothing_from_strangers_from_wrong_bodies_or_from_ourselves(report, settings):
+def test_the_hook_stores_nothing_from_unauthenticated_clients_from_wrong_bodies_or_from_ourselves(report, settings):
     assert (report("wrong"), report(fingerprint=""), report(labels={"origin": "txstore"})) == (401, 400, 204)
     settings.ALERTMANAGER_PASSWORD = ""
     assert (report(""), Alert.objects.count()) == (401, 0)
 
 
-def test_reported_alerts_are_bounded_in_number_and_time(report, watch, monkeypatch):
+def test_reported_alerts_are_bounded_in_number_and_time(report, harness, monkeypatch):
     monkeypatch.setattr(alertmanager, "MAX_RECEIVED", 2)
     for fingerprint in "abc":
         report(fingerprint=fingerprint)
-    watch.wait(14 * 3_600)
+    harness.wait(14 * 3_600)
     assert list(Alert.objects.values_list("fingerprint", "state")) == [("c", "resolved"), ("b", "resolved")]
 
 
@@ -116,7 +117,7 @@ def test_the_generated_files_are_current():
 
 def test_the_catalog_names_real_checks_and_pages_and_is_documented():
     pairs = {(rule.cause, symptom) for rule in INHIBITIONS for symptom in rule.symptoms}
-    rows = re.findall(r"^\| `(\w+)` \| (.*)", (ROOT / "docs/alerts.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| (.*)", (ROOT / "docs/how-to/alerts.md").read_text(), re.MULTILINE)
     assert pairs == {(cause, symptom) for cause, text in rows for symptom in re.findall(r"`(\w+)`", text)}
     assert set(EVIDENCE).union(*pairs) <= set(TITLES)
     assert all(resolve(path.partition("?")[0]).url_name for path in EVIDENCE.values())

@@ -1,4 +1,4 @@
-"""Celery and Prometheus raise the same alerts: each scene goes through our checks and through `promtool test rules`."""
+"""Celery and Prometheus raise the same alerts: each scenario goes through our checks and `promtool test rules`."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import yaml
 
-from monitoring.checks.base import MIB, Sight
-from monitoring.checks.metric_rules import LockBlocking, Readings
+from monitoring.checks.base import MIB, StatusPoll
+from monitoring.checks.metric_rules import LockBlocking, MetricFacts
 from monitoring.checks.rules import CHECKS
-from monitoring.checks.verdicts import SEVERITY, Standing, is_bad
-from monitoring.metrics.scrape import of_status
-from monitoring.metrics.window import Window
+from monitoring.checks.states import SEVERITY, SubjectState, is_bad
+from monitoring.export.collectors import status_samples
+from monitoring.promql import Window
 from nodes.metrics.definitions import METRICS
 from tests.support.statuses import group, node, status
 from tests.support.tidy import ROOT
@@ -26,7 +26,7 @@ STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25
 
 
 @dataclass(frozen=True)
-class Scene:
+class Scenario:
     """Describes n2 and the group s1. The events of counters are per second."""
 
     up: bool = True
@@ -49,13 +49,13 @@ class Scene:
     journal_mib: int = 20
     refused: float = 0
 
-    def sight(self) -> Sight:
+    def poll(self) -> StatusPoll:
         facts = {"free_bytes": self.free_mib * MIB, "refusal": self.refusal, "clock_ahead_ms": self.ahead_ms}
         nodes = [node(1), node(2, **facts) if self.up else node(2, up=False), node(3)]
         s1 = group("s1", self.leader, [2], {2: self.lag}, {2: self.stopped}) | {
             "compared_ago_ms": self.compared_s * 1_000
         }
-        return Sight(status(nodes, [s1], {"count": 1, "oldest_ms": int(self.doubt_s * 1_000)}))
+        return StatusPoll(status(nodes, [s1], {"count": 1, "oldest_ms": int(self.doubt_s * 1_000)}))
 
     def gauges(self) -> list[Sample]:
         return [
@@ -86,63 +86,63 @@ class Scene:
         return found
 
     def scrapes(self) -> list[list[Sample]]:
-        """Returns the scrapes of a healthy cluster that turns into this scene."""
+        """Returns the scrapes of a healthy cluster that turns into this scenario."""
         totals, found = defaultdict[Any, float](float), []
-        for scene in [Scene()] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
-            for name, labels, rate in scene.rates():
+        for scenario in [Scenario()] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
+            for name, labels, rate in scenario.rates():
                 totals[name, labels] += rate * STEP_S
-            own = [*scene.gauges(), *(Sample(*series, total) for series, total in totals.items())]
-            found.append([*with_label(own, "node", "n2"), *of_status(scene.sight())])
+            own = [*scenario.gauges(), *(Sample(*series, total) for series, total in totals.items())]
+            found.append([*with_label(own, "node", "n2"), *status_samples(scenario.poll())])
         return found
 
-    def readings(self) -> Readings:
+    def readings(self) -> MetricFacts:
         scrapes = self.scrapes()
 
         def window(seconds: float) -> Window:
             steps = min(STEPS - 1, max(1, int(seconds) // STEP_S))
             return Window(scrapes[-1], scrapes[-1 - steps], steps * STEP_S)
 
-        return Readings(self.sight(), window)
+        return MetricFacts(self.poll(), window)
 
 
-NEARLY = Scene(
+NEARLY = Scenario(
     lag=999, doubt_s=9.9, free_mib=2_048, ahead_ms=499, blocking_s=2.9, aborts=28, journal_mib=255, refused=5
 )
-SCENES = [
-    (Scene(), ""),
+SCENARIOS = [
+    (Scenario(), ""),
     (replace(NEARLY, commit_s=1, sync_s=0.25, elections=0.03, rollbacks=900), ""),
-    (Scene(commits=0, aborts=0), ""),
-    (Scene(commits=1, aborts=1, commit_s=9), ""),
-    (Scene(up=False), "node_answers n2 fail"),
-    (Scene(leader=None), "group_leader s1 fail"),
-    (Scene(lag=1_000), "replica_lag n2 warn"),
-    (Scene(compared_s=300), "replica_lag n2 warn"),
-    (Scene(lag=10_000), "replica_lag n2 fail"),
-    (Scene(stopped="damaged"), "replica_lag n2 fail"),
-    (Scene(doubt_s=10), "in_doubt_age cluster warn"),
-    (Scene(doubt_s=60), "in_doubt_age cluster fail"),
-    (Scene(free_mib=2_047), "disk_space n2 warn"),
-    (Scene(free_mib=511), "disk_space n2 fail"),
-    (Scene(refusal="read-only"), "disk_space n2 fail"),
-    (Scene(ahead_ms=-500), "clock_difference n2 warn"),
-    (Scene(ahead_ms=10_000), "clock_difference n2 fail"),
-    (Scene(elections=0.05), "leader_changes cluster warn"),
-    (Scene(blocking_s=3), "lock_blocking cluster warn"),
-    (Scene(aborts=50), "aborts cluster warn"),
-    (Scene(aborts=3, commits=2), "aborts cluster warn"),
-    (Scene(commit_s=2), "commit_latency cluster warn"),
-    (Scene(sync_s=0.3), "fsync_latency n2 warn"),
-    (Scene(sync_running_s=30), "fsync_latency n2 warn"),
-    (Scene(journal_mib=256), "journal_size n2 warn"),
-    (Scene(refused=6), "reads_refused cluster warn"),
+    (Scenario(commits=0, aborts=0), ""),
+    (Scenario(commits=1, aborts=1, commit_s=9), ""),
+    (Scenario(up=False), "node_answers n2 fail"),
+    (Scenario(leader=None), "group_leader s1 fail"),
+    (Scenario(lag=1_000), "replica_lag n2 warn"),
+    (Scenario(compared_s=300), "replica_lag n2 warn"),
+    (Scenario(lag=10_000), "replica_lag n2 fail"),
+    (Scenario(stopped="damaged"), "replica_lag n2 fail"),
+    (Scenario(doubt_s=10), "in_doubt_age cluster warn"),
+    (Scenario(doubt_s=60), "in_doubt_age cluster fail"),
+    (Scenario(free_mib=2_047), "disk_space n2 warn"),
+    (Scenario(free_mib=511), "disk_space n2 fail"),
+    (Scenario(refusal="read-only"), "disk_space n2 fail"),
+    (Scenario(ahead_ms=-500), "clock_difference n2 warn"),
+    (Scenario(ahead_ms=10_000), "clock_difference n2 fail"),
+    (Scenario(elections=0.05), "leader_changes cluster warn"),
+    (Scenario(blocking_s=3), "lock_blocking cluster warn"),
+    (Scenario(aborts=50), "aborts cluster warn"),
+    (Scenario(aborts=3, commits=2), "aborts cluster warn"),
+    (Scenario(commit_s=2), "commit_latency cluster warn"),
+    (Scenario(sync_s=0.3), "fsync_latency n2 warn"),
+    (Scenario(sync_running_s=30), "fsync_latency n2 warn"),
+    (Scenario(journal_mib=256), "journal_size n2 warn"),
+    (Scenario(refused=6), "reads_refused cluster warn"),
 ]
 EXPORTED = [check() for check in CHECKS.values() if check().promql()]
 
 
-@pytest.mark.parametrize(("scene", "alert"), SCENES)
-def test_our_checks_raise_exactly_the_expected_alert(scene, alert):
-    facts = {"status": scene.sight(), "metrics": scene.readings()}
-    found = [(check.name, each) for check in EXPORTED for each in check.judge(facts[check.source], {})]
+@pytest.mark.parametrize(("scenario", "alert"), SCENARIOS)
+def test_our_checks_raise_exactly_the_expected_alert(scenario, alert):
+    facts = {"status": scenario.poll(), "metrics": scenario.readings()}
+    found = [(check.name, each) for check in EXPORTED for each in check.evaluate(facts[check.source], {})]
     assert ", ".join(f"{name} {each.subject} {each.state}" for name, each in found if is_bad(each.state)) == alert
 
 
@@ -155,23 +155,23 @@ def promtool_case(scrapes: list[list[Sample]], alert: str) -> dict[str, Any]:
         check, subject, state = alert.split()
         expected = [{"labels": f'{{check="{check}", subject="{subject}"}}', "value": SEVERITY[state]}]
     worst = 'ALERTS{alertstate="firing", severity="critical"} * 3 or ALERTS{alertstate="firing"} * 2'
-    question = {"expr": f"max by (check, subject) ({worst})", "eval_time": f"{(len(scrapes) - 1) * STEP_S}s"}
+    query = {"expr": f"max by (check, subject) ({worst})", "eval_time": f"{(len(scrapes) - 1) * STEP_S}s"}
     return {
         "interval": f"{STEP_S}s",
         "input_series": [{"series": name, "values": " ".join(values)} for name, values in series.items()],
-        "promql_expr_test": [question | {"exp_samples": expected}],
+        "promql_expr_test": [query | {"exp_samples": expected}],
     }
 
 
 def test_prometheus_raises_the_same_alerts(tmp_path):
-    assert {alert.partition(" ")[0] for _, alert in SCENES} == {"", *(check.name for check in EXPORTED)}
+    assert {alert.partition(" ")[0] for _, alert in SCENARIOS} == {"", *(check.name for check in EXPORTED)}
     web = sample("txstore_health_state", 3)
     stopped = sample("txstore_health_check_state", 3, check="watch", subject="worker")
     restarts = [[web, sample("txstore_node_starts_total", starts, node="n2")] for starts in (1, 2, 2, 2)]
     cases = [
-        *(promtool_case(scene.scrapes(), alert) for scene, alert in SCENES),
+        *(promtool_case(scenario.scrapes(), alert) for scenario, alert in SCENARIOS),
         promtool_case([[web, stopped]] * 3, "watch worker fail"),
-        promtool_case([[web, *of_status(Sight(None))]] * 3, "node_answers cluster fail"),
+        promtool_case([[web, *status_samples(StatusPoll(None))]] * 3, "node_answers cluster fail"),
         promtool_case(restarts, "node_answers n2 warn"),
         promtool_case([[]] * 15, "watch web fail"),
     ]
@@ -185,10 +185,12 @@ def test_prometheus_raises_the_same_alerts(tmp_path):
     ("before", "seconds", "after"), [("ok", 2.5, "ok"), ("warn", 2.5, "warn"), ("warn", 2.3, "ok")]
 )
 def test_a_value_near_the_threshold_keeps_its_state(before, seconds, after):
-    known = {"cluster": Standing(before, datetime.now(UTC), "", None, ())}
-    assert [each.state for each in LockBlocking().judge(Scene(blocking_s=seconds).readings(), known)] == [after]
+    known = {"cluster": SubjectState(before, datetime.now(UTC), "", None, ())}
+    assert [each.state for each in LockBlocking().evaluate(Scenario(blocking_s=seconds).readings(), known)] == [after]
 
 
-@pytest.mark.parametrize("window", [Window([], [], 0), Window(Scene().gauges(), Scene().gauges(), 300)])
+@pytest.mark.parametrize("window", [Window([], [], 0), Window(Scenario().gauges(), Scenario().gauges(), 300)])
 def test_missing_or_old_metrics_are_not_healthy(window):
-    assert [each.state for each in LockBlocking().judge(Readings(Sight(status()), lambda _: window), {})] == ["unknown"]
+    assert [
+        each.state for each in LockBlocking().evaluate(MetricFacts(StatusPoll(status()), lambda _: window), {})
+    ] == ["unknown"]

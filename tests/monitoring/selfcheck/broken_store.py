@@ -10,18 +10,18 @@ from typing import Any
 
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ExpectationFailed, OutcomeUnknown
-from txstore.protocol.requests import ABORTED, COMMITTED, Fate, Reply, Result, Statement
+from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Result, Statement, TxnStatus
 
-SOUND = "keeps its promises"
-STALE = "snapshots are those of some transactions ago"
-FORGETS = "some of what it acknowledged is not there"
-HALVES = "a request is carried out in two parts"
-SNAPSHOTS = "interactive transactions write on what they saw at their beginning"
-LIES = "some of what it refused is there"
-UNSURE = "some answers are lost, and the fence tells what became of them"
-LAX = "unique constraints and foreign keys refuse nothing"
-EVERY = 7
-MEET_S = 0.02
+CORRECT = "keeps its promises"
+STALE_READS = "snapshots are those of some transactions ago"
+LOST_WRITES = "some of what it acknowledged is not there"
+NOT_ATOMIC = "a request is carried out in two parts"
+NO_CONFLICT_CHECK = "interactive transactions write on what they saw at their beginning"
+FALSE_ABORTS = "some of what it refused is there"
+LOST_REPLIES = "some answers are lost, and the fence tells what became of them"
+NO_CONSTRAINTS = "unique constraints and foreign keys refuse nothing"
+FAULT_PERIOD = 7
+INTERLEAVE_S = 0.02
 
 Steps = Iterable[tuple[Any, ...]]
 
@@ -29,13 +29,13 @@ Steps = Iterable[tuple[Any, ...]]
 class BrokenStore(Cluster):
     """Keeps one SQLite database behind a lock."""
 
-    def __init__(self, fault: str = SOUND) -> None:
+    def __init__(self, fault: str = CORRECT) -> None:
         self.fault = fault
         self.lock = threading.RLock()
         self.db = _database()
         self.old = _database()
         self.count = 0
-        self.fates: dict[str, str] = {}
+        self.statuses: dict[str, str] = {}
         self.begun = threading.Condition()
         self.beginnings = 0
 
@@ -44,11 +44,11 @@ class BrokenStore(Cluster):
 
     def execute_many(self, statements: Steps, *_: Any, **__: Any) -> Reply:  # type: ignore[override]
         steps = [Statement(sql, params, *rest) for sql, params, *rest in statements]
-        for step in steps if self.fault == LAX else ():
+        for step in steps if self.fault == NO_CONSTRAINTS else ():
             step.sql = re.sub(r" UNIQUE(?=,)| ON CONFLICT .*| REFERENCES [^,)]*", "", step.sql)
         if all(step.sql.startswith("SELECT") for step in steps):
             with self.lock:
-                return self._reply(_run(self.old if self.fault == STALE else self.db, steps))
+                return self._reply(_run(self.old if self.fault == STALE_READS else self.db, steps))
         if "selfcheck" not in steps[0].sql or not steps[0].sql.startswith(("UPDATE", "INSERT", "SELECT")):
             return self._all_at_once(steps)
         return self._write(steps)
@@ -56,52 +56,52 @@ class BrokenStore(Cluster):
     def _write(self, steps: list[Statement]) -> Reply:
         with self.lock:
             self.count += 1
-            is_chosen = self.count % EVERY == 0 and len(steps[0].sql) < 400  # spares a workload's initial rows
-        if self.fault == HALVES and len(steps) > 1:
+            is_chosen = self.count % FAULT_PERIOD == 0 and len(steps[0].sql) < 400  # spares a workload's initial rows
+        if self.fault == NOT_ATOMIC and len(steps) > 1:
             first = self._all_at_once(steps[:1])
-            self._meet()
+            self._interleave()
             return self._reply([*first.results, *self._all_at_once(steps[1:]).results])
-        if self.fault == FORGETS and is_chosen:
+        if self.fault == LOST_WRITES and is_chosen:
             with self.lock:
                 copy = _database()
                 self.db.backup(copy)
                 return self._reply(_run(copy, steps))
         reply = self._all_at_once(steps)
-        if self.fault == LIES and is_chosen:
+        if self.fault == FALSE_ABORTS and is_chosen:
             raise ExpectationFailed("it did not happen, it says")
-        if self.fault == UNSURE and is_chosen:
-            self.fates[f"t{self.count}"] = COMMITTED
+        if self.fault == LOST_REPLIES and is_chosen:
+            self.statuses[f"t{self.count}"] = COMMITTED
             raise OutcomeUnknown("perhaps", transaction=f"t{self.count}")
         return reply
 
-    def fence(self, id: str, *_: Any, **__: Any) -> Fate:  # type: ignore[override]
-        return Fate(id, self.fates.get(id, ABORTED), "")
+    def fence(self, id: str, *_: Any, **__: Any) -> TxnStatus:  # type: ignore[override]
+        return TxnStatus(id, self.statuses.get(id, ABORTED), "")
 
     def run(self, function: Callable[..., Any], *_: Any, **__: Any) -> Any:
-        if self.fault != SNAPSHOTS:
+        if self.fault != NO_CONFLICT_CHECK:
             with self.lock:
-                return function(Session(self.db, self))
+                return function(FakeTxn(self.db, self))
         with self.lock:
             seen = _database()
             self.db.backup(seen)
-        session = Session(seen, self)
+        session = FakeTxn(seen, self)
         result = function(session)
-        self._meet()
+        self._interleave()
         with self.lock:
             _run(self.db, session.written)
         return result
 
-    def _meet(self) -> None:
+    def _interleave(self) -> None:
         """Pauses briefly, so that another transaction can interleave."""
         with self.begun:
             self.beginnings += 1
             self.begun.notify_all()
-            self.begun.wait(MEET_S)
+            self.begun.wait(INTERLEAVE_S)
 
     def _all_at_once(self, steps: list[Statement]) -> Reply:
         with self.lock:
             results = _run(self.db, steps)
-            if self.count % EVERY == 0:
+            if self.count % FAULT_PERIOD == 0:
                 self.db.backup(self.old)
             return self._reply(results)
 
@@ -109,7 +109,7 @@ class BrokenStore(Cluster):
         return Reply("", COMMITTED, 1, 1, [], results)
 
 
-class Session:
+class FakeTxn:
     """Imitates an interactive transaction."""
 
     def __init__(self, db: sqlite3.Connection, store: BrokenStore) -> None:
@@ -134,7 +134,7 @@ def _run(db: sqlite3.Connection, steps: list[Statement]) -> list[Result]:
     try:
         for step in steps:
             sql = re.sub(r" SHARD BY \(\w+\)| CASCADE$", "", step.sql)
-            cursor = db.execute(sql, {str(place): value for place, value in enumerate(step.params, 1)})
+            cursor = db.execute(sql, {str(index): value for index, value in enumerate(step.params, 1)})
             rows = [list(row) for row in cursor.fetchall()]
             count = len(rows) if sql.startswith("SELECT") else cursor.rowcount
             if step.expect_rows not in (-1, count):

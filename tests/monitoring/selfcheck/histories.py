@@ -19,13 +19,13 @@ from monitoring.selfcheck.checker.history import (
     HAPPENED,
     INSERT,
     LIST,
-    NOT_TOLD,
     SCAN,
     UNKNOWN,
+    UNKNOWN_VALUE,
     VALUE,
     WRITE,
-    Operation,
-    Transaction,
+    HistoryTxn,
+    MicroOp,
 )
 
 KINDS = {"a": APPEND, "l": LIST, "w": WRITE, "r": VALUE, "i": INSERT, "s": SCAN}
@@ -51,26 +51,26 @@ def unknown(text: str, begun: int = 0) -> Line:
     return txn(text, begun, begun + 1, UNKNOWN)
 
 
-def history(*lines: Line | str) -> list[Transaction]:
+def history(*lines: Line | str) -> list[HistoryTxn]:
     """Numbers the transactions from 0. Each gets its own client unless it names one."""
     listed = [txn(line) if isinstance(line, str) else line for line in lines]
     return [
-        Transaction(number, line.process or f"p{number}", _operations(line.text), line.outcome, line.begun, line.ended)
+        HistoryTxn(number, line.process or f"p{number}", _operations(line.text), line.outcome, line.begun, line.ended)
         for number, line in enumerate(listed)
     ]
 
 
-def _operations(text: str) -> list[Operation]:
+def _operations(text: str) -> list[MicroOp]:
     made = []
     for part in text.split(","):
         letter, key, value = part.split(maxsplit=2)
-        made.append(Operation(KINDS[letter], key, _value(value)))
+        made.append(MicroOp(KINDS[letter], key, _value(value)))
     return made
 
 
 def _value(text: str) -> Any:
     if text == "?":
-        return NOT_TOLD
+        return UNKNOWN_VALUE
     if text == "-":
         return None
     if text[0] in "[{":
@@ -82,38 +82,38 @@ def _value(text: str) -> Any:
 # -- a brute-force reference that tries every order
 
 
-def has_a_serial_order(transactions: Sequence[Transaction]) -> bool:
+def has_a_serial_order(transactions: Sequence[HistoryTxn]) -> bool:
     """Returns whether some order of the committed transactions, plus any of the unknown ones, explains all reads and
     respects sessions and real time. It is only feasible for a handful of transactions."""
     sure = [each for each in transactions if each.outcome == HAPPENED]
-    perhaps = [each for each in transactions if each.outcome == UNKNOWN]
-    for chosen in range(1 << len(perhaps)):
-        some = sure + [each for place, each in enumerate(perhaps) if chosen >> place & 1]
+    uncertain = [each for each in transactions if each.outcome == UNKNOWN]
+    for chosen in range(1 << len(uncertain)):
+        some = sure + [each for index, each in enumerate(uncertain) if chosen >> index & 1]
         if any(_explains(order) for order in permutations(some)):
             return True
     return False
 
 
-def _explains(order: Sequence[Transaction]) -> bool:
+def _explains(order: Sequence[HistoryTxn]) -> bool:
     store: dict[tuple[str, Any], Any] = {}
-    for place, each in enumerate(order):
-        if any(_is_over_before(later, each) for later in order[place + 1 :]):
+    for index, each in enumerate(order):
+        if any(_is_over_before(later, each) for later in order[index + 1 :]):
             return False
         if not _run(store, each):
             return False
     return True
 
 
-def _is_over_before(one: Transaction, other: Transaction) -> bool:
+def _is_over_before(one: HistoryTxn, other: HistoryTxn) -> bool:
     """Returns whether `one` precedes `other` in real time or in its client's session."""
     if one.outcome != HAPPENED:
         return False
     return one.ended < other.begun or (one.process == other.process and one.ended <= other.begun)
 
 
-def _run(store: dict[tuple[str, Any], Any], each: Transaction) -> bool:
+def _run(store: dict[tuple[str, Any], Any], each: HistoryTxn) -> bool:
     """Applies the transaction to the store. Returns False if one of its reads does not match."""
-    firsts = {LIST: (), VALUE: None, SCAN: frozenset()}
+    initial_values = {LIST: (), VALUE: None, SCAN: frozenset()}
     for kind, key, value in each.operations:
         if kind == APPEND:
             store[LIST, key] = (*store.get((LIST, key), ()), value)
@@ -121,6 +121,10 @@ def _run(store: dict[tuple[str, Any], Any], each: Transaction) -> bool:
             store[VALUE, key] = value
         elif kind == INSERT:
             store[SCAN, key] = store.get((SCAN, key), frozenset()) | {value}
-        elif each.outcome == HAPPENED and value is not NOT_TOLD and store.get((kind, key), firsts[kind]) != value:
+        elif (
+            each.outcome == HAPPENED
+            and value is not UNKNOWN_VALUE
+            and store.get((kind, key), initial_values[kind]) != value
+        ):
             return False
     return True

@@ -1,4 +1,4 @@
-"""Checks that the checker finds exactly the anomalies planted in small histories, and none in sound ones."""
+"""Checks that the checker finds exactly the anomalies in small histories, and none in sound ones."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from monitoring.selfcheck.checker import check
 from monitoring.selfcheck.checker.anomalies import BROKEN_INVARIANT, MEANINGS, RULES_OUT
-from monitoring.selfcheck.checker.history import NOT_TOLD, UNKNOWN, Operation
+from monitoring.selfcheck.checker.dependencies import check
+from monitoring.selfcheck.checker.history import UNKNOWN, UNKNOWN_VALUE, MicroOp
 from tests.monitoring.selfcheck.histories import failed, has_a_serial_order, history, txn, unknown
 
-SOUND = {
+VALID = {
     "nothing at all": [],
     "one after the other": [txn("a x 1", 0, 1), txn("a x 2, l x [1 2]", 2, 3), txn("l x [1 2]", 4, 5)],
     "at the same time a read may come first": ["a x 1", "l x []"],
@@ -45,7 +45,7 @@ SOUND = {
     "two readers of a set in one order": ["i g 1", "i g 2", "s g {1}", "s g {1 2}"],
 }
 
-PLANTED: dict[str, tuple[list[Any], set[str]]] = {
+ANOMALOUS: dict[str, tuple[list[Any], set[str]]] = {
     "write cycle": (["a x 1, a y 1", "a x 2, a y 2", "l x [1 2]", "l y [2 1]"], {"G0"}),
     "write cycle with real time": ([txn("a x 1", 0, 1), txn("a x 2", 2, 3), txn("l x [2 1]")], {"G0-realtime"}),
     "write cycle of one client": (
@@ -136,31 +136,31 @@ PLANTED: dict[str, tuple[list[Any], set[str]]] = {
 }
 
 
-@pytest.mark.parametrize("name", SOUND)
+@pytest.mark.parametrize("name", VALID)
 def test_a_sound_history_has_no_anomaly(name: str) -> None:
-    found = history(*SOUND[name])
+    found = history(*VALID[name])
     assert check(found).names == []
     assert has_a_serial_order(found), "the brute-force reference disagrees"
 
 
-@pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_anomaly_is_found_and_nothing_else(name: str) -> None:
-    lines, names = PLANTED[name]
+@pytest.mark.parametrize("name", ANOMALOUS)
+def test_a_known_anomaly_is_found_and_nothing_else(name: str) -> None:
+    lines, names = ANOMALOUS[name]
     found = history(*lines)
     assert set(check(found).names) == names
     assert not has_a_serial_order(found), "the brute-force reference disagrees"
 
 
-def test_every_anomaly_is_planted_and_has_a_description() -> None:
-    planted = {name for _, names in PLANTED.values() for name in names}
-    assert {name.removesuffix("-realtime").removesuffix("-process") for name in planted} == set(MEANINGS) - {
+def test_every_anomaly_has_an_example_and_has_a_description() -> None:
+    covered = {name for _, names in ANOMALOUS.values() for name in names}
+    assert {name.removesuffix("-realtime").removesuffix("-process") for name in covered} == set(MEANINGS) - {
         BROKEN_INVARIANT
     }
     assert set(MEANINGS) == set(RULES_OUT)
 
 
 @pytest.mark.parametrize("lines", [["a x 1", "a x 1"], ["w x 1, w x 1"], ["i g 1", "i g 1"]])
-def test_a_history_that_cannot_be_judged_is_refused(lines: list[str]) -> None:
+def test_a_history_that_cannot_be_evaluated_is_refused(lines: list[str]) -> None:
     with pytest.raises(ValueError, match="twice"):
         check(history(*lines))
 
@@ -185,8 +185,8 @@ def test_a_cycle_of_real_time_says_so() -> None:
 
 
 def test_each_component_gives_one_cycle_and_only_the_first_ten_are_reported() -> None:
-    knots = [line for n in range(30) for line in (f"r x{n} -, w y{n} 1", f"r y{n} -, w x{n} 1")]
-    assert [anomaly.name for anomaly in check(history(*knots)).anomalies] == ["G2-item"] * 10
+    skews = [line for n in range(30) for line in (f"r x{n} -, w y{n} 1", f"r y{n} -, w x{n} 1")]
+    assert [anomaly.name for anomaly in check(history(*skews)).anomalies] == ["G2-item"] * 10
 
 
 def test_long_values_are_cut() -> None:
@@ -196,4 +196,4 @@ def test_long_values_are_cut() -> None:
 
 
 def test_a_lost_answer_is_shown_as_unknown() -> None:
-    assert str(Operation("list", "x", NOT_TOLD)) == "list of x: unknown"
+    assert str(MicroOp("list", "x", UNKNOWN_VALUE)) == "list of x: unknown"

@@ -10,11 +10,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import networkx as nx
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from monitoring.selfcheck.checker import check
-from monitoring.selfcheck.checker.graph import components, path
+from monitoring.selfcheck.checker.dependencies import check
+from monitoring.selfcheck.checker.graph import components
 from monitoring.selfcheck.checker.history import (
     APPEND,
     DID_NOT_HAPPEN,
@@ -26,63 +27,63 @@ from monitoring.selfcheck.checker.history import (
     VALUE,
     WRITE,
     WRITES,
-    Operation,
-    Transaction,
+    HistoryTxn,
+    MicroOp,
 )
 from tests.monitoring.selfcheck.histories import has_a_serial_order
 
-FIRSTS: dict[str, Any] = {LIST: (), VALUE: None, SCAN: frozenset()}
-OF_WRITE = {APPEND: LIST, WRITE: VALUE, INSERT: SCAN}
+INITIAL_VALUES: dict[str, Any] = {LIST: (), VALUE: None, SCAN: frozenset()}
+READ_OF_WRITE = {APPEND: LIST, WRITE: VALUE, INSERT: SCAN}
 Store = dict[tuple[str, str], Any]
 
 
 def apply(store: Store, kind: str, key: str, value: Any) -> None:
-    place = (OF_WRITE[kind], key)
-    before = store.get(place, FIRSTS[place[0]])
-    store[place] = {APPEND: lambda: (*before, value), WRITE: lambda: value, INSERT: lambda: before | {value}}[kind]()
+    index = (READ_OF_WRITE[kind], key)
+    before = store.get(index, INITIAL_VALUES[index[0]])
+    store[index] = {APPEND: lambda: (*before, value), WRITE: lambda: value, INSERT: lambda: before | {value}}[kind]()
 
 
-def execute(kinds: list[tuple[str, str]], store: Store, first: int) -> list[Operation]:
+def execute(kinds: list[tuple[str, str]], store: Store, first: int) -> list[MicroOp]:
     """Runs a transaction of this form on the store, and returns its operations. Its values start at `first`."""
     operations = []
     for number, (kind, key) in enumerate(kinds):
         if kind in WRITES:
             apply(store, kind, key, first + number)
-            operations.append(Operation(kind, key, first + number))
+            operations.append(MicroOp(kind, key, first + number))
         else:
-            operations.append(Operation(kind, key, store.get((kind, key), FIRSTS[kind])))
+            operations.append(MicroOp(kind, key, store.get((kind, key), INITIAL_VALUES[kind])))
     return operations
 
 
-def forms(kinds: tuple[str, ...], keys: str = "xy", most: int = 3) -> st.SearchStrategy[list[tuple[str, str]]]:
-    return st.lists(st.tuples(st.sampled_from(kinds), st.sampled_from(keys)), min_size=1, max_size=most)
+def shapes(kinds: tuple[str, ...], keys: str = "xy", limit: int = 3) -> st.SearchStrategy[list[tuple[str, str]]]:
+    return st.lists(st.tuples(st.sampled_from(kinds), st.sampled_from(keys)), min_size=1, max_size=limit)
 
 
 @st.composite
-def serial(draw: Callable[..., Any], kinds: tuple[str, ...], most: int) -> list[Transaction]:
+def serial(draw: Callable[..., Any], kinds: tuple[str, ...], limit: int) -> list[HistoryTxn]:
     """Generates a serial history with overlapping times. Some outcomes are aborted or unknown, and the last transaction
     reads everything."""
     store: Store = {}
     made = []
     last = [(kind, key) for kind in kinds if kind not in WRITES for key in "xy"]
-    for number, form in enumerate([*draw(st.lists(forms(kinds), max_size=most)), last]):
+    for number, form in enumerate([*draw(st.lists(shapes(kinds), max_size=limit)), last]):
         outcome = draw(st.sampled_from((HAPPENED, HAPPENED, HAPPENED, DID_NOT_HAPPEN, UNKNOWN)))
         took_place = draw(st.booleans()) if outcome == UNKNOWN else outcome == HAPPENED
         operations = execute(form, store if took_place else dict(store), 100 * number)
         point = 10 * number
         begun, ended = point - draw(st.integers(0, 25)), point + draw(st.integers(0, 25))
-        made.append(Transaction(number, number, operations, outcome, begun, ended))
+        made.append(HistoryTxn(number, number, operations, outcome, begun, ended))
     made[-1].outcome = HAPPENED
     return made
 
 
 @st.composite
-def drawn(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[Transaction]:
+def drawn(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[HistoryTxn]:
     """Generates a few transactions that each see a random subset of the others, which is usually not serializable."""
-    forms_of = draw(st.lists(forms(kinds), min_size=2, max_size=4))
-    orders = [draw(st.permutations(range(number))) for number in range(len(forms_of))]
-    done: list[list[Operation]] = []
-    for number, form in enumerate(forms_of):
+    all_shapes = draw(st.lists(shapes(kinds), min_size=2, max_size=4))
+    orders = [draw(st.permutations(range(number))) for number in range(len(all_shapes))]
+    done: list[list[MicroOp]] = []
+    for number, form in enumerate(all_shapes):
         store: Store = {}
         for other in orders[number][: draw(st.integers(0, number))]:
             for kind, key, value in done[other]:
@@ -92,29 +93,28 @@ def drawn(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[Transaction]
     times = [sorted(draw(st.tuples(st.integers(0, 9), st.integers(0, 9)))) for _ in done]
     outcomes = st.sampled_from((HAPPENED, HAPPENED, HAPPENED, UNKNOWN))
     return [
-        Transaction(number, number, operations, draw(outcomes), *times[number])
-        for number, operations in enumerate(done)
+        HistoryTxn(number, number, operations, draw(outcomes), *times[number]) for number, operations in enumerate(done)
     ]
 
 
-ALL = tuple(OF_WRITE) + tuple(FIRSTS)
-SHOWN = (APPEND, LIST, INSERT, SCAN)
+ALL = tuple(READ_OF_WRITE) + tuple(INITIAL_VALUES)
+LISTS_AND_SETS = (APPEND, LIST, INSERT, SCAN)
 
 
 @given(serial(ALL, 30))
-def test_a_serial_history_has_no_anomaly(history: list[Transaction]) -> None:
+def test_a_serial_history_has_no_anomaly(history: list[HistoryTxn]) -> None:
     assert check(history).names == []
 
 
 @given(drawn(ALL))
-def test_a_history_with_an_anomaly_has_no_serial_order(history: list[Transaction]) -> None:
+def test_a_history_with_an_anomaly_has_no_serial_order(history: list[HistoryTxn]) -> None:
     if check(history).anomalies:
         assert not has_a_serial_order(history)
 
 
-@given(drawn(SHOWN), st.permutations((APPEND, INSERT)))
+@given(drawn(LISTS_AND_SETS), st.permutations((APPEND, INSERT)))
 def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
-    history: list[Transaction], kinds: list[str]
+    history: list[HistoryTxn], kinds: list[str]
 ) -> None:
     for each in history:
         each.outcome = HAPPENED
@@ -123,39 +123,40 @@ def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
         for kind, key, value in each.operations:
             if kind in WRITES:
                 apply(store, kind, key, value)
-    reads = [Operation(kind, key, value) for (kind, key), value in store.items()]
+    reads = [MicroOp(kind, key, value) for (kind, key), value in store.items()]
     assume(reads)
-    history = [*history, Transaction(len(history), "reader", reads, HAPPENED, 100, 101)]
+    history = [*history, HistoryTxn(len(history), "reader", reads, HAPPENED, 100, 101)]
     assert (check(history).names == []) == has_a_serial_order(history)
 
 
-@given(serial(SHOWN, 12), st.data())
-def test_a_mutated_history_has_an_anomaly(history: list[Transaction], data: st.DataObject) -> None:
+@given(serial(LISTS_AND_SETS, 12), st.data())
+def test_a_mutated_history_has_an_anomaly(history: list[HistoryTxn], data: st.DataObject) -> None:
     """The last transaction begins after all others, and one of its reads loses a committed element."""
     last = history[-1]
     history[-1] = last = replace(last, begun=10**6, ended=10**6 + 1)
-    full = [place for place, each in enumerate(last.operations) if each.value]
+    full = [index for index, each in enumerate(last.operations) if each.value]
     assume(full)
-    place = data.draw(st.sampled_from(full))
-    kind, key, value = last.operations[place]
+    index = data.draw(st.sampled_from(full))
+    kind, key, value = last.operations[index]
     writers = {
         (each.kind, each.key, each.value): txn for txn in history for each in txn.operations if each.kind in WRITES
     }
     gone = value[-1] if kind == LIST else data.draw(st.sampled_from(sorted(value)))
     assume(writers[APPEND if kind == LIST else INSERT, key, gone].outcome == HAPPENED)
-    last.operations[place] = Operation(kind, key, value[:-1] if kind == LIST else value - {gone})
+    last.operations[index] = MicroOp(kind, key, value[:-1] if kind == LIST else value - {gone})
     assert check(history).names != []
     assert all(txn in history for anomaly in check(history).anomalies for txn in anomaly.transactions)
 
 
 @given(st.dictionaries(st.integers(0, 12), st.lists(st.integers(0, 12), max_size=4)))
-def test_components_contain_the_vertices_that_reach_each_other(onward: dict[int, list[int]]) -> None:
+def test_components_contain_the_vertices_that_reach_each_other(successors: dict[int, list[int]]) -> None:
     vertices = range(13)
-    found = components(vertices, lambda vertex: onward.get(vertex, []))
+    graph = nx.DiGraph({vertex: successors.get(vertex, []) for vertex in vertices})
+    found = components(graph)
     together = {frozenset(component) for component in found}
 
     def leads(one: int, other: int) -> bool:
-        return bool(path(one, other, lambda vertex: onward.get(vertex, [])))
+        return nx.has_path(graph, one, other)
 
     expected = {
         frozenset(b for b in vertices if b == a or (leads(a, b) and leads(b, a))) for a in vertices

@@ -7,22 +7,22 @@ from typing import Any
 
 import pytest
 
-from monitoring.checks.verdicts import FAIL, OK, UNKNOWN
-from monitoring.selfcheck.bank import faults_of_book
-from monitoring.selfcheck.run import WORKLOADS, Finding, Wishes, run, worst_of
-from monitoring.selfcheck.scratch import KEPT_S, Scratch, Supply
+from monitoring.checks.states import FAIL, OK, UNKNOWN
+from monitoring.selfcheck.bank import audit_book
+from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions, WorkloadResult, run, worst_state
+from monitoring.selfcheck.scratch import ORPHAN_AGE_S, RowSeeder, ScratchTables
 from tests.monitoring.selfcheck import broken_store
 from tests.monitoring.selfcheck.broken_store import BrokenStore
 from tests.support.waiting import eventually
 from txstore.errors import BadRequest, Unavailable
-from txstore.protocol.requests import Table
+from txstore.protocol.requests import TableInfo
 
 ANY = ".+"
 
 
-def findings(store: Any, *workloads: str, seconds: float = 1.0) -> dict[str, Finding]:
+def findings(store: Any, *workloads: str, seconds: float = 1.0) -> dict[str, WorkloadResult]:
     chosen = workloads or tuple(WORKLOADS)
-    return {each.workload: each for each in run(store, Wishes(seconds, 3, chosen))}
+    return {each.workload: each for each in run(store, SelfCheckOptions(seconds, 3, chosen))}
 
 
 def must_find(fault: str, wanted: dict[str, str]) -> None:
@@ -33,23 +33,25 @@ def must_find(fault: str, wanted: dict[str, str]) -> None:
         for name, finding in findings(BrokenStore(fault), *missing).items():
             if finding.state == FAIL:
                 assert finding.anomalies, "a failure lists its anomalies"
-                if any(re.fullmatch(wanted[name], anomaly) for anomaly in finding.words.split(", ")):
+                if any(re.fullmatch(wanted[name], anomaly) for anomaly in finding.message.split(", ")):
                     del missing[name]
         return not missing
 
     eventually(are_found, lambda: missing)
 
 
-@pytest.mark.parametrize("fault", [broken_store.SOUND, broken_store.UNSURE])
+@pytest.mark.parametrize("fault", [broken_store.CORRECT, broken_store.LOST_REPLIES])
 def test_a_store_that_keeps_its_promises_has_no_anomaly(fault: str) -> None:
     """On a busy machine a workload may not get to do anything: then it says so, and is run again."""
     happened: set[str] = set()
 
     def have_all_run() -> bool:
-        told = findings(BrokenStore(fault))
-        assert worst_of(told.values()) in (OK, UNKNOWN), [finding.anomalies for finding in told.values()]
-        assert all((each.state == OK) == (each.happened > 0) == (each.words == "no anomaly") for each in told.values())
-        happened.update(name for name, finding in told.items() if finding.happened)
+        reported = findings(BrokenStore(fault))
+        assert worst_state(reported.values()) in (OK, UNKNOWN), [finding.anomalies for finding in reported.values()]
+        assert all(
+            (each.state == OK) == (each.happened > 0) == (each.message == "no anomaly") for each in reported.values()
+        )
+        happened.update(name for name, finding in reported.items() if finding.happened)
         return happened == set(WORKLOADS)
 
     eventually(have_all_run)
@@ -57,27 +59,27 @@ def test_a_store_that_keeps_its_promises_has_no_anomaly(fault: str) -> None:
 
 def test_stale_snapshots_are_found() -> None:
     out_of_order = dict.fromkeys(("list-append", "causal-reverse", "long-fork"), ".+-(realtime|process)")
-    must_find(broken_store.STALE, {"bank": ANY, "register": ANY, **out_of_order})
+    must_find(broken_store.STALE_READS, {"bank": ANY, "register": ANY, **out_of_order})
 
 
 def test_lost_acknowledged_transactions_are_found() -> None:
-    must_find(broken_store.FORGETS, dict.fromkeys(("list-append", "bank", "register", "causal-reverse"), ANY))
+    must_find(broken_store.LOST_WRITES, dict.fromkeys(("list-append", "bank", "register", "causal-reverse"), ANY))
 
 
 def test_halves_of_transactions_are_found() -> None:
-    must_find(broken_store.HALVES, {"bank": "broken-invariant", "list-append": ANY})
+    must_find(broken_store.NOT_ATOMIC, {"bank": "broken-invariant", "list-append": ANY})
 
 
 def test_write_skew_is_found_for_rows_and_for_predicates() -> None:
-    must_find(broken_store.SNAPSHOTS, {"write-skew": "G2-item|lost-update", "predicate": "G2"})
+    must_find(broken_store.NO_CONFLICT_CHECK, {"write-skew": "G2-item|lost-update", "predicate": "G2"})
 
 
 def test_constraints_that_do_not_hold_are_found() -> None:
-    must_find(broken_store.LAX, {"unique": ANY, "foreign-key": ANY})
+    must_find(broken_store.NO_CONSTRAINTS, {"unique": ANY, "foreign-key": ANY})
 
 
 def test_a_refused_transaction_that_took_effect_is_found() -> None:
-    must_find(broken_store.LIES, {"list-append": "G1a"})
+    must_find(broken_store.FALSE_ABORTS, {"list-append": "G1a"})
 
 
 class Refusing(BrokenStore):
@@ -94,15 +96,15 @@ class Refusing(BrokenStore):
 
 
 def test_a_check_that_could_do_nothing_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("monitoring.selfcheck.run.LOOK_S", 0.2)
-    told = findings(Refusing(Unavailable("no quorum")), "causal-reverse", seconds=0.2)["causal-reverse"]
-    assert (told.state, told.words, told.happened) == (UNKNOWN, "no transaction happened", 0)
+    monkeypatch.setattr("monitoring.selfcheck.run.FINAL_READ_TIMEOUT_S", 0.2)
+    reported = findings(Refusing(Unavailable("no quorum")), "causal-reverse", seconds=0.2)["causal-reverse"]
+    assert (reported.state, reported.message, reported.happened) == (UNKNOWN, "no transaction happened", 0)
 
 
 def test_a_rejected_request_is_reported_with_its_error() -> None:
-    told = findings(Refusing(BadRequest("no such thing")), "causal-reverse")["causal-reverse"]
-    assert told.state == UNKNOWN
-    assert "no such thing" in told.words
+    reported = findings(Refusing(BadRequest("no such thing")), "causal-reverse")["causal-reverse"]
+    assert reported.state == UNKNOWN
+    assert "no such thing" in reported.message
 
 
 def test_the_tables_are_gone_at_the_end() -> None:
@@ -113,13 +115,13 @@ def test_the_tables_are_gone_at_the_end() -> None:
 
 def test_tables_that_an_older_run_left_are_dropped_and_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
     store = BrokenStore()
-    names = [Scratch(store, now).name("lists") for now in (1.0, KEPT_S / 2, None)]  # type: ignore[arg-type]
+    names = [ScratchTables(store, now).name("lists") for now in (1.0, ORPHAN_AGE_S / 2, None)]  # type: ignore[arg-type]
     names += ["txstore_selfcheck_of_mine", "txstore_selfcheckz"]
     for name in names:
         store.db.execute(f"CREATE TABLE {name} (id BIGINT)")
-    listed = [Table(name, 1, [], [], []) for name in sorted(names)]
+    listed = [TableInfo(name, 1, [], [], []) for name in sorted(names)]
     monkeypatch.setattr(store, "tables", lambda *args, **more: listed)
-    Scratch(store).drop_what_others_left()
+    ScratchTables(store).drop_orphans()
     left = {name for (name,) in store.db.execute("SELECT name FROM sqlite_master")}
     assert left == {names[2], "txstore_selfcheck_of_mine", "txstore_selfcheckz"}
 
@@ -135,19 +137,19 @@ def test_initial_rows_are_inserted_once_despite_retries() -> None:
             return super().execute_many(statements)
 
     store = Losing()
-    scratch = Scratch(store)
+    scratch = ScratchTables(store)
     store.db.execute(f"CREATE TABLE {scratch.name('lists')} (id BIGINT PRIMARY KEY, items TEXT)")
-    supply = Supply(scratch, "lists", "id, items", "({0}, '')", batch=10)
+    seeder = RowSeeder(scratch, "lists", "id, items", "({0}, '')", batch=10)
     for _ in range(2):
         with pytest.raises(Unavailable):
-            supply.reach(15)
-    supply.reach(15)
+            seeder.seed(15)
+    seeder.seed(15)
     assert store.keys[0] == store.keys[1] != store.keys[2] == store.keys[3]
     assert store.db.execute(f"SELECT count(*) FROM {scratch.name('lists')}").fetchone() == (20,)
 
 
 def test_balances_that_the_ledger_does_not_explain_are_reported() -> None:
-    assert faults_of_book({0: 90, 1: 110, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == []
-    assert faults_of_book({0: 90, 1: 100, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == [
+    assert audit_book({0: 90, 1: 110, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == []
+    assert audit_book({0: 90, 1: 100, 2: 100, 3: 100}, [[1, 0, 1, 10]]) == [
         "account 1 has 100, its ledger entries make 110: [[1, 0, 1, 10]]"
     ]

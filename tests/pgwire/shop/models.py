@@ -1,4 +1,4 @@
-"""Defines the models of docs/django.md."""
+"""Defines the models of docs/how-to/django.md."""
 
 from django.db import models
 

@@ -1,4 +1,4 @@
-"""The shop is the simulator's workload of gathered statements, constraints, sequences and schema changes with passes.
+"""The shop is a workload of gathered statements, constraints, sequences and schema changes with backfills.
 
 `model.py` has its statements and their serial meaning, `traffic.py` draws its requests, and `checks.py` has the checks
 that comparing the answers with a serial execution does not make.

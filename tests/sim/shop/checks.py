@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from nodes.sql.gather import indexes
-from nodes.sql.schema import ForeignKey, Index, TableDef
+from nodes.sql.schema import ForeignKeyDef, IndexDef, TableDef
+from tests.sim.checks.history import STRICT
+from tests.sim.checks.reference_model import FOREVER, ReferenceModel, require
 from tests.sim.coverage import count
-from tests.sim.history import STRICT
-from tests.sim.operations import Bank, Operation
 from tests.sim.shop.model import COUNTING
-from tests.sim.truth import FOREVER, Truth, demand
+from tests.sim.workloads.operations import Operation, SerialState
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Reply
 
@@ -29,15 +29,15 @@ INDEXES, PARENTS, ONCE = "20 indexes", "21 foreign keys", "22 sequences"
 State = dict[int, dict[tuple[Any, ...], list[Any]]]  # the rows of each table, by their keys
 
 
-def check(truth: Truth, operations: list[Operation]) -> None:
-    _check_states(truth)
+def check(model: ReferenceModel, operations: list[Operation]) -> None:
+    _check_states(model)
     _check_sequences(operations)
-    _check_violations(truth, operations)
+    _check_violations(model, operations)
 
 
-def _check_states(truth: Truth) -> None:
-    shard = truth.shards["s1"]  # every user shard has all entries
-    for ts, state in _states(truth):
+def _check_states(model: ReferenceModel) -> None:
+    shard = model.shards["s1"]  # every user shard has all entries
+    for ts, state in _states(model):
         live = {
             entry.name: entry
             for id, entry in shard.tables.items()
@@ -45,21 +45,21 @@ def _check_states(truth: Truth) -> None:
         }
         for entry in live.values():
             tables = [live[name] for name in entry.needs[:2] if name in live]
-            if isinstance(entry.detail, Index) and entry.detail.keys:
+            if isinstance(entry.detail, IndexDef) and entry.detail.keys:
                 _check_index(entry, entry.detail, tables[0], state, ts)
-            elif isinstance(entry.detail, ForeignKey):
+            elif isinstance(entry.detail, ForeignKeyDef):
                 _check_parents(entry.detail, tables[0], tables[1], state, ts)
 
 
-def _states(truth: Truth) -> Iterator[tuple[int, State]]:
+def _states(model: ReferenceModel) -> Iterator[tuple[int, State]]:
     """Yields the rows of all shards after each commit."""
     written: dict[int, list[tuple[int, tuple[Any, ...], list[Any] | None]]] = {}
-    for shard in truth.shards.values():
+    for shard in model.shards.values():
         for (table, key), versions in shard.rows.items():
             for _, txn, row in versions:
-                written.setdefault(truth.committed[txn], []).append((table, key, row))
+                written.setdefault(model.committed[txn], []).append((table, key, row))
     state: State = {}
-    for ts in sorted(truth.committed.values()):
+    for ts in sorted(model.committed.values()):
         for table, key, row in written.get(ts, ()):
             if row is None:
                 del state[table][key]
@@ -68,54 +68,56 @@ def _states(truth: Truth) -> Iterator[tuple[int, State]]:
         yield ts, state
 
 
-def _check_index(index: TableDef, detail: Index, table: TableDef, state: State, ts: int) -> None:
+def _check_index(index: TableDef, detail: IndexDef, table: TableDef, state: State, ts: int) -> None:
     (key,) = detail.keys
     found = sorted((entry[0], indexes.row_key(index, entry)) for entry in state.get(index.id, {}).values())
     rows = state.get(table.id, {})
     wanted = sorted((indexes.encode(key.type, row[key.column]), own) for own, row in rows.items())
-    demand(found == wanted, INDEXES, f"at {ts}, {index.name} has {found}, but its table needs {wanted}")
+    require(found == wanted, INDEXES, f"at {ts}, {index.name} has {found}, but its table needs {wanted}")
 
 
-def _check_parents(key: ForeignKey, child: TableDef, parent: TableDef, state: State, ts: int) -> None:
+def _check_parents(key: ForeignKeyDef, child: TableDef, parent: TableDef, state: State, ts: int) -> None:
     parents = [[row[at] for at in key.parent_columns] for row in state.get(parent.id, {}).values()]
     for row in state.get(child.id, {}).values():
-        demand([row[at] for at in key.columns] in parents, PARENTS, f"at {ts}, {row} of {child.name} has no parent")
+        require([row[at] for at in key.columns] in parents, PARENTS, f"at {ts}, {row} of {child.name} has no parent")
 
 
 def _check_sequences(operations: list[Operation]) -> None:
     given = Counter[tuple[str, int]]()
     for operation in operations:
-        told = operation.told
-        for (word, _), result in zip(operation.steps, told.results if isinstance(told, Reply) else (), strict=False):
-            given.update((word, value) for (value,) in (result.rows if word in COUNTING else ()))
-    demand(max(given.values(), default=1) == 1, ONCE, f"a value was given twice: {given.most_common(1)}")
+        response = operation.response
+        for (step_name, _), result in zip(
+            operation.steps, response.results if isinstance(response, Reply) else (), strict=False
+        ):
+            given.update((step_name, value) for (value,) in (result.rows if step_name in COUNTING else ()))
+    require(max(given.values(), default=1) == 1, ONCE, f"a value was given twice: {given.most_common(1)}")
 
 
-def _check_violations(truth: Truth, operations: list[Operation]) -> None:
+def _check_violations(model: ReferenceModel, operations: list[Operation]) -> None:
     """Leaves out the stock, because a unique index refuses duplicates while it is still being built."""
-    committed = [(truth.committed[txn], each) for each in operations for txn in each.txns if txn in truth.committed]
+    committed = [(model.committed[txn], each) for each in operations for txn in each.txns if txn in model.committed]
     unexplained = [
         each
         for each in operations
-        if isinstance(each.told, ConstraintViolation) and each.told.info.detail["table"] in _JUDGED
+        if isinstance(each.response, ConstraintViolation) and each.response.info.detail["table"] in _CONSTRAINT_KINDS
     ]
-    bank, since = Bank(), 0
+    bank, since = SerialState(), 0
     for until, operation in [*sorted(committed, key=lambda pair: pair[0]), (FOREVER, None)]:
         for each in [each for each in unexplained if since <= each.newest and each.after < until]:
             if _violates(each, copy.deepcopy(bank)):
-                count(f"violation confirmed: {_JUDGED[each.told.info.detail['table']]}")  # type: ignore[union-attr]
+                count(f"violation confirmed: {_CONSTRAINT_KINDS[each.response.info.detail['table']]}")  # type: ignore[union-attr]
                 unexplained.remove(each)
         if operation is not None:
             operation.replay(bank)
         since = until
     for each in unexplained:
-        demand(False, STRICT, f"operation {each.number} {each.steps} got {each.told!r}, which was never true")
+        require(False, STRICT, f"operation {each.number} {each.steps} got {each.response!r}, which was never true")
 
 
-_JUDGED = {"owners": "UNIQUE", "orders": "foreign key", "notes": "deferred foreign key", "tickets": "UNIQUE"}
+_CONSTRAINT_KINDS = {"owners": "UNIQUE", "orders": "foreign key", "notes": "deferred foreign key", "tickets": "UNIQUE"}
 
 
-def _violates(operation: Operation, bank: Bank) -> bool:
+def _violates(operation: Operation, bank: SerialState) -> bool:
     try:
         operation.replay(bank)
     except AssertionError:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import ANY
 
-from tests.sim.operations import AT_COMMIT, READS, REPLAYS, STATEMENTS, Bank
+from tests.sim.workloads.operations import AT_COMMIT, READS, REPLAYS, STATEMENTS, SerialState
 
 Answer = tuple[Any, int]  # the rows and the row count
 Replay = Callable[..., Answer]
@@ -29,25 +29,25 @@ SCHEMA = (
 )
 
 
-def step(word: str, sql: str, formats: int = 0) -> Callable[[Replay], Replay]:
+def step(step_name: str, sql: str, formats: int = 0) -> Callable[[Replay], Replay]:
     """Registers a statement with its meaning. The first `formats` arguments go into the text, and the others are its
     parameters."""
 
     def register(replay: Replay) -> Replay:
-        STATEMENTS[word] = lambda *arguments: (sql.format(*arguments[:formats]), list(arguments[formats:]), -1)
-        REPLAYS[word] = replay
+        STATEMENTS[step_name] = lambda *arguments: (sql.format(*arguments[:formats]), list(arguments[formats:]), -1)
+        REPLAYS[step_name] = replay
         if sql.startswith("SELECT") and "nextval" not in sql:
-            READS.add(word)
+            READS.add(step_name)
         return replay
 
     return register
 
 
-def table(bank: Bank, name: str) -> Table:
+def table(bank: SerialState, name: str) -> Table:
     return bank.tables.setdefault(name, {})
 
 
-def having(bank: Bank, name: str, value: Any) -> list[list[Any]]:
+def having(bank: SerialState, name: str, value: Any) -> list[list[Any]]:
     """Returns the rows with this value in their second column, in the order of their ids."""
     return [row for _, row in sorted(table(bank, name).items()) if row[1] == value]
 
@@ -56,13 +56,13 @@ def _found(rows: list[list[Any]]) -> Answer:
     return [list(row) for row in rows], len(rows)
 
 
-def _insert(bank: Bank, name: str, *row: Any) -> Answer:
+def _insert(bank: SerialState, name: str, *row: Any) -> Answer:
     assert row[0] not in table(bank, name), f"{name} has the key {row[0]} twice"
     table(bank, name)[row[0]] = list(row)
     return [], 1
 
 
-def _delete(bank: Bank, name: str, id: int) -> Answer:
+def _delete(bank: SerialState, name: str, id: int) -> Answer:
     return [], int(table(bank, name).pop(id, None) is not None)
 
 
@@ -73,19 +73,19 @@ step("remove", "DELETE FROM {} WHERE id = $1", 1)(_delete)
 
 
 @step("sign", "INSERT INTO owners (id, mail) VALUES ($1, $2)")
-def _sign(bank: Bank, id: int, mail: str) -> Answer:
+def _sign(bank: SerialState, id: int, mail: str) -> Answer:
     assert not having(bank, "owners", mail), f"two owners have the mail {mail}"
     return _insert(bank, "owners", id, mail, 0)
 
 
 @step("offer", "INSERT INTO owners (id, mail) VALUES ($1, $2) ON CONFLICT DO NOTHING")
-def _offer(bank: Bank, id: int, mail: str) -> Answer:
+def _offer(bank: SerialState, id: int, mail: str) -> Answer:
     return ([], 0) if id in table(bank, "owners") or having(bank, "owners", mail) else _sign(bank, id, mail)
 
 
 @step("visit", "INSERT INTO owners AS o VALUES ($1, $2) ON CONFLICT (mail) DO UPDATE SET credit = o.credit + 1"
       " RETURNING *")  # fmt: skip
-def _visit(bank: Bank, id: int, mail: str) -> Answer:
+def _visit(bank: SerialState, id: int, mail: str) -> Answer:
     if known := having(bank, "owners", mail):
         known[0][2] += 1
     else:
@@ -94,7 +94,7 @@ def _visit(bank: Bank, id: int, mail: str) -> Answer:
 
 
 @step("rename", "UPDATE owners SET mail = $2 WHERE id = $1")
-def _rename(bank: Bank, id: int, mail: str) -> Answer:
+def _rename(bank: SerialState, id: int, mail: str) -> Answer:
     if id not in table(bank, "owners"):
         return [], 0
     table(bank, "owners")[id][1] = mail
@@ -108,13 +108,13 @@ step("whose", "SELECT * FROM owners WHERE mail = $1")(lambda bank, mail: _found(
 
 
 @step("order", "INSERT INTO orders VALUES ($1, $2, 0)")
-def _order(bank: Bank, id: int, owner: int) -> Answer:
+def _order(bank: SerialState, id: int, owner: int) -> Answer:
     assert owner in table(bank, "owners"), f"order {id} has no owner"
     return _insert(bank, "orders", id, owner, 0)
 
 
 @step("pass", "UPDATE orders SET owner = $2 WHERE id = $1")
-def _pass(bank: Bank, id: int, owner: int) -> Answer:
+def _pass(bank: SerialState, id: int, owner: int) -> Answer:
     if id not in table(bank, "orders"):
         return [], 0
     assert owner in table(bank, "owners"), f"order {id} has no owner"
@@ -123,13 +123,13 @@ def _pass(bank: Bank, id: int, owner: int) -> Answer:
 
 
 @step("leave", "DELETE FROM owners WHERE id = $1")
-def _leave(bank: Bank, id: int) -> Answer:
+def _leave(bank: SerialState, id: int) -> Answer:
     for order in having(bank, "orders", id):
         _delete(bank, "orders", order[0])
     return _delete(bank, "owners", id)
 
 
-def _notes_have_orders(bank: Bank) -> None:
+def _notes_have_orders(bank: SerialState) -> None:
     for id, about in bank.tables.get("notes", {}).values():
         assert about in table(bank, "orders"), f"note {id} has no order"
 
@@ -143,7 +143,7 @@ step("bought", "SELECT * FROM orders WHERE owner = $1 ORDER BY id")(lambda bank,
 
 @step("spend", "WITH paid AS (UPDATE orders SET total = total + 1 WHERE id = $1)"
       " UPDATE owners SET credit = credit - 1 FROM orders o WHERE o.id = $1 AND owners.id = o.owner")  # fmt: skip
-def _spend(bank: Bank, id: int) -> Answer:
+def _spend(bank: SerialState, id: int) -> Answer:
     """Moves a unit from an owner to an order, so a join must find the same sum of both."""
     if (order := table(bank, "orders").get(id)) is None:
         return [], 0
@@ -155,7 +155,7 @@ def _spend(bank: Bank, id: int) -> Answer:
 _WORTH = "SELECT o.id, credit, coalesce(sum(total), 0) FROM owners o LEFT JOIN orders ON owner = o.id"
 
 
-def _worth(bank: Bank, owners: list[list[Any]]) -> Answer:
+def _worth(bank: SerialState, owners: list[list[Any]]) -> Answer:
     return _found([[id, credit, sum(row[2] for row in having(bank, "orders", id))] for id, _, credit in owners])
 
 
@@ -164,13 +164,13 @@ step("worths", f"{_WORTH} GROUP BY 1 ORDER BY 1")(lambda bank: _worth(bank, sort
 
 
 @step("reward", PERKS, 1)
-def _reward(bank: Bank, bonus: int) -> Answer:
+def _reward(bank: SerialState, bonus: int) -> Answer:
     table(bank, "perks")[0] = [bonus]
     return [], 0
 
 
 @step("perks", "SELECT * FROM perks ORDER BY id")
-def _perks(bank: Bank) -> Answer:
+def _perks(bank: SerialState) -> Answer:
     (bonus,) = table(bank, "perks").get(0, [0])
     return _found([[id, credit + bonus] for id, _, credit in sorted(table(bank, "owners").values())])
 
@@ -184,7 +184,7 @@ COUNTING = ("ticket", "draw")
 # -- schema changes beside writers
 
 
-def _kinds_fit_indexes(bank: Bank) -> None:
+def _kinds_fit_indexes(bank: SerialState) -> None:
     kinds = [kind for _, kind, _ in bank.tables.get("stock", {}).values()]
     assert "stock_once" not in bank.tables or len(set(kinds)) == len(kinds), "the stock has a kind twice"
 
@@ -195,7 +195,7 @@ step("kind", "SELECT * FROM stock WHERE kind = $1 ORDER BY id")(lambda bank, kin
 
 
 @step("sort", "UPDATE stock SET kind = $2, amount = amount + 1 WHERE id = $1 RETURNING *")
-def _sort(bank: Bank, id: int, kind: int) -> Answer:
+def _sort(bank: SerialState, id: int, kind: int) -> Answer:
     if id not in table(bank, "stock"):
         return [], 0
     table(bank, "stock")[id] = row = [id, kind, table(bank, "stock")[id][2] + 1]
@@ -203,28 +203,28 @@ def _sort(bank: Bank, id: int, kind: int) -> Answer:
 
 
 @step("restock", "UPDATE stock SET amount = amount + gcd(amount, 1) WHERE kind >= $1")
-def _restock(bank: Bank, least: int) -> Answer:
+def _restock(bank: SerialState, minimum: int) -> Answer:
     """Only PostgreSQL knows this way to add 1, so the statement runs page by page."""
-    rows = [row for row in table(bank, "stock").values() if row[1] >= least]
+    rows = [row for row in table(bank, "stock").values() if row[1] >= minimum]
     for row in rows:
         row[2] += 1
     return [], len(rows)
 
 
 @step("index", "CREATE {} INDEX IF NOT EXISTS {} ON stock (kind)", 2)
-def _index(bank: Bank, unique: str, name: str) -> Answer:
+def _index(bank: SerialState, unique: str, name: str) -> Answer:
     table(bank, name)
     return [], 0
 
 
 @step("unindex", "DROP INDEX IF EXISTS {}", 1)
-def _unindex(bank: Bank, name: str) -> Answer:
+def _unindex(bank: SerialState, name: str) -> Answer:
     bank.tables.pop(name, None)
     return [], 0
 
 
 @step("rewrite", "ALTER TABLE stock ALTER amount TYPE {} USING amount + 100", 1)
-def _rewrite(bank: Bank, type: str) -> Answer:
+def _rewrite(bank: SerialState, type: str) -> Answer:
     for row in table(bank, "stock").values():
         row[2] += 100
     return [], 0

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from nodes.gateway.access import Snapshot
-from nodes.gateway.execution import Execution
-from nodes.gateway.gathering import Gathering
-from nodes.gateway.sequences import Sequences
-from nodes.postgres.conversion import Convert
-from nodes.postgres.definitions import PlanChange
-from nodes.postgres.evaluation import Evaluate
+from nodes.gateway.execution.access import SnapshotAccess
+from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.gathering import GatherExecutor
+from nodes.gateway.execution.sequences import SequenceAllocator
+from nodes.postgres.ddl import BackfillPage, PlanDdl
+from nodes.postgres.evaluation import EvaluateGathered
 from tests.sim.coverage import _after, _before, _if
 
-_before(Snapshot, "run")(lambda self, parts, deadline: _if(self.ts, "gathered at a snapshot in several rounds"))
-_before(Sequences, "_on_taken")(
-    lambda self, of, asked, *rest: _if(asked[1:], "sequence advanced for several statements")
+_before(SnapshotAccess, "run")(lambda self, parts, deadline: _if(self.ts, "gathered at a snapshot in several rounds"))
+_before(SequenceAllocator, "_on_taken")(
+    lambda self, of, timeout, asked, *rest: _if(asked[1:], "sequence advanced for several statements")
 )
-_before(Gathering, "_gather")(
+_before(GatherExecutor, "_gather")(
     lambda self, scan, limit, pages=None: _if(pages and any(pages.after.values()), "later page of a write")
 )
-_after(Evaluate, "run")(lambda self, result, evaluator: _if(result.concerned, "rows read that changes concern"))
-_before(Execution, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
-_before(Convert, "run")(
+_after(EvaluateGathered, "run")(
+    lambda self, result, evaluator: _if(result.dependent_reads, "rows read that changes concern")
+)
+_before(Executor, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
+_before(BackfillPage, "run")(
     lambda self, _: iter(["page of a table copied" if self.over.copies else "page of an index filled"])
 )
-_before(PlanChange, "run")(lambda self, _: _if(not self.request.statements, "staged entries dropped"))
+_before(PlanDdl, "run")(lambda self, _: _if(not self.request.statements, "staged entries dropped"))

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 from uuid import UUID
 
-from nodes.gateway import gathering, schema_changes
-from tests.sim.faults import FAULTS_FOR
-from tests.sim.operations import READS, Steps
-from tests.sim.sessions import Client
+from nodes.gateway.execution import gathering, schema_changes
+from tests.sim.env.timeline import MS
+from tests.sim.faults import FAULT_PHASE
 from tests.sim.shop import checks
 from tests.sim.shop.model import SCHEMA
-from tests.sim.timeline import MS
+from tests.sim.workloads.operations import READS, Steps
+from tests.sim.workloads.sessions import SessionClient
 
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
@@ -31,14 +31,14 @@ INDEXES = (["UNIQUE", "stock_once"], ["UNIQUE", "stock_once"], *(["", f"stock_{n
 Step = tuple[str, list[Any]]
 
 
-class Draws:
+class ShopMix:
     """Each of the `kinds` returns requests that begin together."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.kinds = {
             self.claims: 3, self.orphans: 4, self.deferred: 2, self.skew: 2, self.totals: 3, self.views: 1,
-            self.numbers: 2, self.passes: 5, self.anything: 3,
+            self.numbers: 2, self.backfills: 5, self.anything: 3,
         }  # fmt: skip
 
     def draw(self) -> list[Steps]:
@@ -88,7 +88,7 @@ class Draws:
     def _count(self) -> Step:
         return ("ticket", []) if self.rng.random() < 0.4 else ("draw", [self.rng.randint(1, 3)])
 
-    def passes(self) -> list[Steps]:
+    def backfills(self) -> list[Steps]:
         rng = self.rng
         index: Step = ("index", rng.choice(INDEXES))
         rewrite: Step = ("rewrite", [rng.choice(("INT", "BIGINT"))])
@@ -111,9 +111,9 @@ class Draws:
         return rng.choice(rng.choice(kind()))
 
 
-class ShopClient(Client):
+class ShopClient(SessionClient):
     def _step(self) -> Step:
-        return Draws(self.rng).step()
+        return ShopMix(self.rng).step()
 
 
 class Shop:
@@ -138,23 +138,25 @@ class Shop:
 
     def plan(self, within: int) -> None:
         rng, at = self.rng, self.simulation.schedule.at
-        bursts, within = (60, FAULTS_FOR) if self.simulation.profile == "shop" else (rng.randint(6, 12), within // 2)
+        bursts, within = (60, FAULT_PHASE) if self.simulation.profile == "shop" else (rng.randint(6, 12), within // 2)
         for _ in range(bursts if self.is_open else 0):
             burst, spread = rng.randint(0, within), rng.choice((1, 5, 40, 100))
-            for steps in Draws(rng).draw():
+            for steps in ShopMix(rng).draw():
                 at(burst + rng.randint(0, spread * MS), "request of the shop", partial(self._request, steps))
             if rng.random() < 0.2:
                 at(max(0, burst - 20 * MS), "interactive transaction of the shop", self._begin)
 
     def _request(self, steps: Steps) -> None:
         simulation, rng = self.simulation, self.rng
-        node, way = rng.choice(simulation.cluster.here()), rng.random()
-        reads_rows = all(word in READS and word != "perks" for word, _ in steps)  # the past is read with today's views
+        node, way = rng.choice(simulation.cluster.members()), rng.random()
+        reads_rows = all(
+            step_name in READS and step_name != "perks" for step_name, _ in steps
+        )  # the past is read with today's views
         if way < 0.15 and reads_rows:
             simulation.stale.ask(steps, node, rng.choice((100, 1_000)), simulation.set_up_at)
         elif way < 0.15:
             simulation.submit(steps, node, key=str(UUID(int=rng.getrandbits(128))))
-        elif not (reads_rows and simulation.past.takes(steps)):
+        elif not (reads_rows and simulation.past.maybe_submit(steps)):
             simulation.submit_any(steps)
 
     def _begin(self) -> None:
@@ -162,7 +164,7 @@ class Shop:
         self.simulation.sessions.clients.append(client)
         client.begin()
 
-    def look_at_all(self) -> None:
+    def read_final_state(self) -> None:
         """Reads every table, and then every row again through the indexes."""
         if self.is_open:
             steps: Steps = [("dump", [name]) for name in ("owners", "orders", "notes", "stock")]
@@ -171,4 +173,4 @@ class Shop:
 
     def check(self) -> None:
         if self.is_open:
-            checks.check(self.simulation.truth, self.simulation.operations)
+            checks.check(self.simulation.model, self.simulation.operations)

@@ -9,8 +9,8 @@ import sys
 import time
 from collections import Counter
 
-from tests.sql.both import both
-from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, Differs, Round, shortened
+from tests.sql.differential import database_pair
+from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, MismatchError, Round, shortened
 from tests.sql.fuzz.storage import StorageRound
 
 KINDS = {each.NAME: each for each in (Round, StorageRound)}
@@ -23,20 +23,20 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print the writes and schema changes before a difference")
     parser.add_argument("--only", choices=KINDS, help="run only this kind of round")
     arguments = parser.parse_args()
-    counts, failures, begun = Counter[str](), 0, time.monotonic()
+    counts, failures, started = Counter[str](), 0, time.monotonic()
     kinds = [arguments.only] if arguments.only else KINDS
     rounds = ((seed, kind) for seed in itertools.count(arguments.seed) for kind in kinds)
-    with both(TINY_LIMITS, HISTORY_KEPT_MS) as sides:
+    with database_pair(TINY_LIMITS, HISTORY_KEPT_MS) as databases:
         while counts.total() + failures < arguments.count:
             seed, kind = next(rounds)
-            played = KINDS[kind](sides, seed)
+            fuzz_round = KINDS[kind](databases, seed)
             try:
-                played.run()
-            except Differs as error:
+                fuzz_round.run()
+            except MismatchError as error:
                 failures += 1
-                print(*map(shortened, played.script * arguments.trace), f"DIFFERENT: {error}", sep="\n")
-            counts += played.counts
-            seconds = time.monotonic() - begun
+                print(*map(shortened, fuzz_round.script * arguments.trace), f"DIFFERENT: {error}", sep="\n")
+            counts += fuzz_round.counts
+            seconds = time.monotonic() - started
             print(f"seed {seed}: {counts.total()} statements, {failures} differences, {seconds:.0f} s", flush=True)
     print(dict(sorted(counts.items())))
     return int(failures > 0)

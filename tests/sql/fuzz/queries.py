@@ -11,8 +11,8 @@ from tests.sql.fuzz.schemas import NAME, Column, Table
 from tests.sql.fuzz.values import ARRAY, COMPARABLE, INT, JSONB, NUMERIC, TEXT, Kind, literal
 
 JOINS = ("JOIN", "JOIN", "JOIN", "LEFT JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN")
-SIGNS = ("=", "=", "=", "<", "<=", ">", ">=", "<>")
-WAYS = ("", "", "", " DESC", " DESC", " NULLS FIRST", " DESC NULLS LAST")
+OPERATORS = ("=", "=", "=", "<", "<=", ">", ">=", "<>")
+DIRECTIONS = ("", "", "", " DESC", " DESC", " NULLS FIRST", " DESC NULLS LAST")
 SET_OPERATIONS = ("UNION", "UNION ALL", "UNION ALL", "INTERSECT", "INTERSECT ALL", "EXCEPT", "EXCEPT ALL")
 
 
@@ -83,13 +83,13 @@ class Queries:
     def _test(self, item: Item) -> str:
         sql, kind, no = item.sql, item.kind, "NOT " * self.chance(0.2)
         tests = [
-            *[lambda: f"{sql} {self.rng.choice(SIGNS)} {self.value(kind)}"] * 5,
-            lambda: f"{self.value(kind)} {self.rng.choice(SIGNS)} {sql}",
+            *[lambda: f"{sql} {self.rng.choice(OPERATORS)} {self.value(kind)}"] * 5,
+            lambda: f"{self.value(kind)} {self.rng.choice(OPERATORS)} {sql}",
             lambda: f"{sql} {no}IN ({', '.join(self.value(kind) for _ in range(self.rng.choice((1, 2, 3, 5, 14))))})",
             lambda: f"{sql} {no}BETWEEN {self.value(kind)} AND {self.value(kind)}",
             lambda: f"{sql} IS {self.rng.choice(('', 'NOT '))}NULL",
             lambda: f"{sql} IS {no}DISTINCT FROM {self.value(kind)}",
-            lambda: f"{sql} {self.rng.choice(SIGNS)} {self.like([], kind).sql}",
+            lambda: f"{sql} {self.rng.choice(OPERATORS)} {self.like([], kind).sql}",
         ]
         if kind not in (ARRAY, JSONB):
             values = self.rng.choices([*kind.values, None], k=self.rng.randrange(6))
@@ -101,8 +101,8 @@ class Queries:
     def link(self, one: list[Item], other: list[Item], sign: str = "=") -> str:
         kinds = {each.kind for each in other}
         left = self.rng.choice([each for each in one if each.kind in kinds or self.chance(0.1)] or one)
-        sides = [self.expression(one, left).sql, self.expression(other, self.like(other, left.kind, mixes=True)).sql]
-        return f" {sign} ".join(self.rng.sample(sides, 2))
+        operands = [self.expression(one, left).sql, self.expression(other, self.like(other, left.kind, mixes=True)).sql]
+        return f" {sign} ".join(self.rng.sample(operands, 2))
 
     def condition(self, source: Source, depth: int) -> str:
         items, roll = source.items, self.rng.random()
@@ -111,7 +111,7 @@ class Queries:
         if roll < 0.6:
             return self._test(self.expression(items))
         if roll < 0.66:
-            return self.link(items, items, self.rng.choice((*SIGNS, "IS NOT DISTINCT FROM")))
+            return self.link(items, items, self.rng.choice((*OPERATORS, "IS NOT DISTINCT FROM")))
         if roll < 0.76 or depth <= 0:
             return (
                 f"{'NOT ' * self.chance(0.2)}({self.condition(source, depth)} OR {self._test(self.expression(items))})"
@@ -124,10 +124,10 @@ class Queries:
         if roll < 0.35:
             return f"{no}EXISTS ({self.query(depth, items).sql})"
         if roll < 0.8:
-            word = f"{no}IN" if len(left) > 1 or self.chance(0.7) else self.rng.choice(("< ANY", "= ALL", ">= ALL"))
+            keyword = f"{no}IN" if len(left) > 1 or self.chance(0.7) else self.rng.choice(("< ANY", "= ALL", ">= ALL"))
             inner = self.query(depth, outer, [each.kind for each in left])
-            return f"({', '.join(each.sql for each in left)}) {word} ({inner.sql})"
-        return f"{left[0].sql} {self.rng.choice(SIGNS)} {self.scalar(depth, outer, left[0].kind).sql}"
+            return f"({', '.join(each.sql for each in left)}) {keyword} ({inner.sql})"
+        return f"{left[0].sql} {self.rng.choice(OPERATORS)} {self.scalar(depth, outer, left[0].kind).sql}"
 
     def scalar(self, depth: int, outer: list[Item], kind: Kind) -> Item:
         source = self.joined(depth, self.rng.choice((1, 1, 1, 2)))
@@ -135,7 +135,7 @@ class Queries:
         if kind.has_min and self.chance(0.5):
             call = self.rng.choice(("min", "max", "count") if kind == INT else ("min", "max"))
             return Item(f"(SELECT {call}({item.sql}) {rest})", kind)
-        return Item(f"(SELECT {item.sql} {rest} ORDER BY 1{self.rng.choice(WAYS)} LIMIT 1)", kind)
+        return Item(f"(SELECT {item.sql} {rest} ORDER BY 1{self.rng.choice(DIRECTIONS)} LIMIT 1)", kind)
 
     def where(self, source: Source, depth: int, outer: Sequence[Item] = ()) -> str:
         parts = [self.condition(source, depth) for _ in range(self.rng.choice((0, 0, 1, 1, 1, 2)))]
@@ -177,20 +177,20 @@ class Queries:
     def joined(self, depth: int, count: int) -> Source:
         if count == 1:
             return self.source(depth)
-        word, split = self.rng.choice(JOINS), self.rng.randint(1, count - 1)
+        keyword, split = self.rng.choice(JOINS), self.rng.randint(1, count - 1)
         left = self.joined(depth, split)
-        is_lateral = word in ("JOIN", "LEFT JOIN") and self.chance(0.3)
+        is_lateral = keyword in ("JOIN", "LEFT JOIN") and self.chance(0.3)
         right = self.source(depth, left.items * is_lateral) if split == count - 1 else self.joined(depth, count - split)
         kinds = {each.kind for each in right.items}
-        if word == "FULL JOIN" and kinds.isdisjoint(each.kind for each in left.items):
-            word = "LEFT JOIN"  # PostgreSQL can plan a full join only with an equality between its sides
+        if keyword == "FULL JOIN" and kinds.isdisjoint(each.kind for each in left.items):
+            keyword = "LEFT JOIN"  # PostgreSQL can plan a full join only with an equality between its sides
         both = Source("", left.items + right.items, [*left.hints, *right.hints])
-        linked = [each for each in left.items if word != "FULL JOIN" or each.kind in kinds]
-        parts = [self.link(linked, right.items, "=" if word == "FULL JOIN" or self.chance(0.93) else "<")]
+        linked = [each for each in left.items if keyword != "FULL JOIN" or each.kind in kinds]
+        parts = [self.link(linked, right.items, "=" if keyword == "FULL JOIN" or self.chance(0.93) else "<")]
         parts += [self.link(left.items, right.items)] if self.chance(0.15) else []
         parts += [self.condition(both, 0)] if self.chance(0.25) else []
         condition = "true" if right.sql.startswith("LATERAL") and self.chance(0.7) else " AND ".join(parts)
-        return both._replace(sql=f"({left.sql} {word} {right.sql} ON {condition})")
+        return both._replace(sql=f"({left.sql} {keyword} {right.sql} ON {condition})")
 
     # -- queries
 
@@ -261,13 +261,13 @@ class Queries:
 
     def _windowed(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
         partition = f"PARTITION BY {self.rng.choice(listed).sql} " * self.chance(0.6)
-        window = f"{partition}ORDER BY {self.rng.choice(source.items).sql}{self.rng.choice(WAYS)}"
+        window = f"{partition}ORDER BY {self.rng.choice(source.items).sql}{self.rng.choice(DIRECTIONS)}"
         call = self.rng.choice(("rank()", "dense_rank()", "count(*)", f"max({self.like(source.items, INT).sql})"))
         return _select("", listed + [Item(f"{call} OVER ({window})", INT)] * may_add, rest)
 
     def _ordered(self, query: Query) -> Query:
         """Sorts by all columns, so that rows which tie are equal."""
-        order = ", ".join(f"{at + 1}{self.rng.choice(WAYS)}" for at in range(len(query.kinds)))
+        order = ", ".join(f"{at + 1}{self.rng.choice(DIRECTIONS)}" for at in range(len(query.kinds)))
         return Query(f"{query.sql} ORDER BY {order}{self._limit() if self.chance(0.85) else ''}", query.kinds, True)
 
     def _limit(self) -> str:
@@ -275,5 +275,5 @@ class Queries:
         return f" LIMIT {limit}" + (f" OFFSET {self.given(self.rng.randrange(4))}" if self.chance(0.25) else "")
 
 
-def _select(word: str, listed: list[Item], rest: str) -> Query:
-    return Query(f"SELECT {word}{', '.join(each.sql for each in listed)} {rest}", [each.kind for each in listed])
+def _select(keyword: str, listed: list[Item], rest: str) -> Query:
+    return Query(f"SELECT {keyword}{', '.join(each.sql for each in listed)} {rest}", [each.kind for each in listed])

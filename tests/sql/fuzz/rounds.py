@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.sql.both import REFUSED, Answer, Both, difference
+from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference
 from tests.sql.fuzz.feeds import FeedCopy
 from tests.sql.fuzz.queries import Queries
 from tests.sql.fuzz.schemas import Schemas, Table, read_tables
@@ -26,23 +26,23 @@ from tests.sql.fuzz.values import TYPES
 from tests.sql.fuzz.writes import Contents, Writes
 from txstore.errors import StoreError
 from txstore.server.backups.archive import BackupError
-from txstore.server.backups.jobs import Jobs
-from txstore.server.backups.restoring import restore
-from txstore.server.backups.saving import back_up
+from txstore.server.backups.dump import back_up
+from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.restore import restore
 
 STATEMENTS = 150  # in each round, without those that set it up or check it
 MAX_ROWS = 3_000  # a larger result is not compared
 OPEN_SNAPSHOTS = 3  # of each table
 HISTORY_KEPT_MS = 600_000  # snapshots and feeds last for a round
 TINY_LIMITS = (
-    "nodes.gateway.gathering:PAGE_ROWS=2",
-    "nodes.gateway.gathering:GROWTH=3",
-    "nodes.gateway.schema_changes:PAGE_ROWS=6",
-    "nodes.gateway.statements:MAX_COMPUTED=1000",
+    "nodes.gateway.execution.gathering:PAGE_ROWS=2",
+    "nodes.gateway.execution.gathering:GROWTH=3",
+    "nodes.gateway.execution.schema_changes:PAGE_ROWS=6",
+    "nodes.gateway.execution.statements:MAX_COMPUTED=1000",
     "nodes.sql.gather.reads:MAX_ENTRIES=8",
-    "nodes.sql.gather.reads:MOST_KEYS=20",
+    "nodes.sql.gather.reads:MAX_LOOKUP_KEYS=20",
     "nodes.sql.gather.reads:MAX_VALUES=8",
-    "nodes.sql.gather.constraints:KEYS_AT_ONCE=5",
+    "nodes.sql.gather.constraints:KEYS_PER_CHECK=5",
     "nodes.sql.gather.changes:FRAGMENT_ROWS=3",
     "nodes.sql.gather.changes:STEP_ROWS=12",
 )
@@ -51,7 +51,7 @@ DOCUMENTED = re.compile("converting a column that the foreign key|a deferrable c
 _DECIMAL = re.compile(r"-?\d+\.\d+")
 
 
-class Differs(AssertionError):
+class MismatchError(AssertionError):
     """The store's answer is not PostgreSQL's."""
 
 
@@ -60,27 +60,27 @@ class Round:
 
     NAME = "queries"
 
-    def __init__(self, sides: Both, seed: int) -> None:
+    def __init__(self, databases: DatabasePair, seed: int) -> None:
         self.counts = Counter[str]()
         self.script: list[str] = []
-        self._sides, self._seed, self._rng = sides, seed, random.Random(seed)
+        self._databases, self._seed, self._rng = databases, seed, random.Random(seed)
         self._schemas = Schemas(self._rng)
         self._tables: dict[str, Table] = {}
         self._contents: Contents = {}
         self._copies: dict[int, FeedCopy] = {}  # by the ids of the tables
-        self._snapshots: dict[int, list[tuple[int, str, Answer]]] = {}
+        self._snapshots: dict[int, list[tuple[int, str, QueryOutcome]]] = {}
 
     def run(self) -> None:
         """Raises Differs."""
-        self._sides.clear()
-        self._play()
+        self._databases.clear()
+        self._execute()
         self._compare_all()
         for table in self._stored():
             self._compare_feed(table, table)
             self._compare_snapshots(table)
         self._compare_backup()
 
-    def _play(self) -> None:
+    def _execute(self) -> None:
         self._set_up()
         while self.counts.total() < STATEMENTS:
             self._rng.choices((self._query, self._write, self._transaction, self._change), (76, 19, 3, 2))[0]()
@@ -126,21 +126,22 @@ class Round:
         make = self._make()
         query = make.statement()
         sql, params = make.finish(query.sql)
-        theirs = self._sides.theirs.ask(sql, params)
-        is_dull = not theirs.error and not theirs.rows and self._rng.random() < 0.75  # an empty result shows little
-        if is_dull or theirs.row_count > MAX_ROWS:
+        theirs = self._databases.theirs.ask(sql, params)
+        # An empty result shows little.
+        is_uninformative = not theirs.error and not theirs.rows and self._rng.random() < 0.75
+        if is_uninformative or theirs.row_count > MAX_ROWS:
             return True
-        self._judge(sql, params, theirs, self._sides.ours.ask(sql, params), query.is_ordered)
+        self._compare_outcomes(sql, params, theirs, self._databases.ours.ask(sql, params), query.is_ordered)
         return self._count("query", theirs)
 
     def _write(self) -> bool:
         make, table = self._make(), self._rng.choice(self._stored())
-        if len(self._contents[table.name]) < 4 and self._sides.ours.transaction is None:
+        if len(self._contents[table.name]) < 4 and self._databases.ours.transaction is None:
             self._fill(table)
         elif len(self._contents[table.name]) > 80:
             self._apply(f"DELETE FROM {table.name} WHERE {table.columns[0].name} % 7 IS DISTINCT FROM 0")
         answer = self._apply(*make.finish(Writes(make, table, self._contents).statement()))
-        if not answer.error or self._sides.ours.transaction is None:
+        if not answer.error or self._databases.ours.transaction is None:
             is_parent = any(key.parent == table.name for each in self._stored() for key in each.references)
             self._compare_contents(self._stored() if is_parent else [table])
             self._search_indexes(table, int(answer.row_count > 0))
@@ -169,21 +170,23 @@ class Round:
     def _set_constraints(self) -> bool:
         return not self._apply(f"SET CONSTRAINTS ALL {self._rng.choice(('DEFERRED', 'IMMEDIATE'))}").error
 
-    def _count(self, kind: str, answer: Answer) -> bool:
+    def _count(self, kind: str, answer: QueryOutcome) -> bool:
         self.counts[f"{kind} {'failing' if answer.error else 'with rows' if answer.row_count else 'without rows'}"] += 1
         return not answer.error
 
     # -- comparisons
 
-    def _define(self, sql: str, shard_by: str = "") -> Answer:
+    def _define(self, sql: str, shard_by: str = "") -> QueryOutcome:
         ts, before = self._now(), {table.id: (table, self._rows_of(table)) for table in self._stored()}
-        ours = self._sides.ours.ask(sql + shard_by)
+        ours = self._databases.ours.ask(sql + shard_by)
         if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
             self.script.append(sql + shard_by)
-            self._judge(sql, (), self._sides.theirs.ask(sql)._replace(row_count=0), ours, is_ordered=False)
-            self._tables = read_tables(self._sides.theirs)
+            self._compare_outcomes(
+                sql, (), self._databases.theirs.ask(sql)._replace(row_count=0), ours, is_ordered=False
+            )
+            self._tables = read_tables(self._databases.theirs)
         for table in self._stored():
-            old, rows = before.get(table.id, (None, Answer()))
+            old, rows = before.get(table.id, (None, QueryOutcome()))
             if old not in (None, table):
                 self._snapshots.setdefault(table.id, []).append((ts, f"SELECT * FROM {old.name}", rows))
                 self._compare_snapshots(table)
@@ -193,21 +196,23 @@ class Round:
         return ours
 
     def _now(self) -> int:
-        return self._sides.ours.client.query("SELECT count(*) FROM txstore_tables").session_token
+        return self._databases.ours.client.query("SELECT count(*) FROM txstore_tables").session_token
 
-    def _rows_of(self, table: Table) -> Answer:
-        return self._sides.theirs.ask(f"SELECT * FROM {table.name}")
+    def _rows_of(self, table: Table) -> QueryOutcome:
+        return self._databases.theirs.ask(f"SELECT * FROM {table.name}")
 
     def _compare_snapshots(self, table: Table) -> None:
         for ts, sql, theirs in self._snapshots.get(table.id, [])[-OPEN_SNAPSHOTS:]:
             with self._checking("an open snapshot"):
-                rows = list(map(list, self._sides.ours.client.query(sql, as_of=ts)))
-                self._judge(sql, (), Answer(rows=theirs.rows), Answer(rows=rows), is_ordered=False)
+                rows = list(map(list, self._databases.ours.client.query(sql, as_of=ts)))
+                self._compare_outcomes(
+                    sql, (), QueryOutcome(rows=theirs.rows), QueryOutcome(rows=rows), is_ordered=False
+                )
 
     def _follow(self, table: Table) -> None:
         names = [each.name for each in table.columns]
         key = [names.index(name) for index in table.indexes if index.is_primary for name in index.keys]
-        self._copies[table.id] = FeedCopy(self._sides.ours.client, table.name, self._rows_of(table).rows, key)
+        self._copies[table.id] = FeedCopy(self._databases.ours.client, table.name, self._rows_of(table).rows, key)
 
     def _compare_feed(self, old: Table, new: Table) -> None:
         """The table was `old` when its copy began. This compares the columns that it has kept since."""
@@ -215,40 +220,42 @@ class Round:
         kept = {at: name for at, each in enumerate(old.columns) if (name := names.get((each.number, each.type)))}
         sql = f"SELECT {', '.join(kept.values())} FROM {new.name}"
         with self._checking("a copy from the feed"):
-            ours = Answer(rows=self._copies[old.id].rows_at(self._now(), new.name, kept))
-            self._judge(sql, (), Answer(rows=self._sides.theirs.ask(sql).rows), ours, is_ordered=False)
+            ours = QueryOutcome(rows=self._copies[old.id].rows_at(self._now(), new.name, kept))
+            self._compare_outcomes(
+                sql, (), QueryOutcome(rows=self._databases.theirs.ask(sql).rows), ours, is_ordered=False
+            )
 
     def _compare_backup(self) -> None:
-        store = self._sides.ours
+        store = self._databases.ours
         with self._checking("a restored backup"), tempfile.TemporaryDirectory() as folder:
-            backup, _ = back_up(store.client, Path(folder), Jobs(at_once=1))
+            backup, _ = back_up(store.client, Path(folder), ParallelJobs(concurrency=1))
             store.clear()
-            restore(store.client, backup, Jobs(at_once=1))
+            restore(store.client, backup, ParallelJobs(concurrency=1))
             self._compare_all()
 
     @contextmanager
     def _checking(self, what: str) -> Iterator[None]:
         try:
             yield
-        except Differs as error:
-            raise Differs(f"{what}: {error}") from None
+        except MismatchError as error:
+            raise MismatchError(f"{what}: {error}") from None
         except (StoreError, BackupError, ValueError) as error:
             raise self._differs(f"{what}: {error!r}") from error
 
-    def _differs(self, message: str) -> Differs:
+    def _differs(self, message: str) -> MismatchError:
         replay = f'make sql-random SEED={self._seed} COUNT=1 ARGS="--trace --only {self.NAME}"'
-        return Differs(f"{shortened(message)}\n  replay: {replay}")
+        return MismatchError(f"{shortened(message)}\n  replay: {replay}")
 
-    def _apply(self, sql: str, params: Sequence[Any] = ()) -> Answer:
+    def _apply(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
         self.script.append(f"{sql} -- {params}" if params else sql)
-        theirs, ours = self._sides.ask(sql, params)
-        self._judge(sql, params, theirs, ours, is_ordered=False)
+        theirs, ours = self._databases.ask(sql, params)
+        self._compare_outcomes(sql, params, theirs, ours, is_ordered=False)
         return theirs
 
-    def _check(self, sql: str, params: Sequence[Any] = ()) -> Answer:
-        theirs, ours = self._sides.ask(sql, params)
+    def _check(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
+        theirs, ours = self._databases.ask(sql, params)
         assert not theirs.error, f"{sql}: {theirs}"
-        self._judge(sql, params, theirs, ours, is_ordered=False)
+        self._compare_outcomes(sql, params, theirs, ours, is_ordered=False)
         return theirs
 
     def _compare_contents(self, tables: list[Table]) -> None:
@@ -259,17 +266,19 @@ class Round:
         """Looks up `count` values that the first key of each index has."""
         for index in table.indexes if count else ():
             rest = f"FROM {table.name} WHERE {index.condition or 'true'}"
-            values = self._sides.theirs.ask(f"SELECT DISTINCT {index.keys[0]} {rest} ORDER BY 1").rows
+            values = self._databases.theirs.ask(f"SELECT DISTINCT {index.keys[0]} {rest} ORDER BY 1").rows
             for value in self._rng.sample(values, min(count, len(values))):
                 self._check(f"SELECT * {rest} AND ({index.keys[0]}) = $1", value)
 
-    def _judge(self, sql: str, params: Sequence[Any], theirs: Answer, ours: Answer, is_ordered: bool) -> None:
+    def _compare_outcomes(
+        self, sql: str, params: Sequence[Any], theirs: QueryOutcome, ours: QueryOutcome, is_ordered: bool
+    ) -> None:
         """A statement that breaks several rules may report any of them."""
         if {theirs.error[:2], ours.error[:2]} <= {"21", "22", "23", "54"}:
             return
         one, other = (each._replace(rows=_by_value(list(each.rows))) for each in (theirs, ours))
-        if told := difference(one, other, is_ordered):
-            raise self._differs(f"{sql} -- {params}{told}")
+        if diff := difference(one, other, is_ordered):
+            raise self._differs(f"{sql} -- {params}{diff}")
 
 
 def shortened(text: str) -> str:

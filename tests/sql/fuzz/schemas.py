@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.sql.both import Postgres
+from tests.sql.differential import PostgresClient
 from tests.sql.fuzz.values import ARRAY, INT, INTERVAL, JSONB, KIND_OF, KINDS, TEXT, Kind, literal
 
 ACTIONS = ("CASCADE", "CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT", "NO ACTION")
@@ -75,7 +75,7 @@ class Table:
         return [self.column(name) for text in texts for name in NAME.findall(text)]
 
 
-def read_tables(postgres: Postgres) -> dict[str, Table]:
+def read_tables(postgres: PostgresClient) -> dict[str, Table]:
     tables: dict[str, Table] = {}
     for name, is_view, id, file, *column in postgres.ask(_COLUMNS).rows:
         tables.setdefault(name, Table(name, is_view, id, file)).columns.append(Column(*column))
@@ -96,8 +96,8 @@ class Schemas:
         self._names += 1
         return f"{letter}{self._names}"
 
-    def _some(self, columns: list[Column], most: int = 2) -> list[Column]:
-        return self._rng.sample(columns, min(len(columns), self._rng.choice((1, 1, 2, most))))
+    def _some(self, columns: list[Column], limit: int = 2) -> list[Column]:
+        return self._rng.sample(columns, min(len(columns), self._rng.choice((1, 1, 2, limit))))
 
     def _column(self) -> Column:
         return Column(self._name("c"), self._rng.choice(self._rng.choice(KINDS).types))
@@ -147,7 +147,9 @@ class Schemas:
         rng, own = self._rng, [each for each in child.columns if not each.is_generated]
         keys = [each.keys for each in parent.indexes if each.is_unique and each.is_immediate and not each.condition]
         taken = {name for each in child.references if each.parent == parent.name for name in each.columns}
-        own = [each for each in own if each.name not in taken]  # the order of two such keys matters (docs/sql.md)
+        own = [
+            each for each in own if each.name not in taken
+        ]  # the order of two such keys matters (docs/reference/sql.md)
         for key in rng.sample(keys, len(keys)):
             kinds = [parent.column(name).kind if NAME.fullmatch(name) else None for name in key]
             choices = [[each for each in own if each.kind == kind] for kind in kinds]

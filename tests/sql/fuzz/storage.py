@@ -26,13 +26,13 @@ _EXPRESSIONS = {"gin": "ARRAY[{}::text]", "gist": "point(n, length({}::text))"}
 class StorageRound(Round):
     NAME = "storage"
 
-    def _play(self) -> None:
+    def _execute(self) -> None:
         rng, names = self._rng, list(SAMPLES)[self._seed % CYCLE :: CYCLE]
         for sql in (*TYPES, *OWN_TYPES):
             self._define(sql)
         types = [*map(Type, names), Type(rng.choice(names), is_array=True), Type(rng.choice(list(LONG)))]
         for at, type in enumerate(types):
-            if self._sides.theirs.ask(f"SELECT {Type(type.element).value(rng)}").error == "0A000":
+            if self._databases.theirs.ask(f"SELECT {Type(type.element).value(rng)}").error == "0A000":
                 continue  # not every build has XML
             self._create(table := f"t{at}", type)
             weights = (1, 0, 0, 0) if self._fails_late(type) else (3, 1, 1, 1)
@@ -45,7 +45,7 @@ class StorageRound(Round):
 
     def _fails_late(self, type: Type) -> bool:
         """PostgreSQL accepts comparisons and indexes of any array, and fails only when it compares two elements."""
-        return type.is_array and bool(self._sides.theirs.ask(f"SELECT NULL::{type} ORDER BY 1").error)
+        return type.is_array and bool(self._databases.theirs.ask(f"SELECT NULL::{type} ORDER BY 1").error)
 
     def _create(self, table: str, type: Type) -> None:
         rng = self._rng
@@ -116,7 +116,7 @@ class StorageRound(Round):
             self._count("change", self._apply(sql) if sql.startswith(("INSERT", "UPDATE")) else self._define(sql))
 
     def _check_with_clock(self) -> None:
-        """A CHECK judges a row only when it is written."""
+        """A CHECK validates a row only when it is written."""
         rng, clock = self._rng, self._rng.choice(CLOCKS)
         self._define(f"CREATE TABLE dated (n INT UNIQUE, at DATE CHECK (coalesce(at < {clock}, false)))")
         self._apply("INSERT INTO dated SELECT n, make_date(2000 + n, 1, 1) FROM generate_series(0, 5) AS n")
@@ -138,5 +138,5 @@ class StorageRound(Round):
             for index in table.indexes:
                 rest, key = f"FROM {table.name} WHERE {index.condition or 'true'}", index.keys[0]
                 listing = f"SELECT DISTINCT format('%L::%s', {key}, format_type(pg_typeof({key}), -1)) {rest}"
-                for (value,) in self._sides.theirs.ask(f"{listing} ORDER BY 1 LIMIT 2").rows:
+                for (value,) in self._databases.theirs.ask(f"{listing} ORDER BY 1 LIMIT 2").rows:
                     self._apply(f"SELECT n {rest} AND {key} = {value}")

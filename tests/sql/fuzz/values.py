@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple
 
-from tests.sql.both import as_text
+from tests.sql.differential import as_text
 
 
 class Kind(NamedTuple):
@@ -40,7 +40,7 @@ TIMESTAMP = Kind(
     ("1969-12-31T23:59:59.5", "2024-02-29T00:00:00", "2024-02-29T12:00:00", "2024-03-01T00:00:00", "infinity"),
     ("date_trunc('day', {0})",),
 )
-MOMENT = Kind(
+TIMESTAMPTZ = Kind(
     ("timestamp with time zone",),
     ("1969-12-31T00:00:00Z", "2024-02-29T00:00:00Z", "2024-02-29T01:00:00+01:00", "2024-02-29T12:00:00Z", "-infinity"),
 )
@@ -55,10 +55,10 @@ ENUM = Kind(("mood",), ("sad", "fine", "glad"), is_key=False)
 INET = Kind(("inet",), ("10.0.0.1", "9.0.0.1", "10.0.0.0/8", "::1"), is_key=False)
 
 TYPES = ("CREATE TYPE mood AS ENUM ('sad', 'fine', 'glad')", "CREATE DOMAIN amount AS INT CHECK (VALUE > -1000)")
-RARE = (BOOLEAN, DATE, TIMESTAMP, MOMENT, TIME, UUID, BYTES, JSONB, INTERVAL, CHARACTER, ARRAY, ENUM, INET)
+RARE = (BOOLEAN, DATE, TIMESTAMP, TIMESTAMPTZ, TIME, UUID, BYTES, JSONB, INTERVAL, CHARACTER, ARRAY, ENUM, INET)
 KINDS = (*[INT] * 16, *[TEXT] * 6, *[NUMERIC] * 3, *[FLOAT] * 2, *RARE)  # as often as they are chosen
 KIND_OF = {type: kind for kind in KINDS for type in kind.types}
-COMPARABLE = ((INT, NUMERIC, FLOAT), (DATE, TIMESTAMP, MOMENT), (TEXT, CHARACTER))
+COMPARABLE = ((INT, NUMERIC, FLOAT), (DATE, TIMESTAMP, TIMESTAMPTZ), (TEXT, CHARACTER))
 
 
 def literal(value: Any) -> str:

@@ -111,13 +111,13 @@ class Writes:
         source = make.derived(make.query(0, kinds=[key.kind, INT])._replace(sql=sql))
         return source, f"{key.sql} = {source.items[0].sql}"
 
-    def _search(self, word: str, is_narrow: bool) -> str:
+    def _search(self, keyword: str, is_narrow: bool) -> str:
         make, target = self._make, self._target
         narrow = [make.condition(target, 1)] * is_narrow
         if make.chance(0.3):
             other = make.joined(1, self._rng.choice((1, 1, 2)))
             parts = [make.link(target.items, other.items), *narrow, *[make.condition(other, 0)] * make.chance(0.5)]
-            return f" {word} {other.sql} WHERE {' AND '.join(parts)}"
+            return f" {keyword} {other.sql} WHERE {' AND '.join(parts)}"
         return f" WHERE {narrow[0]}" if narrow else make.where(target, 1)
 
     def _update(self) -> str:

@@ -1,4 +1,4 @@
--- The catalogs keep what a definition says, although the mirror creates each object again from its script.
+-- The catalogs keep what a definition says, although the embedded database creates each object again from its script.
 CREATE TYPE size AS ENUM ('s', 'l')
 ALTER TYPE size ADD VALUE 'm' AFTER 's'
 ALTER TYPE size ADD VALUE 'xs' BEFORE 's'

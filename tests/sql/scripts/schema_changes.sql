@@ -95,7 +95,7 @@ ALTER TYPE weather ADD VALUE 'snow'
 INSERT INTO days VALUES (4, 'snow', 1)
 SELECT id FROM days WHERE x = 1 AND sky <> 'rain'
 DROP TABLE days
--- PostgreSQL would not record that these need the table, so a mirror could not create them again.
+-- PostgreSQL would not record that these need the table, so an embedded database could not create them again.
 CREATE TABLE pointed (id int)
 CREATE VIEW pointer AS SELECT '{pointed}'::regclass[]::text AS x -- refused
 CREATE TABLE pointer (x text DEFAULT '{pointed}'::regclass[]::text) -- refused

@@ -25,7 +25,7 @@ from tests.sql.suites import isolation, regression, source
 from tests.sql.suites.sessions import DIFFERENT, EQUAL, Database, Outcome
 from tests.support.cluster import ROOT
 from tests.support.reference import reference
-from tests.support.sql_server import site
+from tests.support.sql_server import serve_sql
 
 KNOWN = Path(__file__).with_name("differences.toml")
 LOGS = ROOT / "build" / "sql-suites"
@@ -35,14 +35,14 @@ def tally(name: str, outcomes: Iterator[Outcome]) -> Counter[str]:
     """A difference is known by its file and a hash of its statement, because lines move between releases."""
     groups = tomllib.loads(KNOWN.read_text())
     reasons = {id: f"differs: {reason}" for reason, files in groups.items() for id in files.get(name, "").split()}
-    counts, begun = Counter[str](), time.monotonic()
+    counts, started = Counter[str](), time.monotonic()
     with (LOGS / f"{name}.log").open("w", buffering=1) as log:
         for verdict, subject, detail in outcomes:
             id = hashlib.sha256(subject.encode()).hexdigest()[:6]
             counts[found := reasons.get(id, verdict) if verdict == DIFFERENT else verdict] += 1
             if detail and verdict != EQUAL:
                 print(f"{id} {found}", textwrap.indent(f"{subject}\n=> {detail}", "    "), sep="\n", file=log)
-    print(f"{name}, {time.monotonic() - begun:.0f} s: {dict(counts)}", flush=True)
+    print(f"{name}, {time.monotonic() - started:.0f} s: {dict(counts)}", flush=True)
     return counts
 
 
@@ -63,18 +63,18 @@ def main() -> int:
     os.environ[KEEP_PRIORITY] = "1"  # otherwise long statements time out on a busy host
     shape = {"nodes": 1, "replicas": 1, "shards": 2, "constants": {"history_kept_ms": 60_000}}
     with (
-        reference() as twin,
+        reference() as follower,
         reference() as original,
-        site(Path(tempfile.mkdtemp(prefix="txstore-suites-")), **shape) as server,
+        serve_sql(Path(tempfile.mkdtemp(prefix="txstore-suites-")), **shape) as server,
         server.cluster.client() as client,
     ):
-        sides = Database(make_conninfo(**server.options()), client), _named_like_the_store(twin)
+        databases = Database(make_conninfo(**server.options()), client), _named_like_the_store(follower)
         untouched = _named_like_the_store(original)
         for name in arguments.names:
             if (spec := folder / "isolation" / "specs" / f"{name}.spec").exists():
-                permutations += tally(name, isolation.run(spec, *sides, arguments.permutations))
+                permutations += tally(name, isolation.run(spec, *databases, arguments.permutations))
             else:
-                statements += tally(name, regression.run(folder / "regress", name, *sides, untouched))
+                statements += tally(name, regression.run(folder / "regress", name, *databases, untouched))
         for title, counts in (("regression statements", statements), ("isolation permutations", permutations)):
             print(f"\n{counts.total():7,} {title}", *(f"{n:7,}   {each}" for each, n in counts.most_common()), sep="\n")
     print(f"\n{LOGS.relative_to(ROOT)} has each refusal and each difference.")

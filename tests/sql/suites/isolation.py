@@ -19,8 +19,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, REFUSED, Database, Outcome, Reply, Session
-from txstore.protocol.lexer import statements_of
+from tests.sql.suites.sessions import (
+    ABOUT_PLANS,
+    DIFFERENT,
+    EQUAL,
+    FAILING,
+    REFUSED,
+    Database,
+    Outcome,
+    SuiteReply,
+    SuiteSession,
+)
+from txstore.protocol.lexer import split_statements
 
 SERIAL = "equal to a serial run"
 SERIALIZATION_FAILURE = "serialization failure, the rest equal to a serial run"
@@ -33,7 +43,7 @@ _TOKEN = re.compile(r'#[^\n]*|\([^)]*\)|(\{.*?\}(?=[ \t]*(?:#[^\n]*)?$)|"[^"]*"|
 _TABLES = "SELECT tablename FROM pg_tables WHERE schemaname = 'public' AND tablename !~ '^txstore_' ORDER BY 1"
 
 
-class Step(NamedTuple):
+class SpecStep(NamedTuple):
     session: str
     statements: list[str]
 
@@ -43,25 +53,25 @@ class Spec:
     """`first` and `last` are the setups and teardowns of the sessions."""
 
     setup: list[str] = field(default_factory=list)
-    first: list[Step] = field(default_factory=list)
-    last: list[Step] = field(default_factory=list)
-    steps: dict[str, Step] = field(default_factory=dict)
+    first: list[SpecStep] = field(default_factory=list)
+    last: list[SpecStep] = field(default_factory=list)
+    steps: dict[str, SpecStep] = field(default_factory=dict)
     permutations: list[list[str]] = field(default_factory=list)
 
 
 @dataclass
 class Transaction:
     session: str
-    begun: float
+    started: float
     ended: float = 0
-    answers: list[tuple[str, Reply]] = field(default_factory=list)
+    answers: list[tuple[str, SuiteReply]] = field(default_factory=list)
 
 
 class History(NamedTuple):
     transactions: list[Transaction]
     tables: dict[str, list[str]]
 
-    def replies(self) -> list[Reply]:
+    def replies(self) -> list[SuiteReply]:
         return [reply for each in self.transactions for _, reply in each.answers]
 
 
@@ -73,9 +83,9 @@ def parse(text: str) -> Spec:
             session = next(tokens)
         elif token == "step":
             name = next(tokens)
-            spec.steps[name] = Step(session, _split(next(tokens)))
+            spec.steps[name] = SpecStep(session, _split(next(tokens)))
         elif token in ("setup", "teardown") and session:
-            (spec.first if token == "setup" else spec.last).append(Step(session, _split(next(tokens))))
+            (spec.first if token == "setup" else spec.last).append(SpecStep(session, _split(next(tokens))))
         elif token in ("setup", "teardown"):
             spec.setup += _split(next(tokens)) * (token == "setup")
         elif token == "permutation":
@@ -87,7 +97,7 @@ def parse(text: str) -> Spec:
 
 def _split(block: str) -> list[str]:
     script = block[1:-1]
-    found = [script[tokens[0].start : tokens[-1].end] for tokens in statements_of(script)]
+    found = [script[tokens[0].start : tokens[-1].end] for tokens in split_statements(script)]
     return [sql for sql in found if not ABOUT_PLANS.match(sql)]
 
 
@@ -99,23 +109,23 @@ def _interleavings(sessions: list[list[str]]) -> Iterator[list[str]]:
             yield [steps[0], *rest]
 
 
-def _set_up(spec: Spec, database: Database) -> Reply:
+def _set_up(spec: Spec, database: Database) -> SuiteReply:
     """Returns the first error, if there is one."""
     with closing(database.emptied()) as session:
-        return next((reply for reply in map(session.ask, spec.setup) if reply.error), Reply())
+        return next((reply for reply in map(session.ask, spec.setup) if reply.error), SuiteReply())
 
 
 def _tables(database: Database) -> dict[str, list[str]]:
-    with closing(Session(database.address)) as session:
+    with closing(SuiteSession(database.address)) as session:
         return {name: sorted(map(repr, session.ask(f'TABLE "{name}"').rows)) for (name,) in session.ask(_TABLES).rows}
 
 
-def _play(spec: Spec, permutation: list[str], database: Database) -> History:
+def _execute(spec: Spec, permutation: list[str], database: Database) -> History:
     names = sorted({step.session for step in spec.steps.values()})
-    sessions = {name: Session(database.address) for name in names}
+    sessions = {name: SuiteSession(database.address) for name in names}
     transactions: dict[str, list[Transaction]] = {name: [] for name in names}
 
-    def send(step: Step) -> None:
+    def send(step: SpecStep) -> None:
         session, own = sessions[step.session], transactions[step.session]
         for sql in step.statements:
             if session.is_idle:
@@ -139,7 +149,7 @@ def _orders(transactions: list[Transaction]) -> Iterator[list[Transaction]]:
     if not transactions:
         yield []
     for first in sorted(transactions, key=lambda each: each.ended):
-        if all(first.begun <= each.ended for each in transactions):
+        if all(first.started <= each.ended for each in transactions):
             for rest in _orders([each for each in transactions if each is not first]):
                 yield [first, *rest]
 
@@ -149,7 +159,7 @@ def _replayed(spec: Spec, order: list[Transaction], ours: History, postgres: Dat
     _set_up(spec, postgres)
     with ExitStack() as stack:
         names = {each.session for each in order}
-        sessions = {name: stack.enter_context(closing(Session(postgres.address))) for name in names}
+        sessions = {name: stack.enter_context(closing(SuiteSession(postgres.address))) for name in names}
         for transaction in order:
             session = sessions[transaction.session]
             for sql, reply in transaction.answers:
@@ -168,13 +178,13 @@ def serial_difference(spec: Spec, ours: History, postgres: Database) -> str:
     return differences[0] if len(differences) == len(orders) else ""
 
 
-def _judge(spec: Spec, permutation: list[str], ours: History, postgres: Database) -> Outcome:
+def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgres: Database) -> Outcome:
     subject, replies = " ".join(permutation), ours.replies()
     if refusals := [each for each in replies if each.is_refusal]:
         return Outcome(REFUSED, subject, refusals[0].message)
     _set_up(spec, postgres)
-    theirs = _play(spec, permutation, postgres)
-    if theirs.tables == ours.tables and all(map(Reply.equals, theirs.replies(), replies)):
+    theirs = _execute(spec, permutation, postgres)
+    if theirs.tables == ours.tables and all(map(SuiteReply.equals, theirs.replies(), replies)):
         return Outcome(EQUAL, subject)
     kept = [each for each in ours.transactions if all(reply.error != "40001" for _, reply in each.answers)]
     if difference := serial_difference(spec, History(kept, ours.tables), postgres):
@@ -186,11 +196,11 @@ def _judge(spec: Spec, permutation: list[str], ours: History, postgres: Database
 
 def run(path: Path, store: Database, postgres: Database, count: int) -> Iterator[Outcome]:
     """Runs a fixed sample of at most `count` permutations. A file that lists none means all."""
-    spec, failure = parse(path.read_text()), Reply()
+    spec, failure = parse(path.read_text()), SuiteReply()
     sessions = [list(names) for _, names in itertools.groupby(spec.steps, lambda name: spec.steps[name].session)]
     permutations = spec.permutations or list(_interleavings(sessions))
     for permutation in random.Random(0).sample(permutations, min(count, len(permutations))):
         if failure.error or (failure := _set_up(spec, store)).error:
             yield Outcome(SETUP_REFUSED if failure.is_refusal else DIFFERENT, " ".join(permutation), str(failure))
         else:
-            yield _judge(spec, permutation, _play(spec, permutation, store), postgres)
+            yield _compare_outcomes(spec, permutation, _execute(spec, permutation, store), postgres)

@@ -1,8 +1,8 @@
 """Runs a file of the regression suite on the store and on two PostgreSQL servers.
 
-The *twin* keeps only what the store has accepted. So it has the store's tables and rows, and must give the store's
+The *follower* keeps only what the store has accepted. So it has the store's tables and rows, and must give the store's
 answers. The *original* runs every statement. If its answer is another one, an earlier refusal has changed what the
-statement tests, and the agreement with the twin is counted separately.
+statement tests, and the agreement with the follower is counted separately.
 
 Many files keep their data in temporary tables, or make it with CREATE TABLE AS, and the store refuses both. So all
 three get ordinary tables and INSERT instead.
@@ -16,8 +16,18 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.sql.suites.sessions import ABOUT_PLANS, DIFFERENT, EQUAL, FAILING, REFUSED, Database, Outcome, Reply, Session
-from txstore.protocol.lexer import statements_of, tokens_of
+from tests.sql.suites.sessions import (
+    ABOUT_PLANS,
+    DIFFERENT,
+    EQUAL,
+    FAILING,
+    REFUSED,
+    Database,
+    Outcome,
+    SuiteReply,
+    SuiteSession,
+)
+from txstore.protocol.lexer import split_statements, tokenize
 
 FOLLOWS, LEFT_OUT = "follows from an earlier refusal", "not sent (plans, psql's variables)"
 DDL_STAYS = "differs: ROLLBACK does not undo DDL"
@@ -65,29 +75,29 @@ def _copy_data(script: str) -> tuple[str, str]:
 
 
 def _first_statement(text: str) -> tuple[int, int] | None:
-    tokens, depth, before = tokens_of(text), 0, ""
-    for word, start, _ in tokens:
-        depth += (word == "(" or (before, word) == ("begin", "atomic")) - (
-            word == ")" or (before, word) == (";", "end")
+    tokens, depth, before = tokenize(text), 0, ""
+    for lexeme, start, _ in tokens:
+        depth += (lexeme == "(" or (before, lexeme) == ("begin", "atomic")) - (
+            lexeme == ")" or (before, lexeme) == (";", "end")
         )
-        if word == ";" and depth <= 0 and before != "\\":
+        if lexeme == ";" and depth <= 0 and before != "\\":
             return tokens[0].start, start
-        before = word
+        before = lexeme
     return None
 
 
 def _is_ordered(sql: str) -> bool:
     depth = 0
-    for token in tokens_of(sql):
-        depth += (token.word == "(") - (token.word == ")")
-        if token.word == "order" and not depth:
+    for token in tokenize(sql):
+        depth += (token.text == "(") - (token.text == ")")
+        if token.text == "order" and not depth:
             return True
     return False
 
 
-class Comparison:
-    def __init__(self, store: Session, twin: Session, original: Session) -> None:
-        self._store, self._twin, self._original = store, twin, original
+class RegressionRun:
+    def __init__(self, store: SuiteSession, follower: SuiteSession, original: SuiteSession) -> None:
+        self._store, self._follower, self._original = store, follower, original
         self._open_ddl: list[str] = []
 
     def run(self, statement: Statement) -> Iterator[Outcome]:
@@ -103,61 +113,67 @@ class Comparison:
             self._compare("DROP INDEX for_one_query", "")
 
     def _without_create_as(self, sql: str) -> list[str]:
-        if not (found := _FROM_QUERY.match(sql)) or not self._twin.is_idle:
+        if not (found := _FROM_QUERY.match(sql)) or not self._follower.is_idle:
             return [sql]
-        columns = self._twin.ask(f"BEGIN; {sql} WITH NO DATA; {_COLUMNS.format(found[1])}")
-        self._twin.ask("ROLLBACK")
+        columns = self._follower.ask(f"BEGIN; {sql} WITH NO DATA; {_COLUMNS.format(found[1])}")
+        self._follower.ask("ROLLBACK")
         if columns.error:
             return [sql]
         return [f"CREATE TABLE {found[1]} ({columns.rows[0][0] or ''})", f"INSERT INTO {found[1]} {found[2]}"]
 
     def _compare(self, sql: str, data: str) -> Outcome:
         ours, original = self._store.ask(sql, data), self._original.ask(sql, data)
-        twin = self._follow(sql, data, ours)
+        follower = self._follow(sql, data, ours)
         if self._keeps_ddl(sql, ours):
             return Outcome(DDL_STAYS, sql)
         if ours.is_refusal:
             return Outcome(EQUAL if ours == original else REFUSED, sql, ours.message)
-        if not ours.equals(twin, _is_ordered(sql)):
-            order = "the same rows in another order\n" * ours.equals(twin)
-            return Outcome(DIFFERENT, sql, f"{order}PostgreSQL: {twin}\nstore:      {ours}")
+        if not ours.equals(follower, _is_ordered(sql)):
+            order = "the same rows in another order\n" * ours.equals(follower)
+            return Outcome(DIFFERENT, sql, f"{order}PostgreSQL: {follower}\nstore:      {ours}")
         return Outcome(EQUAL if ours.equals(original) else FOLLOWS, sql)
 
-    def _follow(self, sql: str, data: str, ours: Reply) -> Reply:
-        """Returns the twin's answer. If the statement has failed on the store, it has no effect on the twin either."""
-        twin = self._twin
+    def _follow(self, sql: str, data: str, ours: SuiteReply) -> SuiteReply:
+        """Returns the follower's answer. If the statement has failed on the store, it has no effect on the follower
+        either."""
+        follower = self._follower
         if ours.is_refusal:
             reply = ours
-        elif ours.error and twin.is_idle and (_DDL.match(sql) or _WRITE.match(sql)) and len(statements_of(sql)) == 1:
-            reply = twin.ask(f"BEGIN; {sql}", data)
-            deferred = twin.ask("SET CONSTRAINTS ALL IMMEDIATE")
+        elif (
+            ours.error
+            and follower.is_idle
+            and (_DDL.match(sql) or _WRITE.match(sql))
+            and len(split_statements(sql)) == 1
+        ):
+            reply = follower.ask(f"BEGIN; {sql}", data)
+            deferred = follower.ask("SET CONSTRAINTS ALL IMMEDIATE")
             reply = deferred if deferred.error and not reply.error else reply
         else:
-            reply = twin.ask(sql, data)
-        if ours.error and not twin.is_idle:
-            twin.ask("ROLLBACK" if self._store.is_idle else FAILING)
+            reply = follower.ask(sql, data)
+        if ours.error and not follower.is_idle:
+            follower.ask("ROLLBACK" if self._store.is_idle else FAILING)
         return reply
 
-    def _keeps_ddl(self, sql: str, ours: Reply) -> bool:
-        """Returns whether the statement has rolled back DDL. The store keeps that, so the twin repeats it."""
+    def _keeps_ddl(self, sql: str, ours: SuiteReply) -> bool:
+        """Returns whether the statement has rolled back DDL. The store keeps that, so the follower repeats it."""
         if not self._store.is_idle:
             self._open_ddl += [sql] if _DDL.match(sql) and not ours.error else []
             return False
         kept, self._open_ddl = self._open_ddl * (ours.tag != "COMMIT"), []
         for each in kept:
-            self._twin.ask(each)
+            self._follower.ask(each)
         return bool(kept)
 
 
-def run(folder: Path, name: str, store: Database, twin: Database, original: Database) -> Iterator[Outcome]:
+def run(folder: Path, name: str, store: Database, follower: Database, original: Database) -> Iterator[Outcome]:
     """Begins with those of the suite's common tables that the file mentions. They count only if they differ."""
     script, setup = ((folder / "sql" / f"{each}.sql").read_text(errors="replace") for each in (name, "test_setup"))
-    words = set(re.findall(r"\w+", script.lower()))
-    words |= {source for copy, source in (("onek2", "onek"), ("tenk2", "tenk1")) if copy in words}
-    with closing(store.emptied()) as ours, closing(twin.emptied()) as second, closing(original.emptied()) as third:
-        comparison = Comparison(ours, second, third)
+    lexemes = set(re.findall(r"\w+", script.lower()))
+    lexemes |= {source for copy, source in (("onek2", "onek"), ("tenk2", "tenk1")) if copy in lexemes}
+    with closing(store.emptied()) as ours, closing(follower.emptied()) as second, closing(original.emptied()) as third:
+        comparison = RegressionRun(ours, second, third)
         for statement in statements(setup, folder):
-            if (found := _SETUP.match(statement.sql)) and found[1].lower() in words:
+            if (found := _SETUP.match(statement.sql)) and found[1].lower() in lexemes:
                 yield from (each for each in comparison.run(statement) if each.verdict == DIFFERENT)
         for session in (second, third):
             session.ask("ANALYZE; SET statement_timeout = '1min'")

@@ -23,7 +23,7 @@ ABOUT_PLANS = re.compile(
 )
 
 
-class Reply(NamedTuple):
+class SuiteReply(NamedTuple):
     """`error` is the sqlstate or "". `columns` are (name, id of the type), with 0 for a user's type."""
 
     error: str = ""
@@ -37,10 +37,10 @@ class Reply(NamedTuple):
 
     @property
     def is_refusal(self) -> bool:
-        """docs/connecting.md lists the schema changes that a transaction refuses with 25001."""
+        """docs/how-to/connecting.md lists the schema changes that a transaction refuses with 25001."""
         return self.error in ("0A000", "25001")
 
-    def equals(self, other: Reply, is_ordered: bool = False) -> bool:
+    def equals(self, other: SuiteReply, is_ordered: bool = False) -> bool:
         arrange = list if is_ordered else sorted
         one, two = ((each.error, each.tag, each.columns, arrange(map(repr, each.rows))) for each in (self, other))
         return one == two
@@ -54,7 +54,7 @@ class Outcome(NamedTuple):
     detail: str = ""
 
 
-class Session:
+class SuiteSession:
     def __init__(self, address: str) -> None:
         self._connection = psycopg.connect(address, autocommit=True)
 
@@ -65,7 +65,7 @@ class Session:
     def is_idle(self) -> bool:
         return self._connection.pgconn.transaction_status == TransactionStatus.IDLE
 
-    def ask(self, sql: str, data: str = "") -> Reply:
+    def ask(self, sql: str, data: str = "") -> SuiteReply:
         """`data` is for COPY FROM STDIN. Of several statements, the last one or the failing one gives the reply."""
         connection, copied = self._connection.pgconn, []
         connection.nonblocking = 0
@@ -82,11 +82,11 @@ class Session:
                     break
         if result.status == ExecStatus.FATAL_ERROR:
             fields = DiagnosticField.SQLSTATE, DiagnosticField.MESSAGE_PRIMARY
-            return Reply(*(_text(result.error_field(each)) or "no answer" for each in fields))
+            return SuiteReply(*(_text(result.error_field(each)) or "no answer" for each in fields))
         places = range(result.nfields)
         columns = [(_text(result.fname(at)), result.ftype(at) * (result.ftype(at) < FIRST_OWN_TYPE)) for at in places]
         rows = [tuple(_text(result.get_value(row, at)) for at in places) for row in range(result.ntuples)]
-        return Reply("", "", _text(result.command_status), columns, copied + rows)
+        return SuiteReply("", "", _text(result.command_status), columns, copied + rows)
 
 
 def _text(value: bytes | None) -> str | None:
@@ -99,11 +99,11 @@ class Database(NamedTuple):
     address: str
     client: Cluster | None = None
 
-    def emptied(self) -> Session:
+    def emptied(self) -> SuiteSession:
         if self.client is not None:
             drop_everything(self.client)
-            return Session(self.address)
-        session = Session(self.address)
+            return SuiteSession(self.address)
+        session = SuiteSession(self.address)
         schemas = "SELECT oid::regnamespace FROM pg_namespace WHERE nspname !~ '^pg_|^information_schema$'"
         for (name,) in session.ask(schemas).rows:
             session.ask(f"DROP SCHEMA {name} CASCADE")

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from itertools import product
 
-from tests.sql.both import store
+from tests.sql.differential import store
 from tests.sql.tpc.c_data import DISTRICTS, Size, last_name, load, violated
 from txstore.client import Cluster, Transaction
 
@@ -152,12 +152,12 @@ def main() -> int:
     parser.add_argument("--transactions", type=int, default=2_300)
     parser.add_argument("--clients", type=int, default=8)
     arguments = parser.parse_args()
-    size, begun = Size(arguments.warehouses), time.monotonic()
+    size, started = Size(arguments.warehouses), time.monotonic()
     with store() as ours:
         load(ours.client, size)
-        print(f"loaded after {time.monotonic() - begun:.0f} s", flush=True)
+        print(f"loaded after {time.monotonic() - started:.0f} s", flush=True)
         counts = run(ours.client, size, arguments.transactions, arguments.clients)
-    print(f"all twelve conditions hold after {time.monotonic() - begun:.0f} s and {dict(counts)}")
+    print(f"all twelve conditions hold after {time.monotonic() - started:.0f} s and {dict(counts)}")
     return 0
 
 

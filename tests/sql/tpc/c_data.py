@@ -12,7 +12,7 @@ from typing import NamedTuple
 from txstore.client import Cluster
 
 DISTRICTS = range(1, 11)
-ROWS_AT_ONCE = 500
+BATCH_ROWS = 500
 SYLLABLES = ["BAR", "OUGHT", "ABLE", "PRI", "PRES", "ESE", "ANTI", "CALLY", "ATION", "EING"]
 
 
@@ -75,8 +75,8 @@ def load(client: Cluster, size: Size) -> None:
 
 
 def _in_pieces(client: Cluster, sql: str, count: int, params: dict[str, object]) -> None:
-    for first in range(1, count + 1, ROWS_AT_ONCE):
-        client.execute(sql, {**params, "first": first, "last": min(count, first + ROWS_AT_ONCE - 1)})
+    for first in range(1, count + 1, BATCH_ROWS):
+        client.execute(sql, {**params, "first": first, "last": min(count, first + BATCH_ROWS - 1)})
 
 
 _DISTRICT = "district WHERE d_w_id = :w AND d_id = :d"

@@ -61,8 +61,8 @@ class Generator:
     def _words(self, *lists: str) -> str:
         return " ".join(self._pick(each.split()) for each in lists)
 
-    def _money(self, least: int, most: int) -> Decimal:
-        return Decimal(self._rng.randint(100 * least, 100 * most)).scaleb(-2)
+    def _money(self, least: int, limit: int) -> Decimal:
+        return Decimal(self._rng.randint(100 * least, 100 * limit)).scaleb(-2)
 
     def _supplier(self, part: int, at: int) -> int:
         return (part + at * (self._suppliers // 4)) % self._suppliers + 1

@@ -12,7 +12,7 @@ from typing import IO, Protocol
 
 import msgspec
 
-from txstore.client.bulk.layout import CSV, FORMATS, JSON_LINES, PARQUET, Layout
+from txstore.client.bulk.layout import CSV, FORMATS, JSON_LINES, PARQUET, TableLayout
 from txstore.client.bulk.records import Record, from_csv, from_json_lines
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import Value
@@ -24,7 +24,7 @@ _NEEDS_QUOTES = re.compile(r'[",\r\n]|^(\\\.)?\Z|^\ufeff').search  # PostgreSQL'
 
 
 class Writer(Protocol):
-    """Writes the rows of `Layout.selection`."""
+    """Writes the rows of `TableLayout.select_sql`."""
 
     def add(self, rows: list[list[Value]]) -> bool:
         """Returns False if it has emptied the file and needs all rows again, which it never does for the first ones."""
@@ -45,7 +45,7 @@ def reader(format: str, file: IO[bytes]) -> Iterator[Record]:
     return (parquet().from_parquet if format == PARQUET else from_csv if format == CSV else from_json_lines)(file)
 
 
-def writer(format: str, layout: Layout, file: IO[bytes]) -> Writer:
+def writer(format: str, layout: TableLayout, file: IO[bytes]) -> Writer:
     return (parquet().ParquetWriter if format == PARQUET else _Csv if format == CSV else _JsonLines)(layout, file)
 
 
@@ -57,7 +57,7 @@ def parquet() -> ModuleType:
 
 
 class _Csv:
-    def __init__(self, layout: Layout, file: IO[bytes]) -> None:
+    def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._file = file
         self.add([[column.name for column in layout.columns]])
 
@@ -70,7 +70,7 @@ class _Csv:
 
 
 class _JsonLines:
-    def __init__(self, layout: Layout, file: IO[bytes]) -> None:
+    def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._file = file
         self._keys = [f"{msgspec.json.encode(column.name).decode()}:" for column in layout.columns]
 

@@ -37,7 +37,7 @@ _PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision"
 _TIMES = ("timestamp without time zone", "timestamp with time zone")
 
 
-class Column(NamedTuple):
+class ColumnLayout(NamedTuple):
     """`base` is its type without domains and lengths. Its default may come from a `sequence`, which ends at `end`."""
 
     name: str
@@ -47,11 +47,11 @@ class Column(NamedTuple):
     is_generated: bool
     has_default: bool
     sequence: str | None
-    rises: bool | None
+    is_ascending: bool | None
     end: int | None
 
 
-class Layout:
+class TableLayout:
     """`rows` is the result of DESCRIBE for the table's `name` in the catalog. Raises NotFound if it is empty."""
 
     def __init__(self, name: str, rows: Iterable[list[Value]]) -> None:
@@ -59,45 +59,46 @@ class Layout:
         if not found:
             raise NotFound(f"there is no table {name[:80]!r}")
         self.name, self._sql = name, found[0][0]
-        self.columns = [Column(*row[1:]) for row in found if row[1] is not None]
+        self.columns = [ColumnLayout(*row[1:]) for row in found if row[1] is not None]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(found))
 
-    def loaded(self, names: Collection[str]) -> list[Column]:
+    def loaded(self, names: Collection[str]) -> list[ColumnLayout]:
         """Returns the columns that a file with these names decides. The others get their defaults."""
         return [each for each in self.columns if each.name in names or each.is_generated or not each.has_default]
 
-    def insertion(self, names: Collection[str]) -> list[str]:
+    def insert_sql(self, names: Collection[str]) -> list[str]:
         """Returns the INSERT for a JSON array of records in `$1`, and then one that advances sequences, if needed."""
         columns = [each for each in self.loaded(names) if not each.is_generated]
         if not columns:
             return [f"INSERT INTO {self._sql} SELECT FROM json_array_elements($1::text::json)"]
         values = ", ".join(f"r.{each.sql}::{each.base}" if each.base in _JSONS else f"r.{each.sql}" for each in columns)
         head = f"INSERT INTO {self._sql} ({', '.join(each.sql for each in columns)}) OVERRIDING SYSTEM VALUE"
-        insert, counted = f"{head} SELECT {values} FROM {_records(columns)}", [c for c in columns if c.sequence]
-        advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(counted)}) SELECT {', '.join(map(_advance, counted))}"
-        return [insert, advance] if counted else [insert]
+        insert, serial_columns = f"{head} SELECT {values} FROM {_records(columns)}", [c for c in columns if c.sequence]
+        setvals = ", ".join(map(_advance_sequence, serial_columns))
+        advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(serial_columns)}) SELECT {setvals}"
+        return [insert, advance] if serial_columns else [insert]
 
-    def selection(self, format: str) -> str:
+    def select_sql(self, format: str) -> str:
         """Returns the query whose values a writer of that format takes."""
-        values = (_printed(column, format) for column in self.columns)
+        values = (_output_expression(column, format) for column in self.columns)
         return f"SELECT {', '.join(values)} FROM {self._sql}"
 
 
-def _records(columns: list[Column]) -> str:
+def _records(columns: list[ColumnLayout]) -> str:
     """A JSON column is read as text, so that a string in a record is always the value's text."""
     listed = ", ".join(f"{each.sql} {'text' if each.base in _JSONS else each.type}" for each in columns)
     return f"json_to_recordset($1::text::json) AS r ({listed})"
 
 
-def _advance(column: Column) -> str:
-    last, sign, within = ("max", ">=", "least") if column.rises else ("min", "<=", "greatest")
+def _advance_sequence(column: ColumnLayout) -> str:
+    last, sign, within = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
     name = (column.sequence or "").replace("'", "''")
     loaded = f"(SELECT {last}({column.sql}) AS last FROM {_LOADED}) AS own"
     setting = f"setval('{name}', {within}(last, '{column.end}'::bigint))"
     return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {sign} last_value)"
 
 
-def _printed(column: Column, format: str) -> str:
+def _output_expression(column: ColumnLayout, format: str) -> str:
     name, text = column.sql, f"{column.sql}::text"
     if column.base == "bpchar":  # the cast drops trailing spaces, and this type has no length that would restore them
         text = f"(to_json({name}) #>> '{{}}')"

@@ -9,7 +9,7 @@ from typing import IO, Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from txstore.client.bulk.layout import Column, Layout
+from txstore.client.bulk.layout import ColumnLayout, TableLayout
 from txstore.client.bulk.records import Record, from_dict, unreadable
 from txstore.protocol.requests import Value
 
@@ -53,7 +53,7 @@ def _values(column: Any) -> Any:
 class ParquetWriter:
     """Writes a column as text if Parquet's type lacks one of its values, such as an infinite date."""
 
-    def __init__(self, layout: Layout, file: IO[bytes]) -> None:
+    def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
         self._names, self._file = [column.name for column in layout.columns], file
         self._types = [_type_of(column) for column in layout.columns]
         self._writer: Any = None
@@ -83,7 +83,7 @@ class ParquetWriter:
         self._writer = None
 
 
-def _type_of(column: Column) -> Any:
+def _type_of(column: ColumnLayout) -> Any:
     decimal = re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type)
     if decimal and int(decimal[2]) <= int(decimal[1]) <= 38:
         return pa.decimal128(int(decimal[1]), int(decimal[2]))

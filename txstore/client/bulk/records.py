@@ -31,8 +31,8 @@ class Record(NamedTuple):
     text: bytes
 
 
-def unreadable(line: int, words: str) -> BadRequest:
-    return BadRequest(words, sqlstate="22P04", detail={"line": line})
+def unreadable(line: int, message: str) -> BadRequest:
+    return BadRequest(message, sqlstate="22P04", detail={"line": line})
 
 
 def from_csv(file: IO[bytes]) -> Iterator[Record]:

@@ -16,7 +16,7 @@ from django.contrib.auth.hashers import PBKDF2PasswordHasher
 from django.utils.encoding import force_str
 
 from nodes.workers.priority import KEEP_PRIORITY
-from txstore.client.work import interruptible
+from txstore.client.cancellation import interruptible
 from txstore.server.accounts import scram
 
 NICENESS = 12
@@ -48,7 +48,7 @@ class Hasher(PBKDF2PasswordHasher):
 
     def encode(self, password: str, salt: str, iterations: int | None = None) -> str:
         hashed = self._hash(password, salt, iterations)
-        scram.note(hashed, force_str(password, errors="replace"))
+        scram.cache_verifier(hashed, force_str(password, errors="replace"))
         return hashed
 
     def _hash(self, password: str, salt: str, iterations: int | None) -> str:

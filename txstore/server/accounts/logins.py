@@ -25,21 +25,21 @@ class OwnPassword(PasswordChangeView):
 @sensitive_post_parameters()
 def login(request: HttpRequest) -> HttpResponse:
     """Shows the theme's log-in page, and marks the browser with a cookie after a successful log-in."""
-    answer = _with_status(request, admin.site.login(request))
-    if request.method == "POST" and answer.status_code == 302:
+    response = _with_status(request, admin.site.login(request))
+    if request.method == "POST" and response.status_code == 302:
         cookie = browser_cookie(request.user.get_username())
-        answer.set_cookie(COOKIE, cookie, COOKIE_S, path=reverse("admin:index"), httponly=True, samesite="Lax")
-    return answer
+        response.set_cookie(COOKIE, cookie, COOKIE_S, path=reverse("admin:index"), httponly=True, samesite="Lax")
+    return response
 
 
 @admin.site.admin_view
 def change_password(request: HttpRequest) -> HttpResponse:
-    done, shown = reverse("admin:password_change_done"), admin.site.each_context(request)
-    return _with_status(request, OwnPassword.as_view(success_url=done, extra_context=shown)(request))
+    done, context = reverse("admin:password_change_done"), admin.site.each_context(request)
+    return _with_status(request, OwnPassword.as_view(success_url=done, extra_context=context)(request))
 
 
-def _with_status(request: HttpRequest, answer: HttpResponse) -> HttpResponse:
+def _with_status(request: HttpRequest, response: HttpResponse) -> HttpResponse:
     """Sets status 429 if the form refused to check the password after too many wrong ones."""
     if wait_s := getattr(request, "retry_after_s", 0):
-        answer.status_code, answer.headers["Retry-After"] = 429, str(wait_s)
-    return answer
+        response.status_code, response.headers["Retry-After"] = 429, str(wait_s)
+    return response

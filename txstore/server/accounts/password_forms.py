@@ -18,28 +18,28 @@ from django.core.exceptions import ValidationError
 from django.http import HttpRequest
 from unfold.forms import AdminOwnPasswordChangeForm, AuthenticationForm
 
-from txstore.server.accounts.attempts import Attempt, Limit, address_of
 from txstore.server.accounts.hashing import in_background
+from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
 
 PERIOD_S = 300
-USER_AT_ADDRESS = Limit(5, PERIOD_S)
-ADDRESS = Limit(30, PERIOD_S)
-USER = Limit(100, PERIOD_S)
-BROWSER = Limit(10, PERIOD_S)
+USER_AT_ADDRESS = AttemptLimit(5, PERIOD_S)
+ADDRESS = AttemptLimit(30, PERIOD_S)
+USER = AttemptLimit(100, PERIOD_S)
+BROWSER = AttemptLimit(10, PERIOD_S)
 COOKIE, COOKIE_S = "txstore-browser", 180 * 86_400
 
 
-def attempt(request: HttpRequest, name: str) -> Attempt:
+def attempt_for(request: HttpRequest, name: str) -> LoginAttempt:
     """Returns an attempt at the password of the user `name`, with the limits that apply."""
     if browser := _browser(request, name):
-        return Attempt((f"browser {browser}", BROWSER))
-    address = address_of(request)
-    return Attempt(
+        return LoginAttempt((f"browser {browser}", BROWSER))
+    address = client_address(request)
+    return LoginAttempt(
         (f"user {name} at {address}", USER_AT_ADDRESS), (f"address {address}", ADDRESS), (f"user {name}", USER)
     )
 
 
-def refuse(request: HttpRequest, wait_s: float) -> ValidationError:
+def lockout_error(request: HttpRequest, wait_s: float) -> ValidationError:
     """Returns the error for a refused attempt. logins.py then sets status 429."""
     seconds = math.ceil(wait_s)
     request.retry_after_s = seconds  # type: ignore[attr-defined]
@@ -53,12 +53,12 @@ class LoginForm(AuthenticationForm):
         name = self.cleaned_data.get("username")
         if not name or not self.cleaned_data.get("password"):
             return self.cleaned_data  # the form says what is missing, and no password was tried
-        one = attempt(self.request, name)
-        if wait_s := one.begin():
-            raise refuse(self.request, wait_s)
-        with in_background(one.is_repeated):
+        attempt = attempt_for(self.request, name)
+        if wait_s := attempt.begin():
+            raise lockout_error(self.request, wait_s)
+        with in_background(attempt.is_repeated):
             cleaned: dict[str, Any] = super().clean()
-        one.succeeded()
+        attempt.succeeded()
         return cleaned
 
 
@@ -68,11 +68,11 @@ class OwnPasswordForm(AdminOwnPasswordChangeForm):
     request: HttpRequest
 
     def clean_old_password(self) -> str:
-        one = attempt(self.request, self.user.get_username())
-        if wait_s := one.begin():
-            raise refuse(self.request, wait_s)
+        attempt = attempt_for(self.request, self.user.get_username())
+        if wait_s := attempt.begin():
+            raise lockout_error(self.request, wait_s)
         old: str = super().clean_old_password()
-        one.succeeded()
+        attempt.succeeded()
         return old
 
 

@@ -1,10 +1,10 @@
 """Keeps what SCRAM-SHA-256 needs of each password, and checks a client's proof (RFC 5802 and RFC 7677).
 
-SCRAM cannot use Django's hash: a client would need a second of CPU time for each connection. So the hasher notes a
+SCRAM cannot use Django's hash: a client would need a second of CPU time for each connection. So the hasher computes a
 *verifier* whenever it sees a password, and saving the user stores it. A verifier is much cheaper to attack than that
 hash, so it is encrypted with Django's secret key.
 
-*Invariant*: a verifier counts only together with the hash that it was noted for.
+*Invariant*: a verifier counts only together with the hash that it was computed for.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from django.core.exceptions import ObjectDoesNotExist
 from django.db.models.signals import post_save
 from django.utils.crypto import salted_hmac
 
-from txstore.server.databases import passwords
+from txstore.server.accounts import encryption
 from txstore.server.models import SqlPassword
 
-PLAIN, BOUND = "SCRAM-SHA-256", "SCRAM-SHA-256-PLUS"
+SCRAM_SHA_256, SCRAM_SHA_256_PLUS = "SCRAM-SHA-256", "SCRAM-SHA-256-PLUS"
 ITERATIONS = 4_096
 MAX_CHARACTERS = 1_000  # normalizing a text can take quadratic time, so a longer password gets no verifier
 
-_FIRST = re.compile(rb"((?:n|y|p=tls-server-end-point),,)(n=[^,]*,r=([!-+\--~]+)(?:,.*)?)")
-_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,.*)?),p=([A-Za-z0-9+/]{43}=)")
+_CLIENT_FIRST = re.compile(rb"((?:n|y|p=tls-server-end-point),,)(n=[^,]*,r=([!-+\--~]+)(?:,.*)?)")
+_CLIENT_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,.*)?),p=([A-Za-z0-9+/]{43}=)")
 _PROHIBITED = (
     stringprep.in_table_c21_c22, stringprep.in_table_c3, stringprep.in_table_c4, stringprep.in_table_c5,
     stringprep.in_table_c6, stringprep.in_table_c7, stringprep.in_table_c8, stringprep.in_table_c9,
@@ -50,33 +50,33 @@ class Verifier(NamedTuple):
 _last: ContextVar[tuple[str, Verifier] | None] = ContextVar("txstore.scram", default=None)
 
 
-def note(hashed: str, password: str) -> None:
+def cache_verifier(hashed: str, password: str) -> None:
     """Remembers the verifier of a password that this thread has just hashed."""
     if len(password) > MAX_CHARACTERS:
         return
     salt = secrets.token_bytes(16)
-    salted = hashlib.pbkdf2_hmac("sha256", _prepared(password).encode(errors="replace"), salt, ITERATIONS)
+    salted = hashlib.pbkdf2_hmac("sha256", _saslprep(password).encode(errors="replace"), salt, ITERATIONS)
     stored_key = hashlib.sha256(_sign(salted, b"Client Key")).digest()
     _last.set((hashed, Verifier(salt, stored_key, _sign(salted, b"Server Key"))))
 
 
-def keep(instance: User, **_: Any) -> None:
+def save_verifier(instance: User, **_: Any) -> None:
     """Stores the verifier of a user whose password was just set or checked."""
     if (last := _last.get()) is not None and last[0] == instance.password:
         _last.set(None)
         text = " ".join([*(part.hex() for part in last[1]), instance.password])
-        SqlPassword.objects.update_or_create(user=instance, defaults={"encrypted": passwords.encrypted(text)})
+        SqlPassword.objects.update_or_create(user=instance, defaults={"encrypted": encryption.encrypt(text)})
 
 
 def verifier_of(user: User) -> Verifier | None:
-    with suppress(ObjectDoesNotExist, passwords.Unreadable):
-        *parts, hashed = passwords.decrypted(user.sqlpassword.encrypted).split(" ", 3)
+    with suppress(ObjectDoesNotExist, encryption.DecryptionError):
+        *parts, hashed = encryption.decrypt(user.sqlpassword.encrypted).split(" ", 3)
         if hashed == user.password:
             return Verifier(*map(bytes.fromhex, parts))
     return None
 
 
-def _prepared(password: str) -> str:
+def _saslprep(password: str) -> str:
     """Applies SASLprep (RFC 4013). As in PostgreSQL, a password that it prohibits is used as it is."""
     spaced = [" " if stringprep.in_table_c12(each) else each for each in password if not stringprep.in_table_b1(each)]
     text = unicodedata.normalize("NFKC", "".join(spaced))
@@ -92,41 +92,43 @@ def _sign(key: bytes, message: bytes) -> bytes:
     return hmac.digest(key, message, "sha256")
 
 
-class Exchange:
-    """Plays the server's part. `binding` is the hash of the certificate if BOUND was offered, or else b"".
+class ScramServer:
+    """Plays the server's part. `binding` is the hash of the certificate if SCRAM_SHA_256_PLUS was offered, or else b"".
 
     A user without a verifier gets a made-up one with a stable salt, so that a client cannot tell who exists. The
     methods raise ValueError for a malformed message.
     """
 
     def __init__(self, name: str, verifier: Verifier | None, binding: bytes) -> None:
-        salt = salted_hmac(__name__, name, algorithm="sha256").digest()[:16]
+        salt = salted_hmac("txstore.accounts.scram", name, algorithm="sha256").digest()[:16]
         self._verifier = verifier or Verifier(salt, secrets.token_bytes(32), secrets.token_bytes(32))
         self._binding = binding
 
     def challenge(self, mechanism: str, first: bytes) -> bytes:
-        found = _FIRST.fullmatch(first)
+        match = _CLIENT_FIRST.fullmatch(first)
         # With "y", the client says that it could bind. If that was offered, somebody has removed the offer.
-        allowed = {PLAIN: b"n", BOUND: b"p"} if self._binding else {PLAIN: b"ny"}
-        if found is None or first[0] not in allowed.get(mechanism, b""):
+        allowed = {SCRAM_SHA_256: b"n", SCRAM_SHA_256_PLUS: b"p"} if self._binding else {SCRAM_SHA_256: b"ny"}
+        if match is None or first[0] not in allowed.get(mechanism, b""):
             raise ValueError("malformed SCRAM message, or channel binding that does not fit the mechanism")
-        self._header = found[1] + (self._binding if mechanism == BOUND else b"")
-        self._nonce = found[3] + base64.b64encode(secrets.token_bytes(18))
-        answer = b"r=%s,s=%s,i=%d" % (self._nonce, base64.b64encode(self._verifier.salt), ITERATIONS)
-        self._said = found[2] + b"," + answer
-        return answer
+        self._header = match[1] + (self._binding if mechanism == SCRAM_SHA_256_PLUS else b"")
+        self._nonce = match[3] + base64.b64encode(secrets.token_bytes(18))
+        server_first = b"r=%s,s=%s,i=%d" % (self._nonce, base64.b64encode(self._verifier.salt), ITERATIONS)
+        self._auth_message = match[2] + b"," + server_first
+        return server_first
 
-    def verdict(self, final: bytes) -> bytes | None:
+    def verify(self, final: bytes) -> bytes | None:
         """Returns the server's own proof, or None if the password is wrong."""
-        found = _FINAL.fullmatch(final)
-        if found is None or (found[2], found[3]) != (base64.b64encode(self._header), self._nonce):
+        match = _CLIENT_FINAL.fullmatch(final)
+        if match is None or (match[2], match[3]) != (base64.b64encode(self._header), self._nonce):
             raise ValueError("malformed SCRAM message, or a wrong nonce or channel binding")
-        said = self._said + b"," + found[1]
-        signature = _sign(self._verifier.stored_key, said)
-        key = bytes(one ^ other for one, other in zip(base64.b64decode(found[4]), signature, strict=True))
+        auth_message = self._auth_message + b"," + match[1]
+        signature = _sign(self._verifier.stored_key, auth_message)
+        key = bytes(one ^ other for one, other in zip(base64.b64decode(match[4]), signature, strict=True))
         if not hmac.compare_digest(hashlib.sha256(key).digest(), self._verifier.stored_key):
             return None
-        return b"v=" + base64.b64encode(_sign(self._verifier.server_key, said))
+        return b"v=" + base64.b64encode(_sign(self._verifier.server_key, auth_message))
 
 
-post_save.connect(keep, sender=User, dispatch_uid=__name__)  # the hasher imports this module before it notes anything
+post_save.connect(
+    save_verifier, sender=User, dispatch_uid=__name__
+)  # the hasher imports this module before it caches anything

@@ -17,8 +17,8 @@ from knox.admin import AuthTokenAdmin, AuthTokenCreateForm
 from knox.models import AuthToken
 from unfold.widgets import UnfoldAdminSplitDateTimeWidget
 
-from monitoring.guarded_admin import GuardedAdmin
-from txstore.server.api.endpoints.tokens import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
+from monitoring.pages.guarded_admin import GuardedAdmin
+from txstore.server.config.api_settings import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
 
 
 def default_expiry() -> datetime:

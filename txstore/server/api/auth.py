@@ -1,10 +1,10 @@
-"""Authenticates `Authorization: Bearer TOKEN`, where the token is the home's own or one that knox stores.
+"""Authenticates `Authorization: Bearer TOKEN`, where the token is the data directory's own or one that knox stores.
 
-The home's token (the file `api-token`) belongs to the user `admin` and does not expire. Each request checks the file,
-so a rotation takes effect at once. Lookups in the database are cached for a few seconds, and refreshed in the
+The data directory's token (the file `api-token`) belongs to the user `admin` and does not expire. Each request checks
+the file, so a rotation takes effect at once. Lookups in the database are cached for a few seconds, and refreshed in the
 background while the token is in use. So a request waits for the database only if its token has been idle.
 
-*Invariants*: a cached entry is at most REMEMBERED_S old, and its token has not expired. If this process changes a user,
+*Invariants*: a cached entry is at most CACHE_TTL_S old, and its token has not expired. If this process changes a user,
 group or token, the change takes effect at once.
 *Left out*: sessions and passwords. A user gets the first token from the admin.
 """
@@ -33,52 +33,52 @@ from rest_framework.exceptions import AuthenticationFailed, Throttled
 from rest_framework.request import Request
 
 from txstore.errors import Unavailable
-from txstore.server.accounts.attempts import Attempt, Limit, address_of
-from txstore.server.web.callers import USER
+from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
+from txstore.server.config.http import USER_KEY
 
 ADMIN = "admin"
-REMEMBERED_S, ASKED_AGAIN_S = 10.0, 4.0
-REMEMBERED_MOST = 10_000
-WRONG_TOKENS = Limit(100, 60)
-FORM = re.compile(r"[!-~]{1,200}")
+CACHE_TTL_S, REFRESH_AFTER_S = 10.0, 4.0
+MAX_CACHED_TOKENS = 10_000
+WRONG_TOKENS = AttemptLimit(100, 60)
+TOKEN_PATTERN = re.compile(r"[!-~]{1,200}")
 
 
-class Holder(NamedTuple):
-    """Names a token's user. `row` is None for the home's token. The entry is refreshed after `again` and expires at
-    `until`, both in seconds of the monotonic clock."""
+class CachedToken(NamedTuple):
+    """Names a token's user. `row` is None for the data directory's token. The entry is refreshed after `refresh_at` and
+    expires at `expires_at`, both in seconds of the monotonic clock."""
 
     user: AbstractUser
     row: AuthToken | None
-    again: float
-    until: float
+    refresh_at: float
+    expires_at: float
 
 
-class Memory:
+class TokenCache:
     """Caches holders by the digest of their token. It rejects a lookup that began before the latest change."""
 
     def __init__(self) -> None:
-        self._holders: dict[bytes, Holder] = {}
-        self.changes = 0
+        self._entries: dict[bytes, CachedToken] = {}
+        self.generation = 0
 
-    def get(self, digest: bytes) -> Holder | None:
-        holder = self._holders.get(digest)
-        return holder if holder is not None and time.monotonic() < holder.until else None
+    def get(self, digest: bytes) -> CachedToken | None:
+        entry = self._entries.get(digest)
+        return entry if entry is not None and time.monotonic() < entry.expires_at else None
 
-    def put(self, digest: bytes, holder: Holder, changes: int) -> None:
-        if changes == self.changes:
-            if len(self._holders) >= REMEMBERED_MOST:
-                self._holders.clear()
-            self._holders[digest] = holder
+    def put(self, digest: bytes, entry: CachedToken, generation: int) -> None:
+        if generation == self.generation:
+            if len(self._entries) >= MAX_CACHED_TOKENS:
+                self._entries.clear()
+            self._entries[digest] = entry
 
     def clear(self, user: int | None = None) -> None:
         """Drops the entries of one user, or all."""
-        self.changes += 1
-        for digest, holder in self._holders.copy().items():
-            if user in (None, holder.user.pk):
-                self._holders.pop(digest, None)
+        self.generation += 1
+        for digest, entry in self._entries.copy().items():
+            if user in (None, entry.user.pk):
+                self._entries.pop(digest, None)
 
 
-class HomeToken:
+class TokenFile:
     """Keeps the digest of the token file (b"" if there is none), and rereads the file when it changes."""
 
     def __init__(self) -> None:
@@ -104,7 +104,7 @@ class KnoxTokens(TokenAuthentication):
 
 
 class BearerToken(BaseAuthentication):
-    """Authenticates a request for DRF. `request.auth` becomes knox's row, or None for the home's token."""
+    """Authenticates a request for DRF. `request.auth` becomes knox's row, or None for the data directory's token."""
 
     def authenticate(self, request: Request) -> tuple[AbstractUser, AuthToken | None] | None:
         header = request.META.get("HTTP_AUTHORIZATION", "")
@@ -112,31 +112,31 @@ class BearerToken(BaseAuthentication):
             return None
         scheme, _, token = header.partition(" ")
         token = token.strip()
-        if scheme.lower() != "bearer" or not FORM.fullmatch(token):
+        if scheme.lower() != "bearer" or not TOKEN_PATTERN.fullmatch(token):
             raise AuthenticationFailed("The Authorization header must be: Bearer TOKEN.")
         digest = digest_of(token)
-        is_home = hmac.compare_digest(digest, home_token.digest(settings.HOME.api_token_file))
-        # The home's token has its own cache key, in case a token of knox has the same text.
-        key = b"home" if is_home else digest
+        is_from_file = hmac.compare_digest(digest, token_file.digest(settings.DATA_DIR.api_token_file))
+        # The data directory's token has its own cache key, in case a token of knox has the same text.
+        key = b"file" if is_from_file else digest
         try:
-            holder = memory.get(key)
-            if holder is None:
-                holder = _look_up(key, token, is_home)
-            elif time.monotonic() > holder.again and _asking.acquire(blocking=False):
-                Thread(target=_refresh, args=(key, token, is_home), daemon=True).start()
+            entry = token_cache.get(key)
+            if entry is None:
+                entry = _look_up(key, token, is_from_file)
+            elif time.monotonic() > entry.refresh_at and _refresh_lock.acquire(blocking=False):
+                Thread(target=_refresh, args=(key, token, is_from_file), daemon=True).start()
         except AuthenticationFailed as error:
             _count_wrong_token(request, error)
             raise
-        request.META[USER] = holder.user.pk
-        return holder.user, holder.row
+        request.META[USER_KEY] = entry.user.pk
+        return entry.user, entry.row
 
     def authenticate_header(self, request: Request) -> str:
         return 'Bearer realm="txstore"'
 
 
-memory = Memory()
-home_token = HomeToken()
-_asking = Lock()
+token_cache = TokenCache()
+token_file = TokenFile()
+_refresh_lock = Lock()
 """The thread that refreshes an entry holds this lock. Other entries wait for a later request."""
 
 
@@ -146,36 +146,36 @@ def digest_of(token: str) -> bytes:
 
 def _count_wrong_token(request: Request, error: AuthenticationFailed) -> None:
     """Raises Throttled after too many wrong tokens from one address. Valid tokens from there still pass."""
-    if wait_s := Attempt((f"tokens from {address_of(request)}", WRONG_TOKENS)).begin():
+    if wait_s := LoginAttempt((f"tokens from {client_address(request)}", WRONG_TOKENS)).begin():
         raise Throttled(wait_s) from error
 
 
-def _look_up(key: bytes, token: str, is_home: bool) -> Holder:
+def _look_up(key: bytes, token: str, is_from_file: bool) -> CachedToken:
     """Looks up and caches the token's user and permissions. Raises AuthenticationFailed or Unavailable."""
-    changes = memory.changes
+    generation = token_cache.generation
     try:
-        user, row = (_admin(), None) if is_home else KnoxTokens().authenticate_credentials(token.encode())
+        user, row = (_admin(), None) if is_from_file else KnoxTokens().authenticate_credentials(token.encode())
         user.get_all_permissions()  # the user object keeps them
     except AuthenticationFailed as error:
         raise AuthenticationFailed("The token is wrong, revoked or expired, or its user is not active.") from error
     except DatabaseError as error:
         raise Unavailable(f"the database of users is unavailable, so nothing was done: {error}") from error
-    left = REMEMBERED_S
+    ttl_s = CACHE_TTL_S
     if row is not None and row.expiry is not None:
-        left = min(left, (row.expiry - timezone.now()).total_seconds())
+        ttl_s = min(ttl_s, (row.expiry - timezone.now()).total_seconds())
     now = time.monotonic()
-    holder = Holder(user, row, now + ASKED_AGAIN_S, now + left)
-    memory.put(key, holder, changes)
-    return holder
+    entry = CachedToken(user, row, now + REFRESH_AFTER_S, now + ttl_s)
+    token_cache.put(key, entry, generation)
+    return entry
 
 
-def _refresh(key: bytes, token: str, is_home: bool) -> None:
+def _refresh(key: bytes, token: str, is_from_file: bool) -> None:
     """Refreshes an entry in a background thread. If that fails, a later request looks the token up itself."""
     try:
         with suppress(AuthenticationFailed, Unavailable, DatabaseError):
-            _look_up(key, token, is_home)
+            _look_up(key, token, is_from_file)
     finally:
-        _asking.release()
+        _refresh_lock.release()
         connection.close()
 
 
@@ -186,21 +186,21 @@ def _admin() -> AbstractUser:
     return user
 
 
-def _forget_when_users_change() -> None:
+def _invalidate_on_changes() -> None:
     for model in (AuthToken, User, Group):
         for signal in (post_save, post_delete):
-            signal.connect(_forget, sender=model, dispatch_uid=f"forget {model.__name__}")
+            signal.connect(_invalidate, sender=model, dispatch_uid=f"forget {model.__name__}")
     for relation in (User.groups.through, User.user_permissions.through, Group.permissions.through):
-        m2m_changed.connect(_forget, sender=relation, dispatch_uid="forget")
+        m2m_changed.connect(_invalidate, sender=relation, dispatch_uid="forget")
 
 
-def _forget(instance: Any, update_fields: frozenset[str] | None = None, **_: Any) -> None:
+def _invalidate(instance: Any, update_fields: frozenset[str] | None = None, **_: Any) -> None:
     """Clears the cache now and after the commit, because other threads read the old rows until then."""
     if update_fields == {"last_login"}:
         return  # or else repeated log-ins of one user would keep the cache empty for all
     user = instance.user_id if isinstance(instance, AuthToken) else None  # every user may create and delete tokens
-    memory.clear(user)
-    transaction.on_commit(lambda: memory.clear(user))
+    token_cache.clear(user)
+    transaction.on_commit(lambda: token_cache.clear(user))
 
 
-_forget_when_users_change()
+_invalidate_on_changes()

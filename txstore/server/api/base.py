@@ -25,16 +25,16 @@ from rest_framework.views import APIView
 from txstore.errors import BadRequest
 from txstore.server.api import throttles, validation
 from txstore.server.api.fields import Created, File, Input
-from txstore.server.api.permissions import DEFAULT_NEEDS, Needs
+from txstore.server.api.permissions import DEFAULT_PERMISSIONS, RequiredPermissions
 
 Method = Callable[..., Any]
 
 
 class StoreView(APIView):
-    """A view of the REST API. `needs` names the permission that each HTTP method requires."""
+    """A view of the REST API. `required_permissions` names the permission that each HTTP method requires."""
 
     http_method_names = ["get", "head", "post", "put", "patch", "delete", "trace"]
-    needs: ClassVar[Needs] = DEFAULT_NEEDS
+    required_permissions: ClassVar[RequiredPermissions] = DEFAULT_PERMISSIONS
     throttle_scope = throttles.TRANSACTIONS
 
 
@@ -79,7 +79,7 @@ def endpoint(
 
     def decorate(method: Method) -> Method:
         hints = get_type_hints(method, include_extras=True)
-        described = Endpoint(
+        spec = Endpoint(
             name=name,
             summary=summary,
             errors=errors,
@@ -93,14 +93,14 @@ def endpoint(
 
         @functools.wraps(method)
         def serve(view: StoreView, request: Request, **path: Any) -> HttpResponse:
-            reply = method(view, request, **described.arguments(request, path))
+            reply = method(view, request, **spec.arguments(request, path))
             if isinstance(reply, File):
                 return HttpResponse(reply.data, reply.media_type, headers=reply.headers)
             if isinstance(reply, Created):
                 return Response(reply, status=201, headers={"Location": f"{request.path}/{reply.id}"})
             return Response(reply, status=204 if reply is None else 200)
 
-        serve.endpoint = described
+        serve.endpoint = spec
         return serve
 
     return decorate

@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from txstore.client.locks.table import LEASE_PATTERN
+from txstore.client.lock_table import LEASE_PATTERN
 from txstore.protocol import ids
 from txstore.protocol.json_values import time_to_json
 
@@ -26,6 +26,16 @@ Entry = TypeVar("Entry")
 def about(description: str) -> Meta:
     """Describes a field in the OpenAPI document."""
     return Meta(description=description)
+
+
+def schema_name(name: str) -> Callable[[type[Entry]], type[Entry]]:
+    """Publishes a class under another name in the OpenAPI document. Generated clients depend on these names."""
+
+    def rename(cls: type[Entry]) -> type[Entry]:
+        cls.__name__ = name
+        return cls
+
+    return rename
 
 
 def matching(pattern: str, must_be: str = "") -> Meta:
@@ -115,7 +125,7 @@ def time_of(ts: int) -> str:
     return time_to_json(ids.time_at(ts))
 
 
-def copied(source: object, kind: type[Entry], /, **given: Any) -> Entry:
+def copy_fields(source: object, kind: type[Entry], /, **given: Any) -> Entry:
     """Builds a reply from the attributes of `source` that have the same names, except for the `given` fields. The store
     writes 0 or "" for a missing value, which becomes null in the fields that allow null."""
     for name, is_nullable in _nullable(kind).items():

@@ -12,6 +12,7 @@ import msgspec
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.openapi import AutoSchema
 
+from txstore import problems
 from txstore.once import once
 from txstore.server.api import errors
 from txstore.server.api.base import Endpoint
@@ -75,44 +76,42 @@ class EndpointSchema(AutoSchema):
     """Describes each method that has `@endpoint` to drf-spectacular."""
 
     def get_operation(self, path: str, path_regex: str, path_prefix: str, method: str, registry: Any) -> Schema | None:
-        described = getattr(getattr(self.view, method.lower()), "endpoint", None)
-        return described and _operation(described) | {"tags": [path.removeprefix("/api/v1").split("/")[1]]}
+        spec = getattr(getattr(self.view, method.lower()), "endpoint", None)
+        return spec and _operation(spec) | {"tags": [path.removeprefix("/api/v1").split("/")[1]]}
 
 
-def _operation(described: Endpoint) -> Schema:
-    replies = dict(_reply(kind, described.summary) for kind in get_args(described.reply) or [described.reply])
-    failures = {*COMMON_ERRORS, *described.errors, *([404] if described.path else [])}
-    found = {"operationId": described.name, "summary": described.summary, "parameters": _parameters(described)}
-    failures |= {413, 415} if described.body else set()
-    if described.body and issubclass(described.body, File):
-        found["requestBody"] = {"content": _files(described.body), "required": True}
-    elif described.body:
-        examples = {
-            title.replace(" ", "-"): {"summary": title, "value": body} for title, body in described.examples.items()
-        }
-        content = {JSON: {"schema": _schema(described.body), "examples": examples}}
-        is_optional = _components[described.body.__name__].get("required") == []
+def _operation(spec: Endpoint) -> Schema:
+    replies = dict(_reply(kind, spec.summary) for kind in get_args(spec.reply) or [spec.reply])
+    failures = {*COMMON_ERRORS, *spec.errors, *([404] if spec.path else [])}
+    found = {"operationId": spec.name, "summary": spec.summary, "parameters": _parameters(spec)}
+    failures |= {413, 415} if spec.body else set()
+    if spec.body and issubclass(spec.body, File):
+        found["requestBody"] = {"content": _files(spec.body), "required": True}
+    elif spec.body:
+        examples = {title.replace(" ", "-"): {"summary": title, "value": body} for title, body in spec.examples.items()}
+        content = {JSON: {"schema": _schema(spec.body), "examples": examples}}
+        is_optional = _components[spec.body.__name__].get("required") == []
         found["requestBody"] = {"content": content, "required": not is_optional}
     replies |= {str(status): {"$ref": f"#/components/responses/Error{status}"} for status in sorted(failures)}
     return found | {"security": [{"bearer": []}], "responses": replies}
 
 
-def _parameters(described: Endpoint) -> list[Schema]:
-    path = described.path.items()
+def _parameters(spec: Endpoint) -> list[Schema]:
+    path = spec.path.items()
     found = [{"name": name, "in": "path", "required": True, "schema": _schema(kind)} for name, kind in path]
-    _schema(described.query)
-    query = _components.pop(described.query.__name__)
+    _schema(spec.query)
+    query = _components.pop(spec.query.__name__)
     for name, schema in query["properties"].items():
         found.append({"name": name, "in": "query", "required": name in query["required"], "schema": schema})
     found = [each | {"description": each["schema"].pop("description", "")} for each in found]
-    return [*found, KEY_HEADER] if described.takes_key else found
+    return [*found, KEY_HEADER] if spec.takes_key else found
 
 
 def _reply(kind: type, summary: str) -> tuple[str, Schema]:
     if kind is NoneType:
         return "204", {"description": summary}
     if issubclass(kind, File):
-        headers = {name: {"description": words, "schema": TEXT} for name, words in kind.described_headers.items()}
+        headers = {name: {"description": message, "schema": TEXT} for name, message in kind.described_headers.items()}
         return "200", {"description": summary, "content": _files(kind), "headers": headers}
     status = 201 if issubclass(kind, Created) else 200
     links = {
@@ -128,12 +127,12 @@ def _files(kind: type[File]) -> Schema:
 
 
 def _error(status: int) -> Schema:
-    codes = [code for code, row in errors.TABLE.items() if row.status == status]
+    codes = [code for code, row in problems.PROBLEM_TYPES.items() if row.status == status]
     properties = {"status": {"const": status}, "code": {"enum": codes}}
-    examples = {info.code: {"value": errors.problem(info)} for info in PROBLEMS if info.code in codes}
+    examples = {info.code: {"value": problems.problem(info)} for info in PROBLEMS if info.code in codes}
     content = {"schema": {"allOf": [_schema(errors.Problem), {"properties": properties}]}, "examples": examples}
-    titles = "; ".join(f"`{code}`: {errors.TABLE[code].title}" for code in codes)
-    return {"description": titles, "content": {errors.PROBLEM: content}, "headers": HEADERS.get(status, {})}
+    titles = "; ".join(f"`{code}`: {problems.PROBLEM_TYPES[code].title}" for code in codes)
+    return {"description": titles, "content": {problems.PROBLEM_JSON: content}, "headers": HEADERS.get(status, {})}
 
 
 def _schema(kind: Any) -> Schema:

@@ -1,7 +1,8 @@
 """Checks the Django permissions `read`, `write` and `operate`.
 
-A view's `needs` maps each HTTP method to a permission, or to a tuple of which any one is enough. A method that is not
-listed needs only a token. A transaction belongs to the user who began it, but an operator may end it too.
+A view's `required_permissions` maps each HTTP method to a permission, or to a tuple of which any one is enough. A
+method that is not listed needs only a token. A transaction belongs to the user who began it, but an operator may end it
+too.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from txstore.protocol import ids
 from txstore.protocol.workload import owner_of
 from txstore.server.models import OPERATE, READ, WRITE
 
-Needs = dict[str, str | tuple[str, ...]]
+RequiredPermissions = dict[str, str | tuple[str, ...]]
 
-ENDING = (WRITE, OPERATE)
-DEFAULT_NEEDS: Needs = {"GET": READ, "POST": WRITE}
-WORDS = {
+ABORT_PERMISSIONS = (WRITE, OPERATE)
+DEFAULT_PERMISSIONS: RequiredPermissions = {"GET": READ, "POST": WRITE}
+DENIED_ACTIONS = {
     READ: "read the store: that requires the group readers or writers",
     WRITE: "write: that requires the group writers",
     OPERATE: "change leaders or nodes: that requires the group operators",
@@ -29,15 +30,17 @@ WORDS = {
 
 
 class HasPermission(BasePermission):
-    """Enforces a view's `needs`. It returns False without a user, so that DRF asks for a token."""
+    """Enforces a view's `required_permissions`. It returns False without a user, so that DRF asks for a token."""
 
     def has_permission(self, request: Request, view: Any) -> bool:
         if request.user is None:
             return False
-        needed = getattr(view, "needs", DEFAULT_NEEDS).get("GET" if request.method == "HEAD" else request.method)
+        needed = getattr(view, "required_permissions", DEFAULT_PERMISSIONS).get(
+            "GET" if request.method == "HEAD" else request.method
+        )
         any_of = (needed,) if isinstance(needed, str) else needed or ()
         if any_of and not any(map(request.user.has_perm, any_of)):
-            raise PermissionDenied(refusal(request, any_of[0]))
+            raise PermissionDenied(denial_message(request, any_of[0]))
         return True
 
 
@@ -48,6 +51,6 @@ def ends_as_operator(user: AbstractUser, id: str) -> bool:
     return bool(user.has_perm(OPERATE))
 
 
-def refusal(request: Request, needed: str) -> str:
+def denial_message(request: Request, needed: str) -> str:
     """Returns the message for a missing permission."""
-    return f"The user {request.user.get_username()} may not {WORDS[needed]}."
+    return f"The user {request.user.get_username()} may not {DENIED_ACTIONS[needed]}."

@@ -3,9 +3,9 @@
 The cache holds one number per user and scope: the time at which the bucket is full again. So a check costs the same at
 any rate, unlike DRF's own throttle, which stores the time of every request.
 
-*Invariants*: if the cache fails, all requests pass. Setting the clock back never extends a wait.
-*Left out*: requests without a valid token, which `txstore/server/web/lanes.py` limits. There is no lock, so two simultaneous
-requests may count as one.
+*Invariants*: if the cache fails, all requests pass. Setting the clock back never extends a wait. *Left out*: requests
+without a valid token, which `txstore/server/web/admission.py` limits. There is no lock, so two simultaneous requests
+may count as one.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.throttling import ScopedRateThrottle
 
-TRANSACTIONS, QUESTIONS, TOKENS = "transactions", "questions", "tokens"
+TRANSACTIONS, READS, TOKENS = "transactions", "questions", "tokens"
 SAFE_METHODS = ("GET", "HEAD")
 
-logger = logging.getLogger("txstore.server.api")
+logger = logging.getLogger("txstore.api")
 
 
 class CallerThrottle(ScopedRateThrottle):
-    """Uses the scope QUESTIONS for GET and HEAD, and the view's `throttle_scope` for other methods."""
+    """Uses the scope READS for GET and HEAD, and the view's `throttle_scope` for other methods."""
 
     def allow_request(self, request: Request, view: Any) -> bool:
-        self.scope = QUESTIONS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
+        self.scope = READS if request.method in SAFE_METHODS else getattr(view, "throttle_scope", TRANSACTIONS)
         rate = self.get_rate()
         if rate is None:
             return True
@@ -42,13 +42,14 @@ class CallerThrottle(ScopedRateThrottle):
         """Returns the seconds until the next request is allowed."""
         return self._wait
 
-    def _take(self, key: str, share: float, period: float) -> float:
-        """Takes one request from the bucket, which regains it in `share` seconds. Returns 0, or the seconds to wait."""
+    def _take(self, key: str, interval_s: float, period: float) -> float:
+        """Takes one request from the bucket, which regains it in `interval_s` seconds. Returns 0, or the seconds to
+        wait."""
         now = self.timer()
         known = self.cache.get(key, now)
-        full_at = (known if now < known <= now + period + share else now) + share
-        # Half a share of tolerance keeps a rounding error from refusing the last request.
-        if full_at - now < period + share / 2:
+        full_at = (known if now < known <= now + period + interval_s else now) + interval_s
+        # Half an interval of tolerance keeps a rounding error from refusing the last request.
+        if full_at - now < period + interval_s / 2:
             self.cache.set(key, full_at, period)
             return 0.0
         return full_at - now - period

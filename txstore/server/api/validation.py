@@ -186,34 +186,34 @@ def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
     for name, field in fields.items():
         if _fits(data[name], field.type) if name in data else not field.required:
             continue
-        value, wanted = data.get(name), inspect.type_info(field.type)
-        must_be = (getattr(wanted, "extra", None) or {}).get("must_be")
+        value, expected = data.get(name), inspect.type_info(field.type)
+        must_be = (getattr(expected, "extra", None) or {}).get("must_be")
         if isinstance(value, str) and not must_be:
             check_text(value, f'"{name}"', statement)
         if name == "statements" and isinstance(value, list):
-            if len(value) > wanted.max_length:
-                raise TooLarge(f"The request has {len(value)} statements; the limit is {wanted.max_length}.")
+            if len(value) > expected.max_length:
+                raise TooLarge(f"The request has {len(value)} statements; the limit is {expected.max_length}.")
             for number, each in enumerate(value):
-                if not _fits(each, wanted.item_type.cls):
-                    _explain(each, wanted.item_type.cls, "A statement", number)
-        raise BadRequest(f'"{name}" must be {must_be or _in_words(wanted)}.', statement=statement)
+                if not _fits(each, expected.item_type.cls):
+                    _explain(each, expected.item_type.cls, "A statement", number)
+        raise BadRequest(f'"{name}" must be {must_be or _describe_type(expected)}.', statement=statement)
 
 
-def _in_words(wanted: inspect.Type) -> str:
-    match wanted:
+def _describe_type(expected: inspect.Type) -> str:
+    match expected:
         case inspect.Metadata():
-            return _in_words(wanted.type)
+            return _describe_type(expected.type)
         case inspect.UnionType():
-            return " or ".join(map(_in_words, wanted.types))
+            return " or ".join(map(_describe_type, expected.types))
         case inspect.LiteralType():
-            return f"one of {', '.join(map(str, wanted.values))}"
+            return f"one of {', '.join(map(str, expected.values))}"
         case inspect.IntType(ge=int(), le=int()):
-            return f"an integer from {wanted.ge} to {wanted.le}"
+            return f"an integer from {expected.ge} to {expected.le}"
         case inspect.StrType(max_length=int()):
-            return f"a text of {wanted.min_length or 0} to {wanted.max_length} characters"
+            return f"a text of {expected.min_length or 0} to {expected.max_length} characters"
         case inspect.StrType(min_length=1) | inspect.ListType(min_length=1):
-            return f"{KINDS[type(wanted)]} that is not empty"
-    return KINDS.get(type(wanted), "of the type that /api/docs/ shows")
+            return f"{KINDS[type(expected)]} that is not empty"
+    return KINDS.get(type(expected), "of the type that /api/docs/ shows")
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

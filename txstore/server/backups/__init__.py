@@ -1,1 +1,1 @@
-"""Backs up the store to a folder, restores it, and keeps scheduled backups (docs/backups.md)."""
+"""Backs up the store to a folder, restores it, and keeps scheduled backups (docs/how-to/backups.md)."""

@@ -20,20 +20,20 @@ from typing import IO, Annotated, Any
 
 import msgspec
 
-from txstore.protocol.requests import Definition
-from txstore.server.config.home import sync
+from txstore.protocol.requests import SchemaObject
+from txstore.server.config.data_dir import sync
 
 MANIFEST, MANIFEST_SUM = "manifest.json", "manifest.sha256"
 FORMAT = 1
 _TIME, _NAME = "%Y-%m-%dT%H%M%S.%fZ", re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{6}Z_\w+")
-_PART = "txstore-backup.part"
+_STAGING = "txstore-backup.part"
 
 
 class BackupError(Exception):
     """The message says what is wrong and what to do."""
 
 
-class Rows(msgspec.Struct, frozen=True):
+class RowsDigest(msgspec.Struct, frozen=True):
     """Describes the rows of a table. `digest` is the sum of their hashes, so it does not depend on their order."""
 
     count: int
@@ -44,7 +44,7 @@ class TableFile(msgspec.Struct, frozen=True):
     table: str
     file: Annotated[str, msgspec.Meta(pattern=r"^\d+\.jsonl\.gz$")]
     sha256: str
-    rows: Rows
+    rows: RowsDigest
 
 
 class SequenceState(msgspec.Struct, frozen=True):
@@ -58,7 +58,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     format: int
     ts: int
-    definitions: list[Definition]
+    definitions: list[SchemaObject]
     tables: list[TableFile]
     sequences: list[SequenceState]
 
@@ -67,7 +67,7 @@ class Manifest(msgspec.Struct, frozen=True):
         return sum(each.rows.count for each in self.tables)
 
 
-class Tally(io.BytesIO):
+class DigestWriter(io.BytesIO):
     """Takes whole JSON lines like a file, sums them up, and passes them on to `target`."""
 
     def __init__(self, target: IO[bytes] | gzip.GzipFile | None = None) -> None:
@@ -82,11 +82,11 @@ class Tally(io.BytesIO):
         return len(data) if self._target is None else self._target.write(data)
 
     @property
-    def rows(self) -> Rows:
-        return Rows(self._count, f"{self._sum % (1 << 256):064x}")
+    def rows(self) -> RowsDigest:
+        return RowsDigest(self._count, f"{self._sum % (1 << 256):064x}")
 
 
-def names_in(folder: Path) -> list[str]:
+def list_backups(folder: Path) -> list[str]:
     """Returns the names of the backups in a folder, oldest first. It leaves out those that a wrong clock has dated in
     the future. A name has the time at which the backup began, and the id of its cluster."""
     now = datetime.now(UTC).strftime(_TIME)
@@ -102,15 +102,16 @@ def cluster_of(name: str) -> str:
     return name.partition("_")[2]
 
 
-def located(path: Path, must_be_clear: bool) -> Path:
+def find_backup(path: Path, must_be_unambiguous: bool) -> Path:
     """Returns the path if it is a backup, or else the newest backup in it. Raises BackupError if there is none, or if
-    the choice `must_be_clear` and they are of several clusters: the newest may be of the one that awaits a restore."""
+    the choice `must_be_unambiguous` and they are of several clusters: the newest may be of the one that awaits a
+    restore."""
     if (path / MANIFEST).exists():
         return path
-    if not (names := names_in(path)):
+    if not (names := list_backups(path)):
         raise BackupError(f"{path} is no backup and has none")
     newest = {cluster_of(name): name for name in names}
-    if must_be_clear and len(newest) > 1:
+    if must_be_unambiguous and len(newest) > 1:
         raise BackupError(f"{path} has backups of several clusters, so name one: {', '.join(newest.values())}")
     return path / names[-1]
 
@@ -128,24 +129,24 @@ def locked(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def written(folder: Path, cluster: str) -> Iterator[tuple[Path, Path]]:
+def staging_folder(folder: Path, cluster: str) -> Iterator[tuple[Path, Path]]:
     """Yields an empty folder to fill, and the path that it gets at the end. The caller must have locked `folder`."""
-    part, final = folder / _PART, folder / f"{datetime.now(UTC):{_TIME}}_{cluster}"
-    shutil.rmtree(part, ignore_errors=True)  # a process that was killed has left it
-    part.mkdir(mode=0o700)
+    staging, final = folder / _STAGING, folder / f"{datetime.now(UTC):{_TIME}}_{cluster}"
+    shutil.rmtree(staging, ignore_errors=True)  # a process that was killed has left it
+    staging.mkdir(mode=0o700)
     try:
-        yield part, final
-        for path in [*part.iterdir(), part]:
+        yield staging, final
+        for path in [*staging.iterdir(), staging]:
             sync(path)
-        part.rename(final)
+        staging.rename(final)
         sync(folder)
     finally:
-        shutil.rmtree(part, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def delete(backup: Path) -> None:
     """The caller must have locked the backup's folder. A crash leaves no half of it under its name."""
-    shutil.rmtree(backup.rename(backup.with_name(_PART)))
+    shutil.rmtree(backup.rename(backup.with_name(_STAGING)))
 
 
 def write_manifest(backup: Path, manifest: Manifest) -> None:
@@ -153,7 +154,7 @@ def write_manifest(backup: Path, manifest: Manifest) -> None:
     (backup / MANIFEST_SUM).write_text(f"{sha256_of(backup / MANIFEST)}  {MANIFEST}\n")
 
 
-def verified(backup: Path) -> Manifest:
+def verify_backup(backup: Path) -> Manifest:
     """Returns the manifest. Raises BackupError unless every file has its checksum, or OSError."""
     _verify(backup / MANIFEST, (backup / MANIFEST_SUM).read_text(errors="replace").partition(" ")[0])
     try:

@@ -8,28 +8,28 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from typing import TypeVar
 
-from txstore.client.bulk.calls import Progress
+from txstore.client.loading import Progress
 
 Item, Outcome = TypeVar("Item"), TypeVar("Outcome")
 
-AT_ONCE = 4
+DEFAULT_CONCURRENCY = 4
 TIMEOUT_S = 120.0  # for each page or batch
 
 
 @dataclass(frozen=True)
-class Jobs:
+class ParallelJobs:
     """`show` gets the name of the current step, and the number of rows that it has handled."""
 
-    at_once: int = AT_ONCE
+    concurrency: int = DEFAULT_CONCURRENCY
     show: Callable[[str, int], object] = lambda step, rows: None
 
     def run(self, step: str, work: Callable[[Item, Progress], Outcome], items: Sequence[Item]) -> list[Outcome]:
         """Returns the outcomes in order. After the first error, the others stop at their next report of progress."""
-        counts, is_over = [0] * len(items), threading.Event()
+        counts, is_done = [0] * len(items), threading.Event()
 
         def do(at: int) -> Outcome:
             def progress(rows: int) -> None:
-                if is_over.is_set():
+                if is_done.is_set():
                     raise CancelledError
                 counts[at] = rows
                 self.show(step, sum(counts))
@@ -37,11 +37,11 @@ class Jobs:
             progress(0)
             return work(items[at], progress)
 
-        with ThreadPoolExecutor(self.at_once) as threads:
+        with ThreadPoolExecutor(self.concurrency) as threads:
             try:
                 futures = [threads.submit(do, at) for at in range(len(items))]
                 for each in as_completed(futures):
                     each.result()
             finally:
-                is_over.set()
+                is_done.set()
         return [each.result() for each in futures]

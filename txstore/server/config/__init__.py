@@ -1,1 +1,1 @@
-"""These modules turn the environment and the home directory into Django's settings."""
+"""These modules turn the environment and the data directory into Django's settings."""

@@ -11,13 +11,13 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
-from txstore.server.config.secret_files import with_files
+from txstore.server.config.environment import with_secret_files
 
 # A caller may send this many requests in a burst. The allowance refills evenly over the period.
 RATES = {"transactions": "120000/min", "questions": "60000/min", "tokens": "600/min"}
 
 
-REDIS_PATIENCE_S = 0.5
+REDIS_TIMEOUT_S = 0.5
 
 
 def rates(environment: dict[str, str]) -> dict[str, str | None]:
@@ -37,14 +37,14 @@ def cache(url: str) -> dict[str, Any]:
     if url and not url.startswith(("redis://", "rediss://", "unix://")):
         raise ImproperlyConfigured("TXSTORE_CACHE_URL must have the form redis://HOST:PORT/NUMBER.")
     if url:
-        patience = {"socket_connect_timeout": REDIS_PATIENCE_S, "socket_timeout": REDIS_PATIENCE_S}
+        timeouts = {"socket_connect_timeout": REDIS_TIMEOUT_S, "socket_timeout": REDIS_TIMEOUT_S}
         backend = "django.core.cache.backends.redis.RedisCache"
-        return {"BACKEND": backend, "LOCATION": url, "KEY_PREFIX": "txstore", "OPTIONS": patience}
+        return {"BACKEND": backend, "LOCATION": url, "KEY_PREFIX": "txstore", "OPTIONS": timeouts}
     return {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
 
 
 CACHES = {
-    "default": cache(with_files(os.environ).get("TXSTORE_CACHE_URL", "")),
+    "default": cache(with_secret_files(os.environ).get("TXSTORE_CACHE_URL", "")),
     "memory": cache("") | {"LOCATION": "memory"},  # counts wrong passwords while Redis is down
 }
 
@@ -58,7 +58,7 @@ REST_FRAMEWORK = {
     "DEFAULT_THROTTLE_RATES": rates(dict(os.environ)),
     "DEFAULT_METADATA_CLASS": None,
     "DEFAULT_SCHEMA_CLASS": "txstore.server.api.openapi.EndpointSchema",
-    "EXCEPTION_HANDLER": "txstore.server.api.errors.on_exception",
+    "EXCEPTION_HANDLER": "txstore.exception_handler",
     "UNAUTHENTICATED_USER": None,
 }
 
@@ -83,3 +83,6 @@ SPECTACULAR_SETTINGS = {
         "validatorUrl": None,
     },
 }
+
+DEFAULT_LIFETIME_S = int(REST_KNOX["TOKEN_TTL"].total_seconds())
+MAX_LIFETIME_S = 366 * 86_400

@@ -1,13 +1,17 @@
-"""Reads the settings of the database, the broker and the webhook from the environment.
+"""Reads the settings of the database, the broker, the servers and the alerts from the environment.
 
 *Invariants*: an unset or empty variable selects the embedded default, which needs no server. A wrong one raises
 ImproperlyConfigured before anything is opened. Messages name the variable, but never quote a password.
+
+A secret can come from a file instead: `NAME_FILE` names the file that holds the value of `NAME`. This keeps passwords
+out of a container's environment, where others could read them.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -17,27 +21,27 @@ from django.core.validators import validate_email
 from django.http.request import split_domain_port
 from environ import Env
 
-from txstore.server.config.home import Home
+from txstore.server.config.data_dir import DataDir
 
 POSTGRES_SCHEMES = ("postgres", "postgresql")
 REDIS_SCHEMES = ("redis", "rediss")
 SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
-PASSWORD_MIN = 20
+MIN_PASSWORD_LENGTH = 20
 CONNECT_S = 5
-SQLITE_PATIENCE_S = 20
-POOL_SIZE_MAX = 16
+SQLITE_BUSY_TIMEOUT_S = 20
+MAX_POOL_SIZE = 16
 SQL_PORT = 5433
 MAX_SUBJECT_LENGTH = 80  # of a health check
 
 
-def database(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
-    """Returns the settings of Django's database: SQLite in the home, or the PostgreSQL in DATABASE_URL."""
+def database(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any]:
+    """Returns the settings of Django's database: SQLite in the data directory, or the PostgreSQL in DATABASE_URL."""
     url = environment.get("DATABASE_URL") or ""
     if not url:
         # Several processes write the file, so each transaction waits for the write lock at its start (IMMEDIATE).
-        options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_PATIENCE_S}
-        return {"ENGINE": "django.db.backends.sqlite3", "NAME": home.database_file, "OPTIONS": options}
-    _refuse_scheme("DATABASE_URL", url, POSTGRES_SCHEMES, "postgres://USER:PASSWORD@HOST:PORT/NAME")
+        options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_BUSY_TIMEOUT_S}
+        return {"ENGINE": "django.db.backends.sqlite3", "NAME": data_dir.database_file, "OPTIONS": options}
+    _require_scheme("DATABASE_URL", url, POSTGRES_SCHEMES, "postgres://USER:PASSWORD@HOST:PORT/NAME")
     try:
         config: dict[str, Any] = Env.db_url_config(url)
     except ValueError as error:
@@ -50,24 +54,24 @@ def database(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
 
 def _with_pool(options: dict[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
     """`?pool=true` becomes a pool of connections for the threads of each process."""
-    wish = str(options.pop("pool", "false")).lower()
-    if wish not in ("true", "false"):
+    setting = str(options.pop("pool", "false")).lower()
+    if setting not in ("true", "false"):
         raise ImproperlyConfigured("pool in DATABASE_URL must be true or false.")
-    if wish == "false":
+    if setting == "false":
         return options
     if config.get("CONN_MAX_AGE"):
         raise ImproperlyConfigured("DATABASE_URL has pool and conn_max_age: a pool keeps connections by itself.")
-    return {**options, "pool": {"min_size": 1, "max_size": POOL_SIZE_MAX, "timeout": CONNECT_S}}
+    return {**options, "pool": {"min_size": 1, "max_size": MAX_POOL_SIZE, "timeout": CONNECT_S}}
 
 
-def broker(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
-    """Returns the settings of Celery's broker: a folder in the home, or the Redis in TXSTORE_BROKER_URL."""
+def broker(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any]:
+    """Returns the settings of Celery's broker: a folder in the data directory, or the Redis in TXSTORE_BROKER_URL."""
     url = environment.get("TXSTORE_BROKER_URL") or ""
     if not url:
         folders = {
-            "data_folder_in": str(home.broker / "queue"),
-            "data_folder_out": str(home.broker / "queue"),
-            "control_folder": str(home.broker / "control"),
+            "data_folder_in": str(data_dir.broker / "queue"),
+            "data_folder_out": str(data_dir.broker / "queue"),
+            "control_folder": str(data_dir.broker / "control"),
             "polling_interval": 0.2,
         }
         return {
@@ -75,9 +79,9 @@ def broker(environment: Mapping[str, str], home: Home) -> dict[str, Any]:
             "transport": "txstore.server.worker.folder_broker:Transport",
             "transport_options": folders,
         }
-    _refuse_scheme("TXSTORE_BROKER_URL", url, REDIS_SCHEMES, "redis://HOST:PORT/NUMBER")
-    patience = {"socket_connect_timeout": CONNECT_S, "socket_keepalive": True, "health_check_interval": 10}
-    return {"url": url, "transport_options": patience}
+    _require_scheme("TXSTORE_BROKER_URL", url, REDIS_SCHEMES, "redis://HOST:PORT/NUMBER")
+    timeouts = {"socket_connect_timeout": CONNECT_S, "socket_keepalive": True, "health_check_interval": 10}
+    return {"url": url, "transport_options": timeouts}
 
 
 def proxies(environment: Mapping[str, str]) -> int:
@@ -112,7 +116,7 @@ def backups(environment: Mapping[str, str]) -> Path | None:
     return Path(folder).absolute() if folder else None
 
 
-def refuse_addresses(addresses: Sequence[str]) -> None:
+def validate_addresses(addresses: Sequence[str]) -> None:
     """Raises ImproperlyConfigured unless each address is `host:port`."""
     for address in addresses:
         host, _, port = address.rpartition(":")
@@ -133,8 +137,10 @@ def alertmanager_url(environment: Mapping[str, str]) -> str:
 def alertmanager_password(environment: Mapping[str, str]) -> str:
     """Returns the password that Alertmanager's webhook must send. With "", no webhook is accepted."""
     password = environment.get("TXSTORE_ALERTMANAGER_PASSWORD") or ""
-    if 0 < len(password) < PASSWORD_MIN:
-        raise ImproperlyConfigured(f"TXSTORE_ALERTMANAGER_PASSWORD needs at least {PASSWORD_MIN} random characters.")
+    if 0 < len(password) < MIN_PASSWORD_LENGTH:
+        raise ImproperlyConfigured(
+            f"TXSTORE_ALERTMANAGER_PASSWORD needs at least {MIN_PASSWORD_LENGTH} random characters."
+        )
     return password
 
 
@@ -169,7 +175,7 @@ def servers(environment: Mapping[str, str]) -> list[str]:
 def mail(environment: Mapping[str, str]) -> dict[str, Any]:
     """Returns Django's mail settings, and the recipients of alerts as MAIL_TO."""
     url = environment.get("TXSTORE_MAIL_URL") or "smtp://localhost:25"
-    _refuse_scheme("TXSTORE_MAIL_URL", url, tuple(SMTP_PORTS), "smtp+tls://USER:PASSWORD@HOST:PORT")
+    _require_scheme("TXSTORE_MAIL_URL", url, tuple(SMTP_PORTS), "smtp+tls://USER:PASSWORD@HOST:PORT")
     recipients = (environment.get("TXSTORE_MAIL_TO") or "").replace(",", " ").split()
     sender = environment.get("TXSTORE_MAIL_FROM") or "txstore@localhost"
     for name, address in [("TXSTORE_MAIL_FROM", sender), *(("TXSTORE_MAIL_TO", each) for each in recipients)]:
@@ -184,7 +190,7 @@ def mail(environment: Mapping[str, str]) -> dict[str, Any]:
 
 def _http_url(name: str, url: str) -> str:
     if url:
-        _refuse_scheme(name, url, ("http", "https"), "https://HOST/PATH")
+        _require_scheme(name, url, ("http", "https"), "https://HOST/PATH")
         if not (url.isascii() and url.isprintable()) or " " in url:
             raise ImproperlyConfigured(f"{name} has a space or another character that must be percent-encoded.")
         if "@" in urlsplit(url).netloc:
@@ -192,7 +198,7 @@ def _http_url(name: str, url: str) -> str:
     return url
 
 
-def _refuse_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> None:
+def _require_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> None:
     try:
         parts = urlsplit(url)
         has_host, _ = bool(parts.hostname or parts.path.strip("/")), parts.port
@@ -200,3 +206,58 @@ def _refuse_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> 
         raise ImproperlyConfigured(f"{name} cannot be read: check its port, and percent-encode its password.") from None
     if parts.scheme not in schemes or not has_host:
         raise ImproperlyConfigured(f"{name} must have the form {form}.")
+
+
+MAX_WEB_LIMIT = 1_000_000
+
+
+@dataclass(frozen=True)
+class WebLimits:
+    """Holds the limits of the web server. Each has a variable, such as `TXSTORE_WEB_THREADS` for `threads`."""
+
+    threads: int = 64
+    threads_per_user: int = 16
+    queue_per_user: int = 128
+    queue_s: int = 5
+    request_s: int = 75
+    read_s: int = 5
+    idle_s: int = 60
+    connections: int = 4096
+    buffer_mb: int = 256
+
+
+def web_limits(environment: Mapping[str, str]) -> WebLimits:
+    """Reads the limits from the environment. Raises ImproperlyConfigured unless each is a positive integer."""
+    found = {}
+    for field in fields(WebLimits):
+        name = f"TXSTORE_WEB_{field.name.upper()}"
+        text = environment.get(name, "")
+        if text and not (text.isascii() and text.isdecimal() and 0 < int(text) <= MAX_WEB_LIMIT):
+            raise ImproperlyConfigured(f"{name} is a whole number from 1 to {MAX_WEB_LIMIT}, not {text!r}.")
+        if text:
+            found[field.name] = int(text)
+    return WebLimits(**found)
+
+
+SECRET_VARIABLES = (
+    "DATABASE_URL",
+    "TXSTORE_BROKER_URL",
+    "TXSTORE_CACHE_URL",
+    "TXSTORE_NOTIFY_URL",
+    "TXSTORE_MAIL_URL",
+    "TXSTORE_ALERTMANAGER_PASSWORD",
+)
+
+
+def with_secret_files(environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment plus the files' values. Raises ImproperlyConfigured for a bad or duplicate setting."""
+    found = dict(environment)
+    for name in SECRET_VARIABLES:
+        if file := environment.get(f"{name}_FILE"):
+            if environment.get(name):
+                raise ImproperlyConfigured(f"{name} and {name}_FILE are both set: unset one of them.")
+            try:
+                found[name] = Path(file).read_text().strip()
+            except (OSError, UnicodeDecodeError) as error:
+                raise ImproperlyConfigured(f"{name}_FILE cannot be read: {error}") from error
+    return found

@@ -35,5 +35,5 @@ UNFOLD: dict[str, Any] = {
         },
     },
     "LOGIN": {"form": "txstore.server.accounts.password_forms.LoginForm"},
-    "SIDEBAR": {"navigation": "monitoring.navigation.sidebar"},
+    "SIDEBAR": {"navigation": "monitoring.pages.navigation.sidebar"},
 }

@@ -11,10 +11,10 @@ from django.utils.decorators import method_decorator
 from django.views.decorators.debug import sensitive_post_parameters
 from unfold.widgets import UnfoldAdminPasswordWidget
 
-from monitoring.guarded_admin import GuardedAdmin
+from monitoring.pages.guarded_admin import GuardedAdmin
 from txstore.server.databases.models import Database
 
-KEPT = "Leave it empty to keep the password that is registered."
+PASSWORD_HELP = "Leave it empty to keep the password that is registered."
 
 
 class DatabaseForm(forms.ModelForm):
@@ -29,7 +29,7 @@ class DatabaseForm(forms.ModelForm):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if self.instance.password_encrypted and "password" in self.fields:
-            self.fields["password"].help_text = KEPT
+            self.fields["password"].help_text = PASSWORD_HELP
 
     def clean(self) -> dict[str, Any]:
         """Keeps an editor from learning the password by sending it to another server."""

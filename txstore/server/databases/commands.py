@@ -1,15 +1,17 @@
 """Runs a user's statement in PostgreSQL, and converts its parameters from JSON and its result to JSON.
 
 The extended query protocol allows only one command, so a text cannot hide a COMMIT after another statement, and its
-first word shows what it does. Parameters are sent as text, and PostgreSQL infers their types. Types that docs/rest.md
-does not list are returned in PostgreSQL's text format.
+first word shows what it does. Parameters are sent as text, and PostgreSQL infers their types. Types that
+docs/reference/rest.md does not list are returned in PostgreSQL's text format.
+
+Errors keep PostgreSQL's own message. Those without an SQLSTATE come from the client library and may contain the
+address, so callers never see them.
 """
 
 from __future__ import annotations
 
 import base64
 import os
-import re
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,20 +21,30 @@ from typing import Any
 
 import msgspec
 import psycopg
-from django.db import connections
+from django.db import Error, connections
 from django.db.backends.utils import CursorWrapper
 from psycopg import generators
 from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus
 
-from txstore.client.work import interruptible
-from txstore.errors import BadRequest, TooLarge
+from txstore.atomic.databases import sqlstate
+from txstore.client.cancellation import interruptible
+from txstore.errors import (
+    BadRequest,
+    Conflict,
+    ConstraintViolation,
+    LockNotAvailable,
+    NotSupported,
+    OutcomeUnknown,
+    StoreError,
+    TooLarge,
+    Unavailable,
+)
+from txstore.protocol.classifier import is_dml
 from txstore.protocol.json_values import time_to_json, value_to_json
 
-MAX_ROWS, MOST_BYTES = 10_000, 8 << 20  # per result, as for txstore's own tables
-LEADING = r"(?:\s|\(|--[^\r\n]*[\r\n]|/\*(?:(?!/\*|\*/).)*\*/)*+"
+MAX_ROWS, MAX_RESULT_BYTES = 10_000, 8 << 20  # per result, as for txstore's own tables
 LEADING_MOST = 10_000  # characters
-ALLOWED = re.compile(rf"{LEADING}(?:SELECT|INSERT|UPDATE|DELETE|MERGE|WITH|VALUES|TABLE|CALL)\b", re.I | re.S)
 SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
 LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
 BYTEA = 17
@@ -40,24 +52,24 @@ BYTEA = 17
 Value = None | bool | int | float | str
 
 
-def refuse(sql: str, number: int) -> None:
+def require_dml(sql: str, number: int) -> None:
     """Raises BadRequest unless the statement reads or writes rows."""
-    if not ALLOWED.match(sql[:LEADING_MOST]):
-        words = "a database takes SELECT, INSERT, UPDATE, DELETE, MERGE, WITH, VALUES, TABLE and CALL over REST"
-        raise BadRequest(f"{words}; nothing happened", sqlstate="0A000", statement=number)
+    if not is_dml(sql[:LEADING_MOST]):
+        message = "a database takes SELECT, INSERT, UPDATE, DELETE, MERGE, WITH, VALUES, TABLE and CALL over REST"
+        raise BadRequest(f"{message}; nothing happened", sqlstate="0A000", statement=number)
 
 
 def run(alias: str, sql: str, params: Sequence[Value], seconds: float) -> dict[str, Any]:
-    """Returns the result in the form of docs/rest.md. Raises Django's database errors or TooLarge."""
+    """Returns the result in the form of docs/reference/rest.md. Raises Django's database errors or TooLarge."""
     connection = connections[alias]
     milliseconds = max(1, int(seconds * 1000))
     with connection.cursor() as cursor:
         cursor.execute(SET_TIMEOUTS, [str(milliseconds), str(max(1, int(milliseconds * LOCK_SHARE)))])
-    found: dict[str, Any] = CursorWrapper(_Command(connection.connection), connection).execute(sql, params)
+    found: dict[str, Any] = CursorWrapper(_StreamingCursor(connection.connection), connection).execute(sql, params)
     return found
 
 
-class _Command:
+class _StreamingCursor:
     """Acts as the cursor of Django's CursorWrapper, so that the execute wrappers of txstore.atomic apply."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
@@ -66,8 +78,8 @@ class _Command:
         self._size = 0
 
     def execute(self, sql: str, params: Sequence[Value]) -> dict[str, Any]:
-        with socket.socket(fileno=os.dup(self._pgconn.socket)) as line:
-            self._break_off = partial(_break_off, line)
+        with socket.socket(fileno=os.dup(self._pgconn.socket)) as sock:
+            self._shut_down = partial(_shut_down, sock)
             self._send(sql.encode(), params)
             self._pgconn.set_single_row_mode()
             last = self._last_result()
@@ -95,28 +107,28 @@ class _Command:
         while result := self._wait(generators.fetch(self._pgconn)):
             last = result
             if result.status == ExecStatus.SINGLE_TUPLE:
-                self._keep(result)
+                self._add_row(result)
         assert last is not None, "each command has a result"
         if last.status == ExecStatus.FATAL_ERROR:
             raise error_from_result(last)
         return last
 
-    def _keep(self, row: Any) -> None:
+    def _add_row(self, row: Any) -> None:
         texts = [row.get_value(0, at) for at in range(row.nfields)]
         self._size += sum(len(text or b"") for text in texts)
-        if len(self._rows) == MAX_ROWS or self._size > MOST_BYTES:
+        if len(self._rows) == MAX_ROWS or self._size > MAX_RESULT_BYTES:
             self._connection.close()  # this is the only way to skip the remaining rows
-            raise TooLarge(f"a result has at most {MAX_ROWS:,} rows and {MOST_BYTES >> 20} MiB; nothing happened")
+            raise TooLarge(f"a result has at most {MAX_ROWS:,} rows and {MAX_RESULT_BYTES >> 20} MiB; nothing happened")
         self._rows.append([_to_json(text, row.ftype(at)) for at, text in enumerate(texts)])
 
     def _wait(self, step: Any) -> Any:
         """Waits for PostgreSQL, unless the web server cancels the request."""
-        return interruptible(lambda: self._connection.wait(step), self._break_off)
+        return interruptible(lambda: self._connection.wait(step), self._shut_down)
 
 
-def _break_off(line: socket.socket) -> None:
+def _shut_down(sock: socket.socket) -> None:
     with suppress(OSError):  # the server has closed it already
-        line.shutdown(socket.SHUT_RDWR)
+        sock.shutdown(socket.SHUT_RDWR)
 
 
 def _to_text(value: Value) -> bytes | None:
@@ -134,7 +146,7 @@ def _from_base64(text: bytes) -> bytes:
 
 
 def _to_json(text: bytes | None, type: int) -> Any:
-    return None if text is None else _OF_TYPE.get(type, str)(text.decode())
+    return None if text is None else _JSON_BY_OID.get(type, str)(text.decode())
 
 
 def _time_to_json(text: str) -> str:
@@ -145,7 +157,7 @@ def _time_to_json(text: str) -> str:
         return text
 
 
-_OF_TYPE: dict[int, Callable[[str], Any]] = {
+_JSON_BY_OID: dict[int, Callable[[str], Any]] = {
     16: lambda text: text == "t",
     BYTEA: lambda text: base64.b64encode(bytes.fromhex(text[2:])).decode(),
     20: lambda text: value_to_json(int(text), "BIGINT"),
@@ -158,3 +170,34 @@ _OF_TYPE: dict[int, Callable[[str], Any]] = {
     3802: lambda text: msgspec.Raw(text.encode()),
 }
 """The keys are the OIDs of bool, bytea, int8, int2, int4, json, float4, float8, timestamptz and jsonb."""
+
+# A key is an SQLSTATE or its class.
+ERROR_CLASSES: dict[str, type[StoreError]] = {
+    "40001": Conflict,
+    "40P01": Conflict,
+    "55P03": LockNotAvailable,
+    "0A": NotSupported,
+    "23": ConstraintViolation,
+    "08": Unavailable,
+    "53": Unavailable,
+    "57": Unavailable,
+}
+BROKEN = ("", "08", "57P")  # the session has ended, so a running COMMIT may have succeeded
+
+
+def translate_error(error: Error, database: str, may_have_happened: bool) -> StoreError:
+    """`database` is "" if it is unknown. `may_have_happened` means that a single database was committing."""
+    cause = error.__cause__
+    code = sqlstate(error)
+    fields: dict[str, Any] = {"sqlstate": code or "08006", "detail": {"database": database} if database else {}}
+    where = f"the database {database}" if database else "a database"
+    if may_have_happened and any(code == start or (start and code.startswith(start)) for start in BROKEN):
+        message = (
+            f"the session at {where} ended while it committed. Only an Idempotency-Key lets you look up the outcome"
+        )
+        return OutcomeUnknown(message, **fields)
+    if not code:
+        return Unavailable(f"the session at {where} ended; nothing happened", **fields)
+    message = getattr(getattr(cause, "diag", None), "message_primary", None) or str(error)
+    kind = ERROR_CLASSES.get(code) or ERROR_CLASSES.get(code[:2], BadRequest)
+    return kind(message, **fields)

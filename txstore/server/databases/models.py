@@ -7,7 +7,7 @@ from django.contrib.auth.models import Group
 from django.core.validators import MaxValueValidator, MinValueValidator, RegexValidator
 from django.db import models
 
-from txstore.server.databases.passwords import encrypted
+from txstore.server.accounts.encryption import encrypt
 
 NAME_PATTERN = "^[a-z][a-z0-9_-]{0,62}$"
 SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
@@ -41,4 +41,4 @@ class Database(models.Model):
 
     def set_password(self, password: str) -> None:
         """Stores the password encrypted. Only `registry.py` decrypts it, to open sessions."""
-        self.password_encrypted = encrypted(password) if password else ""
+        self.password_encrypted = encrypt(password) if password else ""

@@ -21,8 +21,8 @@ from django.db.models import Q
 
 from txstore.atomic import recovery
 from txstore.atomic.databases import REGISTERED
+from txstore.server.accounts.encryption import DecryptionError, decrypt
 from txstore.server.databases.models import Database
-from txstore.server.databases.passwords import Unreadable, decrypted
 
 EVERY_S = 2.0
 CONNECT_S = 3
@@ -78,23 +78,23 @@ def _run() -> None:
 
 
 def _put(rows: Iterable[Database], are_all: bool = False) -> None:
-    wanted: dict[str, dict[str, object]] = {}
+    requested: dict[str, dict[str, object]] = {}
     for row in rows:
         new = _settings(row)
-        wanted[alias_of(row.name)] = kept = _settings_of.setdefault(alias_of(row.name), new)
+        requested[alias_of(row.name)] = kept = _settings_of.setdefault(alias_of(row.name), new)
         if kept != new:
             kept.update(new)
     known = connections.settings
-    gone = {alias for alias in known if alias.startswith(REGISTERED)} - wanted.keys() if are_all else set()
-    if gone or wanted.keys() - known.keys():
-        connections.settings = wanted | {alias: each for alias, each in known.items() if alias not in gone}
+    gone = {alias for alias in known if alias.startswith(REGISTERED)} - requested.keys() if are_all else set()
+    if gone or requested.keys() - known.keys():
+        connections.settings = requested | {alias: each for alias, each in known.items() if alias not in gone}
 
 
 def _settings(row: Database) -> dict[str, object]:
     """Converts a registration to an entry of Django's DATABASES, with all defaults."""
     try:
-        password = decrypted(row.password_encrypted) if row.password_encrypted else ""
-    except Unreadable:
+        password = decrypt(row.password_encrypted) if row.password_encrypted else ""
+    except DecryptionError:
         logger.warning("the password of the database %s cannot be decrypted: enter it again in the admin", row.name)
         password = ""
     options = {"connect_timeout": CONNECT_S, "sslmode": row.sslmode, "application_name": "txstore", **KEEPALIVE}

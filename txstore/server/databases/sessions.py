@@ -1,8 +1,8 @@
 """Opens new sessions for each request, because a statement may leave settings, temporary tables or locks behind.
 
 *Invariants*: requests in this process have at most MOST sessions per database, which is more than one user's threads
-(txstore/server/web/limits.py). A statement ends within seconds after its caller disconnects. While a database is unreachable,
-one request per RETRY_S tries to connect, and the others fail at once.
+(txstore/server/config/environment.py). A statement ends within seconds after its caller disconnects. While a database
+is unreachable, one request per RETRY_S tries to connect, and the others fail at once.
 """
 
 from __future__ import annotations
@@ -20,24 +20,26 @@ from django.db import Error, connections
 from txstore.errors import Unavailable
 from txstore.server.databases.registry import alias_of
 
-MOST = 24
+MAX_SESSIONS = 24
 WAIT_S, RETRY_S = 2.0, 2.0
 CHECK_CLIENT = "SET client_connection_check_interval = '2s'"  # lets a running statement notice a disconnect
 
 logger = logging.getLogger(__name__)
-_places: defaultdict[str, threading.BoundedSemaphore] = defaultdict(partial(threading.BoundedSemaphore, MOST))
-_silent_until: dict[str, float] = {}
+_slots: defaultdict[str, threading.BoundedSemaphore] = defaultdict(partial(threading.BoundedSemaphore, MAX_SESSIONS))
+_unreachable_until: dict[str, float] = {}
 
 
 @contextmanager
-def opened(names: Sequence[str]) -> Iterator[None]:
+def open_sessions(names: Sequence[str]) -> Iterator[None]:
     """Opens this thread's session at each database. Raises Unavailable with the name of one that fails."""
     with ExitStack() as sessions:
         for name in sorted(names):  # a fixed order prevents deadlocks between the semaphores
-            if not _places[name].acquire(timeout=WAIT_S):
-                words = f"the database {name} serves {MOST} requests of this web server already; nothing happened"
-                raise Unavailable(words, sqlstate="53300", detail={"database": name})
-            sessions.callback(_places[name].release)
+            if not _slots[name].acquire(timeout=WAIT_S):
+                message = (
+                    f"the database {name} serves {MAX_SESSIONS} requests of this web server already; nothing happened"
+                )
+                raise Unavailable(message, sqlstate="53300", detail={"database": name})
+            sessions.callback(_slots[name].release)
             sessions.callback(connections[alias_of(name)].close)
             _connect(name)
         yield
@@ -45,20 +47,20 @@ def opened(names: Sequence[str]) -> Iterator[None]:
 
 def _connect(name: str) -> None:
     """Logs the reason for a failure, because the caller must learn neither the address nor the user."""
-    words = f"the database {name} cannot be reached; nothing happened. The server's log says why"
-    unreachable = Unavailable(words, sqlstate="08001", detail={"database": name})
-    if time.monotonic() < _silent_until.get(name, 0.0):
+    message = f"the database {name} cannot be reached; nothing happened. The server's log says why"
+    unreachable = Unavailable(message, sqlstate="08001", detail={"database": name})
+    if time.monotonic() < _unreachable_until.get(name, 0.0):
         raise unreachable
-    was_silent = name in _silent_until
-    if was_silent:
-        _silent_until[name] = time.monotonic() + RETRY_S  # others do not wait meanwhile
+    was_unreachable = name in _unreachable_until
+    if was_unreachable:
+        _unreachable_until[name] = time.monotonic() + RETRY_S  # others do not wait meanwhile
     try:
         connections[alias_of(name)].ensure_connection()
     except Error as error:
-        _silent_until[name] = time.monotonic() + RETRY_S
-        if not was_silent:
+        _unreachable_until[name] = time.monotonic() + RETRY_S
+        if not was_unreachable:
             logger.warning("the database %s cannot be reached: %s", name, str(error).strip())
         raise unreachable from error
-    _silent_until.pop(name, None)
+    _unreachable_until.pop(name, None)
     with suppress(Error), connections[alias_of(name)].cursor() as cursor:
         cursor.execute(CHECK_CLIENT)

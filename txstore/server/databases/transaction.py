@@ -1,99 +1,213 @@
 """Runs a one-shot transaction over registered databases and txstore's own tables.
 
-1. It looks for an earlier request with the same key (share.py).
+1. It looks for an earlier request with the same idempotency key.
 2. The databases run their statements in order (commands.py).
 3. They prepare, the store runs its own statements and decides, and they commit (txstore/atomic/coordinator.py).
 
 A conflict in a database or in the store is retried until the timeout. *Invariant*: no database prepares before all have
 run their statements with the expected row counts.
+
+The store's own statements and the decision go into one request that belongs to the user and has the user's permissions.
+Only the decision runs as the program.
+
+An `Idempotency-Key` adds two statements. One contains a digest of the databases' statements, so that a different
+request with the same key is refused. The other contains their results, so that the store keeps them for a repeat.
 """
 
 from __future__ import annotations
 
+import hashlib
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
+from uuid import UUID, uuid4
 
 import msgspec
 from django.contrib.auth.models import AbstractUser
 from django.db import Error, connections
 from msgspec.structs import replace
 
-from txstore.atomic.coordinator import Call, outermost
+from txstore.atomic.coordinator import RetryState, two_phase_commit
 from txstore.atomic.databases import REGISTERED
-from txstore.errors import DID_NOT_HAPPEN, BadRequest, Conflict, ExpectationFailed, StoreError, Unavailable
-from txstore.protocol.requests import Request
+from txstore.atomic.decisions import Branch, DecisionRef, insert
+from txstore.client import Cluster
+from txstore.errors import DID_NOT_HAPPEN, BadRequest, Conflict, ExpectationFailed, NotFound, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.json_values import result_to_json
+from txstore.protocol.requests import COMMITTED, Reply, Request, Statement
 from txstore.server import store
-from txstore.server.databases import commands, errors, registry, sessions
-from txstore.server.databases.share import Share
+from txstore.server.databases import commands, registry, sessions
 from txstore.server.tracing import databases as tracing
-from txstore.transactional import Scope
+from txstore.transactions import TxnScope
+
+TEXT = "SELECT CAST($1 AS TEXT)"
+MAX_STORED_BYTES = 24 << 10  # the store keeps 32 KiB for a repeat, including its own results
+REFUSED = Statement("a repeat runs nothing", is_internal=True)  # a node looks up the key before it refuses a request
+
+Results = dict[int, Any]
+"""Maps a statement's number to its result in JSON."""
+
+
+class RequestBranch:
+    """Runs the store's branch of the transaction. `own` has the statements for txstore's tables, and `indexes` their
+    numbers in the whole request. `foreign` has the databases' statements. `client` acts on behalf of the user, and
+    `left_s` returns the remaining time."""
+
+    def __init__(
+        self,
+        client: Cluster,
+        user: int,
+        own: Request,
+        indexes: Sequence[int],
+        foreign: Any,
+        left_s: Callable[[], float],
+    ) -> None:
+        self._client, self._own, self._indexes, self._left_s = client, own, indexes, left_s
+        self._digest = hashlib.blake2b(msgspec.msgpack.encode(foreign), digest_size=16).hexdigest()
+        self._user, self._key = user, own.key or str(uuid4())
+        self.results: Results = {}
+        self.reply = Reply("", COMMITTED, 0, 0, [], [])
+
+    @property
+    def participates(self) -> bool:
+        return bool(self._indexes or self._own.key)
+
+    @property
+    def key(self) -> str:
+        """Returns the key by which recovery, which acts as the program, can fence the request."""
+        return str(UUID(bytes=ids.stored_key(self._key, self._user)))
+
+    def commit(self, branches: Sequence[Branch]) -> DecisionRef | None:
+        """Implements `RequestBranch.commit` of txstore/atomic/coordinator.py."""
+        statements = [Statement(*insert(branches), is_internal=True)] if branches else []
+        self.reply = self._submit(self._key if branches else self._own.key, statements)
+        return None if self.reply.repeated else DecisionRef(self.reply.id)
+
+    def rollback(self) -> None:
+        """Picks a new key, because recovery may have fenced a generated one. There is nothing to roll back."""
+        self._key = self._own.key or str(uuid4())
+
+    def repeated(self) -> bool:
+        """Returns whether an earlier request with this key committed, and if so loads its `reply` and `results`. Raises
+        KeyReused if that request was different, and TransactionAborted if the key is fenced."""
+        if not self._own.key:
+            return False
+        try:
+            self._client.txn_status(self._own.key)
+        except NotFound:
+            return False
+        self.reply = self._submit(self._own.key, [REFUSED])
+        return True
+
+    def in_order(self) -> list[Any]:
+        """Returns the results of all statements, or none if this is a repeat whose results were not kept."""
+        return [] if self.reply.results_lost else [result for _, result in sorted(self.results.items())]
+
+    def _submit(self, key: str, added: list[Statement]) -> Reply:
+        before = self._idempotency_statements() if self._own.key else []
+        request = replace(
+            self._own,
+            statements=[*before, *self._own.statements, *added],
+            key=key,
+            timeout_ms=max(1, int(self._left_s() * 1000)),
+        )
+        if self._own.key:  # the client would infer it from the statements, which differ in a repeat
+            request.read_only = bool(self._own.read_only)
+        try:
+            reply = self._client.submit(request)
+        except StoreError as error:
+            at = error.info.statement - len(before)
+            error.info.statement = self._indexes[at] if 0 <= at < len(self._indexes) else -1
+            raise
+        self._collect_results(reply, len(before))
+        return reply
+
+    def _idempotency_statements(self) -> list[Statement]:
+        # Results stay encoded, because a database may return JSON that we cannot decode, such as half a surrogate pair.
+        texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
+        text = msgspec.json.encode(texts).decode()
+        kept = text if len(text) <= MAX_STORED_BYTES else ""
+        return [Statement(TEXT, [self._digest]), Statement(TEXT, [kept], is_internal=True)]
+
+    def _collect_results(self, reply: Reply, before: int) -> None:
+        """Keeps the store's results, and for a repeat also those of the databases."""
+        if reply.repeated and not reply.results_lost:
+            (((text,),),) = (reply.results[1].rows,)
+            reply.results_lost = not text
+            kept = msgspec.json.decode(text or "[]", type=list[tuple[int, str]])
+            self.results = {index: msgspec.Raw(result.encode()) for index, result in kept}
+        if not reply.results_lost:
+            own = reply.results[before:]
+            self.results |= {index: result_to_json(each) for index, each in zip(self._indexes, own, strict=False)}
+
 
 RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # the part of the timeout that is reserved for step 3
 PAUSE_S, MAX_PAUSE_S = 0.01, 0.5
 
 
-def transact(user: AbstractUser, wanted: Request, databases: Sequence[str]) -> Share:
-    """Runs the request, and returns a Share with the reply and the results. `databases` names the database of each
+def transact(user: AbstractUser, requested: Request, databases: Sequence[str]) -> RequestBranch:
+    """Runs the request, and returns the branch with the reply and the results. `databases` names the database of each
     statement, with "" for txstore's own tables."""
     names = sorted({name for name in databases if name})
     usable = registry.usable(user, names)
     for number, name in enumerate(databases):
         if name and name not in usable:
-            words = f"there is no database {name!r} that the user {user.get_username()} may use; nothing happened"
-            raise BadRequest(words, sqlstate="3D000", statement=number, detail={"database": name})
+            message = f"there is no database {name!r} that the user {user.get_username()} may use; nothing happened"
+            raise BadRequest(message, sqlstate="3D000", statement=number, detail={"database": name})
         if name:
-            commands.refuse(wanted.statements[number].sql, number)
-    return _Transaction(user, wanted, databases, names).run()
+            commands.require_dml(requested.statements[number].sql, number)
+    return _DistributedTransaction(user, requested, databases, names).run()
 
 
-class _Transaction:
-    def __init__(self, user: AbstractUser, wanted: Request, databases: Sequence[str], names: Sequence[str]) -> None:
-        self._wanted, self._names = wanted, names
-        self._until = time.monotonic() + wanted.timeout_ms / 1000
-        self._reserve_s = min(RESERVE_S, wanted.timeout_ms / 1000 * RESERVE_SHARE)
+class _DistributedTransaction:
+    def __init__(self, user: AbstractUser, requested: Request, databases: Sequence[str], names: Sequence[str]) -> None:
+        self._request, self._names = requested, names
+        self._deadline = time.monotonic() + requested.timeout_ms / 1000
+        self._reserve_s = min(RESERVE_S, requested.timeout_ms / 1000 * RESERVE_SHARE)
         self._steps = [(number, name) for number, name in enumerate(databases) if name]
-        self._asked = ""  # the database that ran a statement last
+        self._last_database = ""  # the database that ran a statement last
         self._has_run = False
         own = [number for number, name in enumerate(databases) if not name]
-        request = replace(wanted, statements=[wanted.statements[number] for number in own])
-        foreign = [(name, number, *msgspec.structs.astuple(wanted.statements[number])) for number, name in self._steps]
-        self._share = Share(
-            store.on_behalf_of(user), user.pk, own=request, places=own, foreign=foreign, left_s=self._left_s
+        request = replace(requested, statements=[requested.statements[number] for number in own])
+        foreign = [
+            (name, number, *msgspec.structs.astuple(requested.statements[number])) for number, name in self._steps
+        ]
+        self._branch = RequestBranch(
+            store.on_behalf_of(user), user.pk, own=request, indexes=own, foreign=foreign, left_s=self._left_s
         )
 
     def _left_s(self) -> float:
-        return self._until - time.monotonic()
+        return self._deadline - time.monotonic()
 
-    def run(self) -> Share:
-        if self._share.repeated():
-            return self._share
-        call, pause, attempts = Call(), PAUSE_S, 0
+    def run(self) -> RequestBranch:
+        if self._branch.repeated():
+            return self._branch
+        call, pause, attempts = RetryState(), PAUSE_S, 0
         while True:
             attempts += 1
             try:
-                with sessions.opened(self._names):
+                with sessions.open_sessions(self._names):
                     self._attempt(call)
-                self._share.reply.attempts = max(attempts, self._share.reply.attempts)
-                return self._share
+                self._branch.reply.attempts = max(attempts, self._branch.reply.attempts)
+                return self._branch
             except StoreError as error:
-                if error.info.outcome == DID_NOT_HAPPEN and self._share.repeated():
-                    return self._share
+                if error.info.outcome == DID_NOT_HAPPEN and self._branch.repeated():
+                    return self._branch
                 if not isinstance(error, Conflict) or self._left_s() - self._reserve_s < pause:
                     raise
             time.sleep(random.uniform(0, pause))
             pause = min(2 * pause, MAX_PAUSE_S)
 
-    def _attempt(self, call: Call) -> None:
+    def _attempt(self, call: RetryState) -> None:
         aliases = [registry.alias_of(name) for name in self._names]
         self._has_run = False
         try:
             with (
                 tracing.two_phase_commit(dict(zip(aliases, self._names, strict=True))),
-                outermost(aliases, Scope(), self._share, call),
+                two_phase_commit(aliases, TxnScope(), self._branch, call),
             ):
-                if self._wanted.read_only:
+                if self._request.read_only:
                     for alias in aliases:
                         with connections[alias].cursor() as cursor:
                             cursor.execute("SET TRANSACTION READ ONLY")
@@ -104,12 +218,12 @@ class _Transaction:
             error.info.message = error.info.message.replace(REGISTERED, "")
             raise
         except Error as error:
-            name = self._asked if not self._has_run or len(self._names) == 1 else ""
-            raise errors.translate(error, name, self._has_run and not self._share.takes_part) from error
+            name = self._last_database if not self._has_run or len(self._names) == 1 else ""
+            raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
     def _run_statement(self, number: int, name: str) -> None:
-        statement, left_s = self._wanted.statements[number], self._left_s() - self._reserve_s
-        self._asked = name
+        statement, left_s = self._request.statements[number], self._left_s() - self._reserve_s
+        self._last_database = name
         detail: dict[str, Any] = {"statement": number, "detail": {"database": name}}
         if left_s <= 0:
             raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014", **detail)
@@ -117,12 +231,12 @@ class _Transaction:
             with tracing.statement(name, statement.sql) as sql:
                 found = commands.run(registry.alias_of(name), sql, statement.params, left_s)
         except Error as error:
-            refusal = errors.translate(error, name, may_have_happened=False)
-            refusal.info.statement = number
-            raise refusal from error
+            translated = commands.translate_error(error, name, may_have_happened=False)
+            translated.info.statement = number
+            raise translated from error
         except StoreError as error:
             error.info.statement, error.info.detail = number, {"database": name}
             raise
         if statement.expect_rows not in (-1, found["row_count"]):
             raise ExpectationFailed.of_rows(statement.expect_rows, found["row_count"], **detail)
-        self._share.results[number] = found
+        self._branch.results[number] = found

@@ -14,11 +14,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from txstore.server.demo.accounts import OnProgress
-from txstore.server.demo.gauge import Gauge
-from txstore.server.demo.proof import Claim
+from txstore.server.demo.throughput import ThroughputMeter
+from txstore.server.demo.verification import InvariantResult
 
 BARS = "▁▂▃▄▅▆▇█"
-CONTRADICTIONS_SHOWN = 5
+MAX_VIOLATIONS_SHOWN = 5
 
 
 class Screen:
@@ -30,13 +30,13 @@ class Screen:
         self.killed_s: float | None = None
         self._live: Live | None = None
         self._lines = 0
-        self._events_told = 0
+        self._events_printed = 0
 
-    def say(self, words: str) -> None:
-        self.console.print(words, highlight=False)
+    def print_line(self, message: str) -> None:
+        self.console.print(message, highlight=False)
 
-    def happened(self, at_s: float, words: str) -> None:
-        self.events.append((at_s, escape(words)))
+    def add_event(self, at_s: float, message: str) -> None:
+        self.events.append((at_s, escape(message)))
 
     @contextmanager
     def progress(self) -> Iterator[OnProgress]:
@@ -45,10 +45,10 @@ class Screen:
         with Progress(*columns, console=self.console) as progress:
             tasks: dict[str, Any] = {}
 
-            def report(words: str, done: int, total: int) -> None:
-                if words not in tasks:
-                    tasks[words] = progress.add_task(words)
-                progress.update(tasks[words], completed=done, total=total)
+            def report(message: str, done: int, total: int) -> None:
+                if message not in tasks:
+                    tasks[message] = progress.add_task(message)
+                progress.update(tasks[message], completed=done, total=total)
 
             yield report
 
@@ -61,46 +61,46 @@ class Screen:
         with Live(console=self.console, refresh_per_second=8, transient=False) as self._live:
             yield
 
-    def draw(self, gauge: Gauge, nodes: list[str], seconds: float) -> None:
+    def draw(self, meter: ThroughputMeter, nodes: list[str], seconds: float) -> None:
         """Shows the current state. `nodes` has lines about the nodes, and `seconds` is the length of the run."""
         if self._live is not None:
-            self._live.update(self._picture(gauge, nodes, seconds))
+            self._live.update(self._render(meter, nodes, seconds))
             return
-        for at_s, words in self.events[self._events_told :]:
-            self.say(f"{at_s:5.1f} s  {words}")
-        self._events_told = len(self.events)
-        for place in range(self._lines, max(0, len(gauge.seconds) - 1)):
-            second = gauge.seconds[place]
+        for at_s, message in self.events[self._events_printed :]:
+            self.print_line(f"{at_s:5.1f} s  {message}")
+        self._events_printed = len(self.events)
+        for index in range(self._lines, max(0, len(meter.seconds) - 1)):
+            second = meter.seconds[index]
             p50, p99 = second.quantile_ms(0.5), second.quantile_ms(0.99)
-            self.say(f"{place + 1:5} s  {second.committed:6,} transfers/s  p50 {p50:6.1f} ms  p99 {p99:7.1f} ms")
-        self._lines = max(0, len(gauge.seconds) - 1)
+            self.print_line(f"{index + 1:5} s  {second.committed:6,} transfers/s  p50 {p50:6.1f} ms  p99 {p99:7.1f} ms")
+        self._lines = max(0, len(meter.seconds) - 1)
 
-    def prove(self, claims: list[Claim]) -> None:
-        for claim in claims:
-            mark = "[green]✔[/]" if claim.holds else "[bold red]✘[/]"
-            self.say(f"  {mark} {escape(claim.words)}")
-            for words in claim.against[:CONTRADICTIONS_SHOWN]:
-                self.say(f"      {escape(words)}")
-            if (more := len(claim.against) - CONTRADICTIONS_SHOWN) > 0:
-                self.say(f"      and {more:,} more")
+    def verify(self, invariants: list[InvariantResult]) -> None:
+        for invariant in invariants:
+            mark = "[green]✔[/]" if invariant.holds else "[bold red]✘[/]"
+            self.print_line(f"  {mark} {escape(invariant.message)}")
+            for message in invariant.violations[:MAX_VIOLATIONS_SHOWN]:
+                self.print_line(f"      {escape(message)}")
+            if (more := len(invariant.violations) - MAX_VIOLATIONS_SHOWN) > 0:
+                self.print_line(f"      and {more:,} more")
 
-    def _picture(self, gauge: Gauge, nodes: list[str], seconds: float) -> RenderableType:
-        rates = gauge.per_second()
-        last = gauge.seconds[-2] if len(gauge.seconds) > 1 else gauge.seconds[-1]
+    def _render(self, meter: ThroughputMeter, nodes: list[str], seconds: float) -> RenderableType:
+        rates = meter.per_second()
+        last = meter.seconds[-2] if len(meter.seconds) > 1 else meter.seconds[-1]
         figures = Table.grid(padding=(0, 3))
         figures.add_row(
             f"[bold]{last.committed:,}[/] transfers/s",
             f"p50 {last.quantile_ms(0.5):.1f} ms",
             f"p99 {last.quantile_ms(0.99):.1f} ms",
-            f"{gauge.committed:,} committed, {gauge.retried:,} of them retried",
-            f"{gauge.refused.total():,} did not happen, {gauge.unknown:,} unknown",
+            f"{meter.committed:,} committed, {meter.retried:,} of them retried",
+            f"{meter.refused.total():,} did not happen, {meter.unknown:,} unknown",
         )
         width = max(10, min(self.console.width - 6, int(seconds) + 1))
         shown = rates[-width:]
-        most = max(shown, default=0) or 1
-        chart = "".join(BARS[min(7, rate * 8 // (most + 1))] if rate else " " for rate in shown)
-        place = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
-        arrow = " " * place + "[red]▲ kill -9[/]" if place >= 0 else ""
-        events = "\n".join(f"{at_s:5.1f} s  {words}" for at_s, words in self.events[-8:])
-        parts: list[RenderableType] = [figures, f"[cyan]{chart}[/] up to {most:,}/s", arrow, *nodes, events]
+        peak = max(shown, default=0) or 1
+        chart = "".join(BARS[min(7, rate * 8 // (peak + 1))] if rate else " " for rate in shown)
+        index = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
+        arrow = " " * index + "[red]▲ kill -9[/]" if index >= 0 else ""
+        events = "\n".join(f"{at_s:5.1f} s  {message}" for at_s, message in self.events[-8:])
+        parts: list[RenderableType] = [figures, f"[cyan]{chart}[/] up to {peak:,}/s", arrow, *nodes, events]
         return Panel(Group(*parts), title=f"{len(rates)} of {seconds:.0f} s", title_align="left")

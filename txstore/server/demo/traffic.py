@@ -22,26 +22,26 @@ TIMEOUT_MS = 10_000
 RETRY_S = 0.05
 
 
-class Receipt(NamedTuple):
+class TransferResult(NamedTuple):
     """Records the answer to one transfer. `key` is its idempotency key, `code` is the error code ("" for a commit), and
     the times are monotonic seconds."""
 
     transfer: Transfer
     outcome: str
     key: str
-    begun: float
+    started_at: float
     ended: float
     attempts: int = 1
     code: str = ""
 
 
-class Traffic:
-    """Runs all clients. They append their results to `told`, roughly in the order of completion."""
+class LoadGenerator:
+    """Runs all clients. They append their results to `results`, roughly in the order of completion."""
 
     def __init__(self, cluster: Cluster, accounts: int, clients: int) -> None:
-        self.told: list[Receipt] = []
+        self.results: list[TransferResult] = []
         self._cluster, self._accounts = cluster, accounts
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(client, clients), name=f"client {client}", daemon=True)
             for client in range(clients)
@@ -53,7 +53,7 @@ class Traffic:
 
     def stop(self) -> None:
         """Returns when every transfer that is under way has its answer; each has its own time-out."""
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join()
@@ -61,33 +61,33 @@ class Traffic:
     def _run(self, client: int, clients: int) -> None:
         rng = Random()
         number = client + 1
-        while not self._over.is_set():
-            told = self._transfer(Transfer.draw(number, range(1, self._accounts + 1), rng))
-            self.told.append(told)
+        while not self._stopped.is_set():
+            result = self._transfer(Transfer.draw(number, range(1, self._accounts + 1), rng))
+            self.results.append(result)
             number += clients
-            if told.code:
-                self._over.wait(RETRY_S)
+            if result.code:
+                self._stopped.wait(RETRY_S)
 
-    def _transfer(self, transfer: Transfer) -> Receipt:
-        begun, key = time.monotonic(), str(uuid4())
+    def _transfer(self, transfer: Transfer) -> TransferResult:
+        started_at, key = time.monotonic(), str(uuid4())
         try:
             reply = self._cluster.submit(Request(transfer.statements(PREFIX), TIMEOUT_MS, key=key))
         except StoreError as error:
-            return Receipt(transfer, error.info.outcome, key, begun, time.monotonic(), code=error.info.code)
-        return Receipt(transfer, HAPPENED, key, begun, time.monotonic(), reply.attempts)
+            return TransferResult(transfer, error.info.outcome, key, started_at, time.monotonic(), code=error.info.code)
+        return TransferResult(transfer, HAPPENED, key, started_at, time.monotonic(), reply.attempts)
 
 
-def settle(cluster: Cluster, told: list[Receipt], seconds: float) -> list[Receipt]:
+def resolve_unknown(cluster: Cluster, results: list[TransferResult], seconds: float) -> list[TransferResult]:
     """Resolves unknown outcomes by fencing their keys. Those that are not resolved within `seconds` stay unknown."""
     deadline = time.monotonic() + seconds
-    return [_settled(cluster, each, deadline) if each.outcome == UNKNOWN else each for each in told]
+    return [_resolve(cluster, each, deadline) if each.outcome == UNKNOWN else each for each in results]
 
 
-def _settled(cluster: Cluster, told: Receipt, deadline: float) -> Receipt:
+def _resolve(cluster: Cluster, result: TransferResult, deadline: float) -> TransferResult:
     left = deadline - time.monotonic()
     if left <= 0:
-        return told
+        return result
     try:
-        return told._replace(outcome=cluster.fence(told.key, timeout=left).outcome)
+        return result._replace(outcome=cluster.fence(result.key, timeout=left).outcome)
     except StoreError:
-        return told
+        return result

@@ -1,4 +1,4 @@
-"""Chooses the node to kill. This home's `up` must be able to restart it, and the cluster to work without it.
+"""Chooses the node to kill. This data directory's `up` must be able to restart it, and the cluster to work without it.
 
 *Invariant*: the victim is a child of the running `up` and runs this node's configuration. A pid file alone is not
 trusted.
@@ -9,13 +9,14 @@ from __future__ import annotations
 import os
 import signal
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from txstore.server.config.home import UP, Home, HomeError
+import psutil
+
+from txstore.server.config.data_dir import UP, DataDir, DataDirError
 from txstore.server.launcher import up
 
-MAJORITY_OF = 3  # a group needs this many replicas to survive the loss of one
+MIN_REPLICAS = 3  # a group needs this many replicas to survive the loss of one
 
 
 class NoVictim(Exception):
@@ -38,12 +39,12 @@ class Victim:
             raise NoVictim(f"n{self.node} has ended by itself") from error
 
 
-def find(home: Home, status: dict[str, Any]) -> Victim:
+def find(data_dir: DataDir, status: dict[str, Any]) -> Victim:
     """Returns the node that leads the most groups. Raises NoVictim if none may be killed."""
-    supervisor = _supervisor(home)
-    replicas = home.shape().replicas
-    if replicas < MAJORITY_OF:
-        raise NoVictim(f"a group has {replicas} of the {MAJORITY_OF} replicas that it needs to go on without one")
+    supervisor = _supervisor(data_dir)
+    replicas = data_dir.topology().replicas
+    if replicas < MIN_REPLICAS:
+        raise NoVictim(f"a group has {replicas} of the {MIN_REPLICAS} replicas that it needs to go on without one")
     down = [node["name"] for node in status["nodes"] if not node["up"]]
     leaderless = [group["group"] for group in status["groups"] if not group["leader"]]
     if down or leaderless:
@@ -51,44 +52,43 @@ def find(home: Home, status: dict[str, Any]) -> Victim:
     leaders = [group["leader"] for group in status["groups"]]
     nodes = sorted((node["node"] for node in status["nodes"]), key=leaders.count, reverse=True)
     for node in nodes:
-        pid = pid_of(home, node)
-        if pid and _is_ours(pid, supervisor, home, node):
+        pid = pid_of(data_dir, node)
+        if pid and _is_ours(pid, supervisor, data_dir, node):
             return Victim(node, pid, leaders.count(node))
     raise NoVictim(f"no node is a child of the `up` that runs as process {supervisor}")
 
 
-def pid_of(home: Home, node: int) -> int:
+def pid_of(data_dir: DataDir, node: int) -> int:
     """Returns the pid in the node's pid file, or 0."""
     try:
-        return int((home.node_folder(node) / "pid").read_text())
+        return int((data_dir.node_folder(node) / "pid").read_text())
     except (OSError, ValueError):
         return 0
 
 
-def _supervisor(home: Home) -> int:
-    """Returns the pid of this home's `up`. Raises NoVictim if nothing would restart a node."""
+def _supervisor(data_dir: DataDir) -> int:
+    """Returns the pid of this data directory's `up`. Raises NoVictim if nothing would restart a node."""
     try:
-        up.refuse_running(home)
-    except HomeError:
-        pid = int(home.pid_file.read_text())
+        up.check_not_running(data_dir)
+    except DataDirError:
+        pid = int(data_dir.pid_file.read_text())
         if _environment(pid).get("TXSTORE_RESTART_S") == "never":
             raise NoVictim("`up` was told never to start a node again (TXSTORE_RESTART_S)") from None
         return pid
-    raise NoVictim(f"no `{UP}` runs on this home, so nobody would start the node again")
+    raise NoVictim(f"no `{UP}` runs on this data directory, so nobody would start the node again")
 
 
 def _environment(pid: int) -> dict[str, str]:
     try:
-        entries = Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace").split("\0")
-    except OSError:
+        return psutil.Process(pid).environ()
+    except psutil.Error:
         return {}
-    return dict(entry.split("=", 1) for entry in entries if "=" in entry)
 
 
-def _is_ours(pid: int, supervisor: int, home: Home, node: int) -> bool:
+def _is_ours(pid: int, supervisor: int, data_dir: DataDir, node: int) -> bool:
     try:
-        parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-        command = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")
-    except (OSError, ValueError, IndexError):
+        process = psutil.Process(pid)
+        parent, command = process.ppid(), process.cmdline()
+    except (psutil.Error, ValueError):
         return False
-    return parent == supervisor and str(home.node_config(node)) in command
+    return parent == supervisor and str(data_dir.node_config(node)) in command

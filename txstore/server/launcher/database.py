@@ -12,7 +12,7 @@ from django.apps import apps
 from django.db import DatabaseError, InterfaceError, connection
 from django.db.migrations.recorder import MigrationRecorder
 
-from txstore.server.config.home import HomeError
+from txstore.server.config.data_dir import DataDirError
 from txstore.version import VERSION
 
 POLL_S = 0.5
@@ -20,23 +20,23 @@ POLL_S = 0.5
 logger = logging.getLogger(__name__)
 
 
-def refuse_unreachable() -> None:
-    """Raises HomeError if the database in DATABASE_URL is unusable. SQLite's file need not exist yet."""
+def check_reachable() -> None:
+    """Raises DataDirError if the database in DATABASE_URL is unusable. SQLite's file need not exist yet."""
     if connection.vendor == "sqlite":
         return
     try:
         connection.ensure_connection()
     except (DatabaseError, InterfaceError) as error:
-        raise HomeError(f"The database of DATABASE_URL cannot be used: {str(error).strip()}") from error
+        raise DataDirError(f"The database of DATABASE_URL cannot be used: {str(error).strip()}") from error
 
 
-def refuse_newer() -> None:
-    """Raises HomeError if a newer version of txstore has migrated the database."""
+def check_not_newer() -> None:
+    """Raises DataDirError if a newer version of txstore has migrated the database."""
     own = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
-    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _on_disk()):
+    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _migrations_on_disk()):
         if label in own:
-            words = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
-            raise HomeError(f"{words}: start the version of txstore that wrote it.")
+            message = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
+            raise DataDirError(f"{message}: start the version of txstore that wrote it.")
 
 
 def enable_wal() -> None:
@@ -56,27 +56,27 @@ def close_connections() -> None:
 
 def wait_until_migrated() -> None:
     """Blocks until all migrations are applied, and logs what it waits for."""
-    said = ""
-    while waits_for := _unready():
-        if waits_for != said:
+    logged = ""
+    while waits_for := _not_ready_reason():
+        if waits_for != logged:
             logger.warning("waiting for Django's database: %s", waits_for)
-        said = waits_for
+        logged = waits_for
         time.sleep(POLL_S)
     connection.close()
 
 
-def _unready() -> str:
+def _not_ready_reason() -> str:
     """Returns what is missing, or "". It compares only names, because loading the migrations costs memory."""
     try:
         applied = set(MigrationRecorder(connection).applied_migrations())
     except (DatabaseError, InterfaceError) as error:
         connection.close()
         return str(error).strip()
-    missing = sorted(_on_disk() - applied)
+    missing = sorted(_migrations_on_disk() - applied)
     return f"{len(missing)} migrations are to be applied, the first {missing[0]}" if missing else ""
 
 
-def _on_disk() -> set[tuple[str, str]]:
+def _migrations_on_disk() -> set[tuple[str, str]]:
     found = set()
     for config in apps.get_app_configs():
         if find_spec(f"{config.name}.migrations"):

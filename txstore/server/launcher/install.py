@@ -14,16 +14,16 @@ import threading
 from collections import deque
 from pathlib import Path
 
-from txstore.server.launcher.steps import Steps
+from txstore.server.launcher.progress import ProgressDisplay
 
-TURN_S = 0.2
-SHOWN_AFTER_FAILURE = 20
+REFRESH_INTERVAL_S = 0.2
+ERROR_TAIL_LINES = 20
 ROUTINE = ("Collecting ", "Requirement already satisfied: ", "  Downloading ", "  Using cached ", "WARNING: ")
 INSTALLING = "Installing collected packages: "
 PIP = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-color", "--progress-bar", "off"]
 
 
-class Progress:
+class PipProgress:
     """Derives pip's progress from its output and from the folder `site`."""
 
     def __init__(self, requirements: Path, site: Path) -> None:
@@ -31,13 +31,13 @@ class Progress:
         self._wanted = sum("==" in line for line in requirements.read_text().splitlines())
         self._collected = self._to_install = 0
 
-    def hear(self, line: str) -> None:
+    def feed(self, line: str) -> None:
         if line.startswith(ROUTINE[:2]):
             self._collected += 1
         elif line.startswith(INSTALLING):
             self._to_install = line.count(",") + 1
 
-    def words(self) -> str:
+    def summary(self) -> str:
         if self._to_install:
             done = min(self._to_install, self._installed(self._site) - self._before)
             return f"{done} of {self._to_install} installed"
@@ -48,28 +48,28 @@ class Progress:
         return sum(1 for _ in site.glob("*.dist-info"))
 
 
-def install(requirements: Path, steps: Steps) -> int:
+def install(requirements: Path, steps: ProgressDisplay) -> int:
     """Runs pip and returns its exit status."""
-    progress = Progress(requirements, Path(sysconfig.get_path("purelib")))
+    progress = PipProgress(requirements, Path(sysconfig.get_path("purelib")))
     command = [*PIP, "-r", str(requirements)]
-    last: deque[str] = deque(maxlen=SHOWN_AFTER_FAILURE)
+    last: deque[str] = deque(maxlen=ERROR_TAIL_LINES)
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as pip:
         lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         threading.Thread(target=_read, args=(pip, lines), daemon=True).start()
         line: str | None = ""
         while line is not None:
-            steps.show("Installing the packages", progress.words())
+            steps.show("Installing the packages", progress.summary())
             try:
-                line = lines.get(timeout=TURN_S)
+                line = lines.get(timeout=REFRESH_INTERVAL_S)
             except queue.Empty:
                 continue
             if line is not None:
-                progress.hear(line)
+                progress.feed(line)
                 if not line.startswith(ROUTINE):
                     last.append(line)
-    steps.show("Installing the packages", progress.words())
+    steps.show("Installing the packages", progress.summary())
     if pip.returncode:
-        steps.say("pip failed, and said:\n  " + "\n  ".join(last))
+        steps.print_line("pip failed, and said:\n  " + "\n  ".join(last))
     else:
         steps.end()
     return pip.returncode
@@ -85,6 +85,6 @@ def _read(pip: subprocess.Popen[str], lines: queue.SimpleQueue[str | None]) -> N
 
 if __name__ == "__main__":
     try:
-        sys.exit(install(Path(sys.argv[1]), Steps(sys.stdout)))
+        sys.exit(install(Path(sys.argv[1]), ProgressDisplay(sys.stdout)))
     except KeyboardInterrupt:
         sys.exit(130)

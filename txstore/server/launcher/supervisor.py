@@ -25,14 +25,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from txstore.errors import PASSING
-from txstore.server.config.home import write_atomically
+from txstore.errors import TRANSIENT_ERRNOS
+from txstore.server.config.data_dir import write_atomically
 
 PR_SET_PDEATHSIG = 1
-LOG_BYTES_MAX = 10 * 1024 * 1024
+MAX_LOG_BYTES = 10 * 1024 * 1024
 STOP_S = 5.0
-YOUNG_S = 10.0
-TURN_S = 1.0
+MIN_UPTIME_S = 10.0
+POLL_INTERVAL_S = 1.0
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -60,14 +60,14 @@ class Supervisor:
         self._signals = 0
         self._wake, self._waker = socket.socketpair()
 
-    def run(self, each_turn: Callable[[], float] = lambda: TURN_S) -> None:
-        """Blocks until a signal arrives. Each turn calls `each_turn`, which returns the seconds until its next call."""
+    def run(self, on_poll: Callable[[], float] = lambda: POLL_INTERVAL_S) -> None:
+        """Blocks until a signal arrives. Each turn calls `on_poll`, which returns the seconds until its next call."""
         self._catch_signals()
         try:
             while not self._signals:
                 for child in self._children:
-                    child.turn()
-                wait_s = min([each_turn(), TURN_S, *(child.wait_s() for child in self._children)])
+                    child.poll()
+                wait_s = min([on_poll(), POLL_INTERVAL_S, *(child.wait_s() for child in self._children)])
                 self._sleep(wait_s)
         finally:
             self._stop()
@@ -98,7 +98,7 @@ class Supervisor:
         while any(child.is_alive() for child in self._children) and self._signals == before:
             if (left_s := deadline - time.monotonic()) <= 0:
                 break
-            self._sleep(min(left_s, TURN_S))
+            self._sleep(min(left_s, POLL_INTERVAL_S))
         for child in self._children:
             child.reap()
 
@@ -114,40 +114,40 @@ class _Child:
         self._started_at = 0.0
         self._due_at: float | None = 0.0
         self._delay_s = program.restart_s or 0.0
-        self._is_elsewhere = self._is_named = False
-        self._trouble = ""
+        self._is_elsewhere = self._has_pid_file = False
+        self._last_error = ""
 
-    def turn(self) -> None:
+    def poll(self) -> None:
         """Does the work that is due. If the disk is full or descriptors run out, it retries in a second."""
         try:
-            self._turn(time.monotonic())
-            self._trouble = ""
+            self._poll(time.monotonic())
+            self._last_error = ""
         except OSError as error:
-            if error.errno not in PASSING:
+            if error.errno not in TRANSIENT_ERRNOS:
                 raise
-            if self._trouble != str(error):
+            if self._last_error != str(error):
                 self._report(f"{self.program.name} has to wait: {error}")
-            self._trouble = str(error)
+            self._last_error = str(error)
             if not self._process:
-                self._due_at = time.monotonic() + TURN_S
+                self._due_at = time.monotonic() + POLL_INTERVAL_S
 
-    def _turn(self, now: float) -> None:
+    def _poll(self, now: float) -> None:
         """Notices an exit, starts the next process, writes its pid file, and rotates the log."""
         if self._process and not self.is_alive():
-            self._on_end(now)
+            self._on_exit(now)
         if not self._process and self._due_at is not None and self._due_at <= now:
             if self._runs_elsewhere():
-                self._due_at = now + TURN_S
+                self._due_at = now + POLL_INTERVAL_S
             else:
                 self._start(now)
-        if self._process and self.program.pid_file and not self._is_named:
+        if self._process and self.program.pid_file and not self._has_pid_file:
             write_atomically(self.program.pid_file, f"{self._pid}\n")
-            self._is_named = True
+            self._has_pid_file = True
         _rotate(self.program.log)
 
     def wait_s(self) -> float:
         """Returns the seconds until this program needs a turn."""
-        return TURN_S if self._process or self._due_at is None else self._due_at - time.monotonic()
+        return POLL_INTERVAL_S if self._process or self._due_at is None else self._due_at - time.monotonic()
 
     def is_alive(self) -> bool:
         """Checks without reaping the process, because a zombie's pid and group cannot be reused."""
@@ -176,9 +176,9 @@ class _Child:
 
     def _runs_elsewhere(self) -> bool:
         """Returns whether somebody else runs the program, and reports that once."""
-        was_elsewhere, self._is_elsewhere = self._is_elsewhere, is_held(self.program.lock)
+        was_elsewhere, self._is_elsewhere = self._is_elsewhere, is_locked(self.program.lock)
         if self._is_elsewhere and not was_elsewhere:
-            who = f"{self.program.name} runs already, as {runner(self.program.pid_file)}"
+            who = f"{self.program.name} runs already, as {describe_process(self.program.pid_file)}"
             self._report(f"{who}: it is left alone, and will be started here when that process exits")
         return self._is_elsewhere
 
@@ -196,23 +196,23 @@ class _Child:
                 process_group=0,
                 preexec_fn=lambda: die_with_parent(supervisor),
             )
-        self._started_at, self._is_named = now, False
+        self._started_at, self._has_pid_file = now, False
 
-    def _on_end(self, now: float) -> None:
+    def _on_exit(self, now: float) -> None:
         code = self.reap()
         how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
         if self.program.restart_s is None or code == self.program.final_code:
             self._due_at = None
             self._report(f"{self.program.name} {how} and stays down; its log is {self.program.log}")
             return
-        is_young = now - self._started_at < YOUNG_S
-        self._delay_s = min(self._delay_s * 2, self.program.restart_s_max) if is_young else self.program.restart_s
+        exited_early = now - self._started_at < MIN_UPTIME_S
+        self._delay_s = min(self._delay_s * 2, self.program.restart_s_max) if exited_early else self.program.restart_s
         self._delay_s = max(self._delay_s, self.program.restart_s)
         self._due_at = now + self._delay_s
         self._report(f"{self.program.name} {how}, starts again in {self._delay_s:g} s; its log is {self.program.log}")
 
 
-def is_held(lock: Path | None) -> bool:
+def is_locked(lock: Path | None) -> bool:
     """Returns whether a process holds a lock on the file."""
     if lock is None or not lock.exists():
         return False
@@ -224,7 +224,7 @@ def is_held(lock: Path | None) -> bool:
     return False
 
 
-def runner(pid_file: Path | None) -> str:
+def describe_process(pid_file: Path | None) -> str:
     """Names the process in a pid file, for a message."""
     pid = pid_file.read_text().strip() if pid_file and pid_file.exists() else ""
     return f"process {pid}" if pid else "another process"
@@ -240,7 +240,7 @@ def die_with_parent(parent: int, with_signal: int = signal.SIGKILL) -> None:
 
 def _rotate(log: Path) -> None:
     """Rotates a large log by copying and truncating it, because its writer keeps it open. A line may be lost."""
-    if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
+    if log.exists() and log.stat().st_size > MAX_LOG_BYTES:
         old = log.with_name(f"{log.name}.1")
         old.unlink(missing_ok=True)  # on a full disk this makes the room for the new one
         try:

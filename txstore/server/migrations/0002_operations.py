@@ -50,7 +50,7 @@ class Migration(migrations.Migration):
                     "outcome",
                     models.CharField(default="asked", help_text="asked: nothing was heard of it since", max_length=16),
                 ),
-                ("words", models.TextField(blank=True, help_text="what the cluster answered")),
+                ("message", models.TextField(blank=True, db_column="words", help_text="what the cluster answered")),
             ],
             options={
                 "ordering": ["-id"],

@@ -1,4 +1,4 @@
-"""Adds the table that carries operators' orders from the web server to the worker."""
+"""Adds the table that carries operators' commands from the web server to the worker."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ class Migration(migrations.Migration):
     dependencies = [("txstore", "0003_operate")]
     operations = [
         migrations.CreateModel(
-            name="Order",
+            name="QueuedCommand",
             fields=[
                 ("id", models.BigAutoField(auto_created=True, primary_key=True, serialize=False, verbose_name="ID")),
                 ("at", models.DateTimeField(auto_now_add=True)),
-                ("what", models.TextField(help_text="the order and its arguments, in JSON")),
+                ("what", models.TextField(help_text="the command and its arguments, in JSON")),
                 ("state", models.CharField(default="waits", max_length=8)),
                 ("answer", models.TextField(blank=True, help_text="what the cluster answered, in JSON")),
             ],
-            options={"default_permissions": ()},
+            options={"default_permissions": (), "db_table": "txstore_order"},
         ),
     ]

@@ -1,7 +1,7 @@
 """Carries out the actions of operators, and logs each one as an `Operation`.
 
-Changing leaders or nodes requires the operators' credential. The web server lacks it, and passes such orders to the
-worker (`orders.py`). It can end a transaction itself, on behalf of the transaction's owner.
+Changing leaders or nodes requires the operators' credential. The web server lacks it, and passes such commands to the
+worker (`tasks.py`). It can end a transaction itself, on behalf of the transaction's owner.
 
 *Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards.
 """
@@ -17,15 +17,15 @@ from django.db import DatabaseError
 from txstore.client import Cluster
 from txstore.errors import HAPPENED, StoreError
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import Fate, Leadership, Nodes
+from txstore.protocol.requests import Leadership, NodeRemovals, TxnStatus
 from txstore.protocol.workload import owner_of
 from txstore.server import store
 from txstore.server.models import Operation
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-# Each function logs and makes a call of the client (txstore/client/calls.py), and raises that call's errors.
+# Each function logs and makes a call of the client (txstore/client/base.py), and raises that call's errors.
 
 
 def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | None = None) -> Leadership:
@@ -33,49 +33,49 @@ def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | N
         f"transfer-leader {group[:80]} {node_name(node)}",
         by,
         via,
-        lambda: _ordered(lambda cluster: cluster.transfer_leader(group, node, timeout=timeout)),
+        lambda: _as_operator(lambda cluster: cluster.transfer_leader(group, node, timeout=timeout)),
         lambda leadership: f"leads in epoch {leadership.epoch}",
     )
 
 
-def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Nodes:
+def add_node(node: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
     return _logged(
         f"add-node {node_name(node)}",
         by,
         via,
-        lambda: _ordered(lambda cluster: cluster.add_node(node, timeout=timeout)),
+        lambda: _as_operator(lambda cluster: cluster.add_node(node, timeout=timeout)),
         lambda _: "was added",
     )
 
 
-def remove_node(node: int, fewer: bool, by: str, via: str, timeout: float | None = None) -> Nodes:
+def remove_node(node: int, fewer: bool, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
     return _logged(
         f"remove-node {node_name(node)}{' --fewer-replicas' if fewer else ''}",
         by,
         via,
-        lambda: _ordered(lambda cluster: cluster.remove_node(node, fewer, timeout=timeout)),
-        lambda nodes: parting(nodes, node),
+        lambda: _as_operator(lambda cluster: cluster.remove_node(node, fewer, timeout=timeout)),
+        lambda nodes: describe_removal(nodes, node),
     )
 
 
-def replace_node(node: int, successor: int, by: str, via: str, timeout: float | None = None) -> Nodes:
+def replace_node(node: int, successor: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
     return _logged(
         f"replace-node {node_name(node)} {node_name(successor)}",
         by,
         via,
-        lambda: _ordered(lambda cluster: cluster.replace_node(node, successor, timeout=timeout)),
-        lambda nodes: parting(nodes, node),
+        lambda: _as_operator(lambda cluster: cluster.replace_node(node, successor, timeout=timeout)),
+        lambda nodes: describe_removal(nodes, node),
     )
 
 
-def resolve(id: str, by: str, via: str, timeout: float | None = None) -> Fate:
-    """Fences the transaction. Its home group returns the decision, and decides abort if there is none yet."""
+def resolve(id: str, by: str, via: str, timeout: float | None = None) -> TxnStatus:
+    """Fences the transaction. Its commit group returns the decision, and decides abort if there is none yet."""
     return _logged(
         f"resolve {id[:80]}",
         by,
         via,
         lambda: _for_owner(id).fence(id, timeout=timeout),
-        lambda fate: fate.state,  # the reason may quote rows, which not every reader of this log may see
+        lambda status: status.state,  # the reason may quote rows, which not every reader of this log may see
     )
 
 
@@ -85,7 +85,7 @@ def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
         f"roll-back {id[:80]}",
         by,
         via,
-        lambda: _for_owner(id).opened(id, timeout=timeout).rollback(),
+        lambda: _for_owner(id).attach(id, timeout=timeout).rollback(),
         lambda _: "is rolled back",
     )
 
@@ -101,7 +101,7 @@ def cancel(id: str, by: str, via: str) -> bool:
     )
 
 
-def parting(nodes: Nodes, node: int) -> str:
+def describe_removal(nodes: NodeRemovals, node: int) -> str:
     """Describes the state of a node that is being removed."""
     if node in nodes.gone:
         return "is gone"
@@ -109,9 +109,9 @@ def parting(nodes: Nodes, node: int) -> str:
     return f"leaves, {node_name(successor) if successor else 'any node with room'} takes its place"
 
 
-def _ordered(ask: Callable[[Cluster], Answer]) -> Answer:
-    with store.operators() as cluster:
-        return ask(cluster)
+def _as_operator(action: Callable[[Cluster], T]) -> T:
+    with store.operator_client() as cluster:
+        return action(cluster)
 
 
 def _for_owner(id: str) -> Cluster:
@@ -119,18 +119,18 @@ def _for_owner(id: str) -> Cluster:
     return store.cluster().on_behalf_of(owner_of(id))
 
 
-def _logged(what: str, by: str, via: str, ask: Callable[[], Answer], words: Callable[[Answer], str]) -> Answer:
+def _logged(what: str, by: str, via: str, action: Callable[[], T], message: Callable[[T], str]) -> T:
     row = Operation.objects.create(by=by, via=via, what=what)
     try:
-        answer = ask()
+        result = action()
     except StoreError as error:
-        row.outcome, row.words = error.info.outcome, str(error)
+        row.outcome, row.message = error.info.outcome, str(error)
         raise
     else:
-        row.outcome, row.words = HAPPENED, words(answer)
-        return answer
+        row.outcome, row.message = HAPPENED, message(result)
+        return result
     finally:
         try:
-            row.save(update_fields=["outcome", "words"])
+            row.save(update_fields=["outcome", "message"])
         except DatabaseError:  # the caller still gets the cluster's answer
-            logger.exception("the outcome of %s could not be logged: %s, %s", what, row.outcome, row.words)
+            logger.exception("the outcome of %s could not be logged: %s, %s", what, row.outcome, row.message)

@@ -10,11 +10,11 @@ from txstore.protocol.ids import node_name
 MEMBER, LEAVING, WAITING, GONE = "member", "leaving", "waiting", "gone"
 STATES = (MEMBER, LEAVING, WAITING, GONE)
 
-Status = dict[str, Any]
+ClusterStatus = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Member:
+class NodeState:
     """Describes one node. `successor` replaces it if it is leaving, and 0 means any node with room. It is `up` if it
     answers, and `ready` if it takes requests. Only the number of a removed node is known."""
 
@@ -31,37 +31,37 @@ class Member:
         return node_name(self.node)
 
     @property
-    def words(self) -> str:
+    def state_text(self) -> str:
         if self.state == LEAVING:
             successor = node_name(self.successor) if self.successor else "any node with room"
             return f"leaving, {successor} takes its place"
         return "asks to join" if self.state == WAITING else self.state
 
 
-def members(status: Status) -> list[Member]:
+def members(status: ClusterStatus) -> list[NodeState]:
     """Returns all nodes, sorted by number."""
     leaving = dict(status["leaving"])
-    found = [Member(node, GONE) for node in status["gone"]]
-    found += [Member(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
-    for told in status["nodes"]:
-        node = told["node"]
+    found = [NodeState(node, GONE) for node in status["gone"]]
+    found += [NodeState(node, WAITING, address, up=True) for node, address, _ in status["waiting"]]
+    for entry in status["nodes"]:
+        node = entry["node"]
         state = LEAVING if node in leaving else MEMBER
-        is_up, is_ready = bool(told["up"]), bool(told["ready"])
+        is_up, is_ready = bool(entry["up"]), bool(entry["ready"])
         held = groups_of(status, node)
-        found.append(Member(node, state, told["address"], leaving.get(node, 0), is_up, is_ready, held))
+        found.append(NodeState(node, state, entry["address"], leaving.get(node, 0), is_up, is_ready, held))
     return sorted(found, key=lambda member: member.node)
 
 
-def member(status: Status, node: int) -> Member | None:
+def member(status: ClusterStatus, node: int) -> NodeState | None:
     return next((each for each in members(status) if each.node == node), None)
 
 
-def groups_of(status: Status, node: int) -> tuple[str, ...]:
+def groups_of(status: ClusterStatus, node: int) -> tuple[str, ...]:
     """Returns the groups that have a replica on the node."""
     return tuple(group["group"] for group in status["groups"] if node in (*group["members"], *group["learners"]))
 
 
-def joining_progress(status: Status, node: int) -> str:
+def joining_progress(status: ClusterStatus, node: int) -> str:
     """Returns why an added node does not serve yet, or "" if it does."""
     found = member(status, node)
     if found is None or found.state == WAITING:
@@ -71,7 +71,7 @@ def joining_progress(status: Status, node: int) -> str:
     return ""
 
 
-def leaving_progress(status: Status, node: int) -> str:
+def leaving_progress(status: ClusterStatus, node: int) -> str:
     """Returns what a leaving node still holds, or "" if it is gone."""
     found = member(status, node)
     if found is None or found.state == GONE:

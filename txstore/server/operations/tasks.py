@@ -1,14 +1,114 @@
-"""Defines the task through which the web server passes orders to the worker."""
+"""Passes operators' commands from the web server to the worker, because only the worker has the operators' credential
+(docs/decisions/012-the-web-server-is-no-operator.md).
+
+A command is a row in Django's database, and the worker receives its id. The worker accepts only the functions in
+COMMANDS, and checks the user's permission itself.
+
+*Invariants*: a command runs at most once, and never after its user was told that it did not run.
+"""
 
 from __future__ import annotations
 
-from monitoring.tasks import refuse_other_than_numbers
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, TypeVar, get_type_hints
+
+import msgspec
+from django.contrib.auth.models import User
+from django.db import DatabaseError
+from django.utils import timezone
+from kombu.exceptions import OperationalError
+
+from monitoring.tasks import validate_row_id
 from txstore.celery import app
-from txstore.server.operations import orders
+from txstore.errors import ErrorInfo, Forbidden, OutcomeUnknown, StoreError, Unavailable
+from txstore.server.models import OPERATE, QueuedCommand
+from txstore.server.operations import audit
+
+T = TypeVar("T")
+
+DEFAULT_TIMEOUT_S = 10.0  # the default time-out of a command
+ROUND_TRIP_S = 3.0  # allows for the round trip to the worker
+POLL_INTERVAL_S = 0.05
+RETENTION = timedelta(hours=1)
+_KNOWN: list[Callable[..., Any]] = [audit.transfer_leader, audit.add_node, audit.remove_node, audit.replace_node]
+COMMANDS = {command.__name__: command for command in _KNOWN}
+
+
+class _Payload(msgspec.Struct):
+    command: str = msgspec.field(name="order")
+    arguments: list[Any]
+    by: str
+    via: str
+    timeout: float | None
+
+
+def run_in_worker(
+    command: Callable[..., T], arguments: list[Any], by: str, via: str, timeout: float | None = None
+) -> T:
+    """Makes the worker call a function of `audit` with `arguments`, and returns its result or raises its error. Raises
+    Unavailable if the worker did not take the command, in which case nothing was done."""
+    QueuedCommand.objects.filter(at__lt=timezone.now() - RETENTION).delete()
+    payload = msgspec.json.encode(_Payload(command.__name__, arguments, by, via, timeout))
+    row = QueuedCommand.objects.create(what=payload.decode())
+    try:
+        _wait(row, (timeout or DEFAULT_TIMEOUT_S) + ROUND_TRIP_S)
+        if QueuedCommand.objects.filter(pk=row.pk, state=QueuedCommand.PENDING).delete()[0]:
+            raise Unavailable(
+                "the Celery worker did not take this command: nothing was done. Start"
+                " it, or give the command on its machine with `manage.py cluster`"
+            )
+        row.refresh_from_db()
+    except DatabaseError as error:
+        raise OutcomeUnknown(f"Django's database failed while the worker had the command: {error}") from error
+    if row.state == QueuedCommand.BEGUN:
+        raise OutcomeUnknown("the worker began this command but reported no outcome: see the log of operations")
+    row.delete()
+    if row.state == QueuedCommand.FAILED:
+        raise StoreError.of(msgspec.json.decode(row.answer, type=ErrorInfo))
+    answer: T = msgspec.json.decode(row.answer, type=get_type_hints(command)["return"])
+    return answer
+
+
+def _wait(row: QueuedCommand, seconds: float) -> None:
+    """Sends the command, and waits until it is finished or the time is up."""
+    deadline = time.monotonic() + seconds
+    with suppress(OperationalError, OSError):  # if the broker is down, the command stays untaken
+        run_admin_command.apply_async([row.pk], retry=False)
+        while row.state in (QueuedCommand.PENDING, QueuedCommand.BEGUN) and time.monotonic() < deadline:
+            row.refresh_from_db()
+            time.sleep(POLL_INTERVAL_S)
+
+
+def execute(number: int) -> None:
+    """Runs a command in the worker, unless it was withdrawn or has already begun."""
+    if not QueuedCommand.objects.filter(pk=number, state=QueuedCommand.PENDING).update(state=QueuedCommand.BEGUN):
+        return
+    row = QueuedCommand.objects.get(pk=number)
+    row.state, answer = QueuedCommand.FAILED, OutcomeUnknown("the worker failed; see its log").info
+    try:
+        answer = _dispatch(msgspec.json.decode(row.what, type=_Payload))
+        row.state = QueuedCommand.DONE
+    except StoreError as error:
+        answer = error.info
+    finally:
+        row.answer = msgspec.json.encode(answer).decode()
+        row.save(update_fields=["state", "answer"])
+
+
+def _dispatch(payload: _Payload) -> Any:
+    user = User.objects.filter(username=payload.by, is_active=True).first()
+    if payload.command not in COMMANDS or user is None or not user.has_perm(OPERATE):
+        raise Forbidden(
+            f"{payload.by} may not do this: that requires the group operators; nothing was done", sqlstate=""
+        )
+    return COMMANDS[payload.command](*payload.arguments, payload.by, payload.via, payload.timeout)
 
 
 @app.task(name="txstore.carry_out")
-def carry_out(order: int) -> None:
-    """Runs an order that an operator gave over REST or in the admin."""
-    refuse_other_than_numbers(order)
-    orders.carry_out(order)
+def run_admin_command(command: int) -> None:
+    """Runs a command that an operator gave over REST or in the admin."""
+    validate_row_id(command)
+    execute(command)

@@ -15,15 +15,15 @@ from django.urls import path
 from django.utils import timezone
 from django.views.decorators.http import require_http_methods
 
-from monitoring.alerts import pages
-from monitoring.alerts.models import RESOLVED, Alert, Silence
 from monitoring.checks.rules import TITLES
-from monitoring.views import part, whole
+from monitoring.models import RESOLVED, Alert, Silence
+from monitoring.pages import alert_pages
+from monitoring.pages.views import render_page, staff_fragment
 from txstore.errors import HAPPENED
 from txstore.server.models import OPERATE, Operation
 
 DURATIONS = {15: "15 minutes", 60: "1 hour", 240: "4 hours", 720: "12 hours", 1440: "1 day", 10080: "1 week"}
-MOST_SILENCES = 200
+MAX_SILENCES = 200
 
 
 class ReasonForm(forms.Form):
@@ -46,25 +46,33 @@ class SilenceForm(ReasonForm):
 @admin.site.admin_view
 def alerts(request: HttpRequest) -> HttpResponse:
     """GET lists alerts and silences. POST creates a silence."""
-    form = SilenceForm(_posted(request))
+    form = SilenceForm(_operator_post_data(request))
     if form.is_valid():
         _silence(request, form, form.cleaned_data["check"], form.cleaned_data["subject"])
         return redirect("alerts")
-    return whole(request, "txstore/alerts", "Alerts", pages.overview() | {"form": form}, 400 if form.errors else 200)
+    return render_page(
+        request, "txstore/alerts", "Alerts", alert_pages.list_context() | {"form": form}, 400 if form.errors else 200
+    )
 
 
-@part
+@staff_fragment
 def alerts_live(request: HttpRequest) -> HttpResponse:
-    return render(request, "txstore/_alerts.html", pages.overview())
+    return render(request, "txstore/_alerts.html", alert_pages.list_context())
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def alert(request: HttpRequest, id: int) -> HttpResponse:
     """GET shows an alert. POST acknowledges or silences it."""
-    form, found = ReasonForm(_posted(request)), get_object_or_404(Alert, pk=id)
+    form, found = ReasonForm(_operator_post_data(request)), get_object_or_404(Alert, pk=id)
     if not form.is_valid():
-        return whole(request, "txstore/alert", "Alert", pages.one(found) | {"form": form}, 400 if form.errors else 200)
+        return render_page(
+            request,
+            "txstore/alert",
+            "Alert",
+            alert_pages.detail_context(found) | {"form": form},
+            400 if form.errors else 200,
+        )
     if found.fingerprint or found.state == RESOLVED:
         messages.error(request, "Nothing was changed, because the alert is resolved or belongs to Alertmanager.")
     elif "silence" in request.POST:
@@ -77,7 +85,7 @@ def alert(request: HttpRequest, id: int) -> HttpResponse:
 @require_http_methods(["POST"])
 @admin.site.admin_view
 def end_silence(request: HttpRequest, id: int) -> HttpResponse:
-    _posted(request)
+    _operator_post_data(request)
     silence, now = get_object_or_404(Silence, pk=id), timezone.now()
     with transaction.atomic():
         if Silence.objects.filter(pk=id, until__gt=now).update(until=now):
@@ -85,7 +93,7 @@ def end_silence(request: HttpRequest, id: int) -> HttpResponse:
     return redirect("alerts")
 
 
-def _posted(request: HttpRequest) -> Any:
+def _operator_post_data(request: HttpRequest) -> Any:
     """Returns the fields of a POST, which only operators may send, or None for other methods."""
     if request.method != "POST":
         return None
@@ -96,8 +104,8 @@ def _posted(request: HttpRequest) -> Any:
 
 @transaction.atomic
 def _silence(request: HttpRequest, form: ReasonForm, check: str, subject: str) -> None:
-    if Silence.objects.filter(until__gt=timezone.now()).count() >= MOST_SILENCES:
-        messages.error(request, f"Nothing was silenced, because there are {MOST_SILENCES} silences. End one first.")
+    if Silence.objects.filter(until__gt=timezone.now()).count() >= MAX_SILENCES:
+        messages.error(request, f"Nothing was silenced, because there are {MAX_SILENCES} silences. End one first.")
         return
     by, reason, until = request.user.get_username(), form.cleaned_data["reason"], form.until()
     silence = Silence.objects.create(check_name=check, subject=subject, reason=reason, by=by, until=until)
@@ -111,9 +119,9 @@ def _acknowledge(request: HttpRequest, form: ReasonForm, found: Alert) -> None:
     _log(request, f"acknowledge {found}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}")
 
 
-def _log(request: HttpRequest, what: str, words: str) -> None:
-    Operation.objects.create(by=request.user.get_username(), via="admin", what=what, outcome=HAPPENED, words=words)
-    messages.success(request, words)
+def _log(request: HttpRequest, what: str, message: str) -> None:
+    Operation.objects.create(by=request.user.get_username(), via="admin", what=what, outcome=HAPPENED, message=message)
+    messages.success(request, message)
 
 
 urlpatterns = [

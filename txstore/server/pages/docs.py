@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from itertools import groupby, pairwise
+from itertools import pairwise
 from typing import NamedTuple
 
 from django.http import FileResponse, Http404, HttpRequest, HttpResponse
@@ -15,89 +15,68 @@ from django.views.decorators.http import require_safe
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-from monitoring.views import whole
+from monitoring.pages.views import render_page
 from txstore.once import once
-from txstore.server.config.home import DOCS
+from txstore.server.config.data_dir import DOCS
 
 ROOT = "/docs/"
-SHOWN = ".md"
-SENT = {".png": "image/png", ".py": "text/plain; charset=utf-8"}
+PAGE_SUFFIX = ".md"
+INDEX = "README"
+SECTIONS = ("tutorials", "how-to", "reference", "explanation")
+MEDIA_TYPES = {".png": "image/png", ".py": "text/plain; charset=utf-8"}
 MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
 
 
 class Heading(NamedTuple):
     level: int
     anchor: str
-    words: str
+    title: str
 
 
-class Page(NamedTuple):
+class RenderedPage(NamedTuple):
     headings: list[Heading]
     html: str
 
 
 @require_safe
-def index(request: HttpRequest) -> HttpResponse:
-    """Lists the titles of all pages, grouped by folder."""
-    pages = [name for name, file in files().items() if file.endswith(SHOWN)]
-    folders = [
-        {"name": folder.capitalize(), "pages": [(ROOT + name, _title(name + SHOWN)) for name in inside]}
-        for folder, inside in groupby(pages, lambda name: name.partition("/")[0] if "/" in name else "")
-    ]
-    return whole(request, "txstore/docs", "Documentation", {"folders": folders})
-
-
-@require_safe
-def page(request: HttpRequest, name: str) -> HttpResponse | FileResponse:
-    file = files().get(name)
+def page(request: HttpRequest, name: str = INDEX) -> HttpResponse | FileResponse:
+    """The address may leave out a page's section, so that links in errors and alerts survive a move of the page."""
+    names = (name, *(f"{section}/{name}" for section in SECTIONS))
+    file = next((files()[each] for each in names if each in files()), None)
     if file is None:
         raise Http404
-    if not file.endswith(SHOWN):
-        return FileResponse((DOCS / file).open("rb"), content_type=SENT[posixpath.splitext(file)[1]])
+    if not file.endswith(PAGE_SUFFIX):
+        return FileResponse((DOCS / file).open("rb"), content_type=MEDIA_TYPES[posixpath.splitext(file)[1]])
     found = read(file)
     parts = [heading for heading in found.headings if heading.level == 2]
-    return whole(request, "txstore/docs_page", _title(file), {"html": found.html, "parts": parts})
+    return render_page(request, "txstore/docs_page", found.headings[0].title, {"html": found.html, "parts": parts})
 
 
 @once
 def files() -> dict[str, str]:
-    """Maps each path below `/docs/` to its file in `docs/`, in the order of the index."""
+    """Maps each path below `/docs/` to its file in `docs/`."""
     found = [path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.*")]
-    return {file.removesuffix(SHOWN): file for file in sorted(found, key=_sort_key) if file.endswith((SHOWN, *SENT))}
-
-
-def _sort_key(file: str) -> tuple[str, int, str]:
-    """Returns a sort key that puts top-level files first, and orders numbered files by value."""
-    folder, _, name = file.rpartition("/")
-    number = re.match(r"\d+", name)
-    return folder, int(number[0]) if number else 0, name
+    return {file.removesuffix(PAGE_SUFFIX): file for file in found if file.endswith((PAGE_SUFFIX, *MEDIA_TYPES))}
 
 
 @once
-def _title(file: str) -> str:
-    """Parses only the first heading, because rendering all pages would delay other requests for 0.3 s."""
-    line = next(line for line in (DOCS / file).read_text().splitlines() if line.startswith("# "))
-    return "".join(part.content for part in MARKDOWN.parse(line)[1].children or [])
-
-
-@once
-def read(file: str) -> Page:
+def read(file: str) -> RenderedPage:
     """Renders one file of `docs/`."""
     tokens = MARKDOWN.parse((DOCS / file).read_text())
     headings: list[Heading] = []
     for opening, inline in pairwise(tokens):
         if opening.type == "heading_open":
-            words = "".join(part.content for part in inline.children or [])
-            headings.append(Heading(int(opening.tag[1:]), _anchor(words, headings), words))
+            title = "".join(part.content for part in inline.children or [])
+            headings.append(Heading(int(opening.tag[1:]), _anchor(title, headings), title))
             opening.attrSet("id", headings[-1].anchor)
         for part in inline.children or []:
             _rewrite_link(part, file)
-    return Page(headings, MARKDOWN.renderer.render(tokens, MARKDOWN.options, {}))
+    return RenderedPage(headings, MARKDOWN.renderer.render(tokens, MARKDOWN.options, {}))
 
 
-def _anchor(words: str, before: list[Heading]) -> str:
+def _anchor(title: str, before: list[Heading]) -> str:
     """Returns a heading's anchor as GitHub makes it. A repeated heading gets a number."""
-    anchor = first = re.sub(r"[^\w\- ]", "", words.lower()).replace(" ", "-")
+    anchor = first = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
     taken, number = {heading.anchor for heading in before}, 0
     while anchor in taken:
         number += 1
@@ -111,7 +90,7 @@ def _rewrite_link(part: Token, file: str) -> None:
         path, mark, anchor = str(part.attrGet(name) or "").partition("#")
         if not path or "://" in path:
             continue
-        named = posixpath.normpath(posixpath.join(posixpath.dirname(file), path)).removesuffix(SHOWN)
+        named = posixpath.normpath(posixpath.join(posixpath.dirname(file), path)).removesuffix(PAGE_SUFFIX)
         if named in files():
             part.attrSet(name, ROOT + named + mark + anchor)
         else:

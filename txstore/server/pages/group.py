@@ -10,14 +10,14 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.views.decorators.http import require_http_methods
 
-from monitoring.dashboard import STATUS_S
-from monitoring.views import whole
+from monitoring.pages.dashboard import STATUS_TIMEOUT_S
+from monitoring.pages.views import render_page
 from txstore.errors import StoreError
 from txstore.protocol.ids import node_name
 from txstore.server import store
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit
-from txstore.server.operations.orders import give
+from txstore.server.operations.tasks import run_in_worker
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
@@ -29,7 +29,7 @@ def group(request: HttpRequest, name: str) -> HttpResponse:
     if request.method == "POST":
         return _transfer(request, name)
     try:
-        reported = store.cluster().status(wide=True, timeout=STATUS_S)
+        reported = store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
     except StoreError as error:
         return _page(request, name, {"error": str(error)}, 503)
     found = next((each for each in reported["groups"] if each["group"] == name), None)
@@ -42,8 +42,8 @@ def group(request: HttpRequest, name: str) -> HttpResponse:
         if node != found["leader"]
     ]
     leader = node_name(found["leader"]) if found["leader"] else ""
-    shown = {"leader": leader, "preferred": node_name(found["members"][0]), "others": others}
-    return _page(request, name, shown | {"learners": [node_name(node) for node in found["learners"]]})
+    context = {"leader": leader, "preferred": node_name(found["members"][0]), "others": others}
+    return _page(request, name, context | {"learners": [node_name(node) for node in found["learners"]]})
 
 
 def _transfer(request: HttpRequest, name: str) -> HttpResponse:
@@ -51,7 +51,7 @@ def _transfer(request: HttpRequest, name: str) -> HttpResponse:
     if not text.isdecimal():
         raise Http404("there is no such node")
     try:
-        now = give(audit.transfer_leader, [name, int(text)], request.user.get_username(), "admin")
+        now = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), "admin")
     except StoreError as error:
         messages.error(request, str(error))
         return redirect("group", name=name)
@@ -59,5 +59,5 @@ def _transfer(request: HttpRequest, name: str) -> HttpResponse:
     return redirect("monitoring:cluster")
 
 
-def _page(request: HttpRequest, name: str, shown: dict[str, Any], status: int = 200) -> HttpResponse:
-    return whole(request, "txstore/group", f"Group {name[:80]}", {"name": name, **shown}, status)
+def _page(request: HttpRequest, name: str, context: dict[str, Any], status: int = 200) -> HttpResponse:
+    return render_page(request, "txstore/group", f"Group {name[:80]}", {"name": name, **context}, status)

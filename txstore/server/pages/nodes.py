@@ -14,51 +14,51 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect, render
 from django.views.decorators.http import require_http_methods, require_POST
 
-from monitoring.dashboard import STATUS_S, load_of
-from monitoring.views import page, part, whole
+from monitoring.pages.dashboard import STATUS_TIMEOUT_S, load_of
+from monitoring.pages.views import render_page, staff_fragment, staff_page
 from txstore.errors import StoreError
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import Nodes
+from txstore.protocol.requests import NodeRemovals
 from txstore.server import store
-from txstore.server.config.home import MANAGE
+from txstore.server.config.data_dir import MANAGE
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit
-from txstore.server.operations.members import GONE, LEAVING, MEMBER, WAITING, Member, Status, members
-from txstore.server.operations.orders import give
+from txstore.server.operations.members import GONE, LEAVING, MEMBER, WAITING, ClusterStatus, NodeState, members
+from txstore.server.operations.tasks import run_in_worker
 
 
-def _shown(reported: Status) -> dict[str, Any]:
+def _context(reported: ClusterStatus) -> dict[str, Any]:
     """Returns the page's context for a wide status."""
     found, groups = members(reported), len(reported["groups"])
-    here = [each for each in found if each.state in (MEMBER, LEAVING)]
+    current = [each for each in found if each.state in (MEMBER, LEAVING)]
     return {
-        "here": here,
+        "members": current,
         "waiting": [each for each in found if each.state == WAITING],
         "gone": ", ".join(each.name for each in found if each.state == GONE),
         "leaving": [
-            {"member": each, "groups": groups, "parted": groups - len(each.groups)}
-            for each in here
+            {"member": each, "groups": groups, "done": groups - len(each.groups)}
+            for each in current
             if each.state == LEAVING
         ],
     }
 
 
-@page
+@staff_page
 def nodes(request: HttpRequest) -> HttpResponse:
     try:
-        shown = _shown(_status())
-        load = load_of([each.name for each in shown["here"] if each.up])
-        cards = [(each, load.get(each.name, [])) for each in shown["here"]]
-        return whole(request, "txstore/nodes", "Nodes", {**shown, "cards": cards, "manage": MANAGE})
+        context = _context(_status())
+        load = load_of([each.name for each in context["members"] if each.up])
+        cards = [(each, load.get(each.name, [])) for each in context["members"]]
+        return render_page(request, "txstore/nodes", "Nodes", {**context, "cards": cards, "manage": MANAGE})
     except StoreError as error:
-        return whole(request, "txstore/nodes", "Nodes", {"error": str(error)}, 503)
+        return render_page(request, "txstore/nodes", "Nodes", {"error": str(error)}, 503)
 
 
-@part
+@staff_fragment
 def nodes_live(request: HttpRequest) -> HttpResponse:
     """Shows the progress of the leaving nodes."""
     try:
-        return render(request, "txstore/_leaving.html", _shown(_status()))
+        return render(request, "txstore/_leaving.html", _context(_status()))
     except StoreError as error:
         return render(request, "txstore/_leaving.html", {"error": str(error)})
 
@@ -66,60 +66,64 @@ def nodes_live(request: HttpRequest) -> HttpResponse:
 @require_POST
 @admin.site.admin_view
 def add(request: HttpRequest, node: int) -> HttpResponse:
-    _only_operators(request)
-    by, words = request.user.get_username(), f"{node_name(node)} was added."
-    return _ordered(request, lambda: give(audit.add_node, [node], by, "admin"), lambda _: words)
+    _require_operator(request)
+    by, message = request.user.get_username(), f"{node_name(node)} was added."
+    return _run_command(request, lambda: run_in_worker(audit.add_node, [node], by, "admin"), lambda _: message)
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 @admin.site.admin_view
 def leave(request: HttpRequest, node: int) -> HttpResponse:
     """GET asks for confirmation. POST removes the node, or replaces it with `successor`."""
-    _only_operators(request)
+    _require_operator(request)
     if request.method == "POST":
         return _leave(request, node, _number(request.POST.get("successor", "")))
     successor = _number(request.GET.get("successor", ""))
     try:
         known = {each.node: each for each in members(_status())}
     except StoreError as error:
-        return whole(request, "txstore/node_leave", node_name(node), {"error": str(error)}, 503)
-    asked = {each: known.get(each) for each in (node, *([successor] if successor else []))}
-    if not all(_is_here(each) for each in asked.values()):
+        return render_page(request, "txstore/node_leave", node_name(node), {"error": str(error)}, 503)
+    selected = {each: known.get(each) for each in (node, *([successor] if successor else []))}
+    if not all(_is_member(each) for each in selected.values()):
         raise Http404("there is no such node")
-    shown = {"member": asked[node], "successor": asked.get(successor)}
-    return whole(request, "txstore/node_leave", f"{node_name(node)} leaves", shown)
+    context = {"member": selected[node], "successor": selected.get(successor)}
+    return render_page(request, "txstore/node_leave", f"{node_name(node)} leaves", context)
 
 
 def _leave(request: HttpRequest, node: int, successor: int) -> HttpResponse:
     by, is_fewer = request.user.get_username(), request.POST.get("fewer") == "on"
 
-    def order() -> Nodes:
+    def command() -> NodeRemovals:
         if successor:
-            return give(audit.replace_node, [node, successor], by, "admin")
-        return give(audit.remove_node, [node, is_fewer], by, "admin")
+            return run_in_worker(audit.replace_node, [node, successor], by, "admin")
+        return run_in_worker(audit.remove_node, [node, is_fewer], by, "admin")
 
-    return _ordered(request, order, lambda reported: f"{node_name(node)} {audit.parting(reported, node)}.")
+    return _run_command(
+        request, command, lambda reported: f"{node_name(node)} {audit.describe_removal(reported, node)}."
+    )
 
 
-def _ordered(request: HttpRequest, order: Callable[[], Nodes], words: Callable[[Nodes], str]) -> HttpResponse:
-    """Runs the order, reports its outcome, and redirects to the list of nodes."""
+def _run_command(
+    request: HttpRequest, command: Callable[[], NodeRemovals], message: Callable[[NodeRemovals], str]
+) -> HttpResponse:
+    """Runs the command, reports its outcome, and redirects to the list of nodes."""
     try:
-        messages.success(request, words(order()))
+        messages.success(request, message(command()))
     except StoreError as error:
         messages.error(request, str(error))
     return redirect("nodes")
 
 
-def _status() -> Status:
-    return store.cluster().status(wide=True, timeout=STATUS_S)
+def _status() -> ClusterStatus:
+    return store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
 
 
-def _only_operators(request: HttpRequest) -> None:
+def _require_operator(request: HttpRequest) -> None:
     if not request.user.has_perm(OPERATE):
         raise PermissionDenied
 
 
-def _is_here(found: Member | None) -> bool:
+def _is_member(found: NodeState | None) -> bool:
     return found is not None and found.state in (MEMBER, LEAVING)
 
 

@@ -8,7 +8,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.views.decorators.http import require_http_methods
 
-from monitoring.views import whole
+from monitoring.pages.views import render_page
 from txstore.errors import StoreError
 from txstore.protocol.workload import owner_of
 from txstore.server.models import OPERATE
@@ -26,7 +26,7 @@ def end(request: HttpRequest, id: str) -> HttpResponse:
     except ValueError as error:
         raise Http404("there is no such transaction") from error
     if request.method != "POST":
-        return whole(request, "txstore/running_end", "End", {"id": id})
+        return render_page(request, "txstore/running_end", "End", {"id": id})
     try:
         if audit.cancel(id, request.user.get_username(), "admin"):
             messages.success(request, "It was ended, and changed nothing.")

@@ -1,11 +1,13 @@
 """Serves PostgreSQL's wire protocol, as a client of the nodes (docs/architecture/15-postgresql-protocol.md).
 
-server ── startup ── conversation ── session ── transactions ── txstore.client.aio
-accepts   logs in    reads messages  runs commands  keeps the open block
+Each layer imports only those below it.
 
-| folder | what it does |
+| layer | what it does |
 |---|---|
-| `wire/` | frames messages, logs clients in, and converts values |
-| `statements/` | runs what concerns only the session, such as SET, cursors, COPY, LISTEN and advisory locks |
-| `store/` | runs all other statements on the nodes, and keeps the transaction block |
+| `server.py` | accepts connections |
+| `handler.py` | answers the messages of the simple and the extended protocol |
+| `statements/` | runs utility statements, such as SET, FETCH and COPY |
+| `session.py` | holds a connection's settings, portals and notifications |
+| `store/` | runs all other statements on the nodes, and keeps the transaction block and advisory locks |
+| `wire/` | frames messages, authenticates clients, and converts values |
 """

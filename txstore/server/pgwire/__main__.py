@@ -20,11 +20,11 @@ def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
     try:
         django.setup()
-        from txstore.server.pgwire.server import Server  # these imports need Django's apps to be loaded
-        from txstore.server.pgwire.wire.tls import Tls
+        from txstore.server.pgwire.server import PgwireServer  # these imports need Django's apps to be loaded
+        from txstore.server.pgwire.wire.startup import TlsConfig
 
         files = environment.sql_certificate(os.environ)
-        uvloop.run(Server(files and Tls(*files)).serve(address, environment.sql_port(os.environ)))
+        uvloop.run(PgwireServer(files and TlsConfig(*files)).serve(address, environment.sql_port(os.environ)))
     except (ImproperlyConfigured, OSError) as error:
         sys.exit(f"The SQL server cannot start: {error}")
 

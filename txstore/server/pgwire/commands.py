@@ -9,14 +9,13 @@ from sys import getsizeof
 from typing import NamedTuple
 
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.lexer import Token, is_long_string, name, statements_of, tokens_of
-from txstore.server.pgwire.errors import refusal
+from txstore.protocol.classifier import DDL, READ, UTILITY, classify, destructive_action, locks_rows
+from txstore.protocol.lexer import Token, is_long_string, name, split_statements, tokenize
+from txstore.server.pgwire.errors import sql_error
 
-READ, WRITE, DDL, OWN = "read", "write", "ddl", "own"
-ENDS = ("commit", "end", "rollback", "abort")
 MAX_CHARACTERS, MAX_PARAMETERS = 1_000_000, 32_000
-MOST_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
-MOST_VALUE_CHARACTERS = 16 << 20  # of the values that one command takes from its parameters
+MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
+MAX_VALUE_CHARACTERS = 16 << 20  # of the values that one command takes from its parameters
 SHORT_TOKENS = 100
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
@@ -24,15 +23,6 @@ CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
 _ADVISORY = ("advisory_lock", "try_advisory_lock", "advisory_xact_lock", "try_advisory_xact_lock", "advisory_unlock")
 ADVISORY = frozenset(f"pg_{verb}{mode}" for verb in _ADVISORY for mode in ("", "_shared"))
 
-_WRITES = frozenset(("insert", "update", "delete", "merge"))
-_DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
-_LOCKING = frozenset(("for", word) for word in ("update", "share", "no", "key"))
-_ADJECTIVES = ("or", "replace", "recursive", "unique", "unlogged")
-_OWN = frozenset((
-    "abort", "analyze", "begin", "close", "commit", "copy", "deallocate", "declare", "discard", "end", "execute",
-    "fetch", "lock", "move", "prepare", "release", "reset", "rollback", "savepoint", "set", "show", "start",
-    "listen", "notify", "unlisten", "vacuum",
-))  # fmt: skip
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
     "session_user", "current_database", "pg_notify", "pg_listening_channels", "pg_cancel_backend",
@@ -48,20 +38,17 @@ _STRING = re.compile(
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
 _SETTINGS = re.compile("current_setting|current_schema|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
-_ALTERED = re.compile(r"alter \S+ (if exists )?(only )?\S+ (\. \S+ )*(\* )?")
-_DESTRUCTIVE = re.compile(r"(drop|rename|set schema) |alter (?:column )?+\S+ (drop|type|set data type|set expression) ")
-_RESTART = re.compile(r"(?!add |owned )(?:alter (?:column )?+\S+ )?+(?:\S+ )*?(restart) ")
 
 
-class Command(NamedTuple):
-    """Holds one statement, which begins at `start` in the client's text. `tag` names it in CommandComplete. `marks` are
-    its parameters. Only a statement that the session may run itself keeps its `tokens`."""
+class SqlCommand(NamedTuple):
+    """Holds one statement, which begins at `start` in the client's text. `tag` names it in CommandComplete.
+    `placeholders` are its parameters. Only a statement that the session may run itself keeps its `tokens`."""
 
     sql: str
     start: int
     kind: str
     tag: str
-    marks: tuple[Token, ...] = ()
+    placeholders: tuple[Token, ...] = ()
     tokens: tuple[Token, ...] = ()
     may_read_catalogs: bool = False
     returns_rows: bool = False
@@ -75,29 +62,31 @@ class Command(NamedTuple):
     @property
     def count(self) -> int:
         """Returns the number of its parameters."""
-        return max([int(mark.word[1:]) for mark in self.marks], default=0)
+        return max([int(placeholder.text[1:]) for placeholder in self.placeholders], default=0)
 
     @property
     def size(self) -> int:
         """Returns its memory in bytes, roughly."""
         return (
-            len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * (1 + len(self.marks) + len(self.tokens))
+            len(self.sql)
+            + sum(map(getsizeof, self.literals))
+            + TOKEN_BYTES * (1 + len(self.placeholders) + len(self.tokens))
         )
 
-    def with_casts(self, casts: Sequence[str]) -> Command:
+    def with_casts(self, casts: Sequence[str]) -> SqlCommand:
         """Gives the parameters these types. "" leaves a type to PostgreSQL."""
         pieces, shifts, end, length = [], [], 0, 0
-        for mark in self.marks if self.kind != OWN else ():
-            number = int(mark.word[1:])
+        for placeholder in self.placeholders if self.kind != UTILITY else ():
+            number = int(placeholder.text[1:])
             if 0 < number <= len(casts) and casts[number - 1]:
-                pieces += [self.sql[end : mark.start], f"({mark.word}::{casts[number - 1]})"]
-                end, length = mark.end, length + len(pieces[-2]) + len(pieces[-1])
+                pieces += [self.sql[end : placeholder.start], f"({placeholder.text}::{casts[number - 1]})"]
+                end, length = placeholder.end, length + len(pieces[-2]) + len(pieces[-1])
                 if length > MAX_CHARACTERS:
                     raise TooLarge(f"a statement has over {MAX_CHARACTERS} characters with the types of its parameters")
-                shifts.append((length, len(pieces[-1]) - len(mark.word)))
+                shifts.append((length, len(pieces[-1]) - len(placeholder.text)))
         return self._replace(sql="".join(pieces) + self.sql[end:], shifts=tuple(shifts)) if pieces else self
 
-    def located(self, error: StoreError) -> StoreError:
+    def locate_error(self, error: StoreError) -> StoreError:
         """Makes the position of an error refer to the client's text."""
         if self.literals:
             error.info.detail = {key: value for key, value in error.info.detail.items() if key != "position"}
@@ -106,110 +95,97 @@ class Command(NamedTuple):
             error.info.detail = {**error.info.detail, "position": self.start + position}
         return error
 
-    def part(self, start: int, end: int) -> Command:
+    def part(self, start: int, end: int) -> SqlCommand:
         """Returns the query that lies between these tokens."""
         if start >= end:
-            raise refusal("42601", "syntax error: the query is missing")
+            raise sql_error("42601", "syntax error: the query is missing")
         return _command(self.sql, self.tokens[start:end], self.start)
 
 
-def split(text: str) -> tuple[Command, ...]:
+def split(text: str) -> tuple[SqlCommand, ...]:
     """Leaves out empty statements. Raises BadRequest or TooLarge."""
     if len(text) > MAX_CHARACTERS:
-        return tuple([_long_command(text, part) for part in statements_of(text, MAX_CHARACTERS)])
+        return tuple([_long_command(text, part) for part in split_statements(text, MAX_CHARACTERS)])
     if (found := _cache.get(text)) is None:
         found = _split(text)
-        if len(text) <= CACHED_CHARACTERS and sum([2 + len(each.tokens + each.marks) for each in found]) < SHORT_TOKENS:
+        if (
+            len(text) <= CACHED_CHARACTERS
+            and sum([2 + len(each.tokens + each.placeholders) for each in found]) < SHORT_TOKENS
+        ):
             if len(_cache) >= CACHED_TEXTS:
                 _cache.clear()
             _cache[text] = found
     return found
 
 
-def _split(text: str) -> tuple[Command, ...]:
-    return tuple([_command(text, part, 0) for part in statements_of(text)])
+def _split(text: str) -> tuple[SqlCommand, ...]:
+    return tuple([_command(text, part, 0) for part in split_statements(text)])
 
 
-_cache: dict[str, tuple[Command, ...]] = {}
+_cache: dict[str, tuple[SqlCommand, ...]] = {}
 
 
-def _command(text: str, tokens: Sequence[Token], offset: int) -> Command:
-    start, words = tokens[0].start, [token.word for token in tokens]
-    sql, (kind, tag) = text[start : tokens[-1].end], _kind(words)
-    kind = READ if kind == OWN and words[0] == "(" else kind  # the store reports the syntax error
-    calls = words[0] == "select" and len(words) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(words[1:4])
-    keeps = kind == OWN or calls
-    wanted = tokens if keeps else [each for each in tokens if each.word[0] == "$"]
-    if len(wanted) > MOST_TOKENS:
-        raise TooLarge(f"a statement has at most {MOST_TOKENS} {'tokens' if keeps else 'parameter marks'}")
+def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
+    start, keywords = tokens[0].start, [token.text for token in tokens]
+    sql, (kind, tag) = text[start : tokens[-1].end], classify(keywords)
+    kind = READ if kind == UTILITY and keywords[0] == "(" else kind  # the store reports the syntax error
+    calls = (
+        keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
+    )
+    keeps = kind == UTILITY or calls
+    wanted = tokens if keeps else [each for each in tokens if each.text[0] == "$"]
+    if len(wanted) > MAX_TOKENS:
+        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if keeps else 'parameter marks'}")
     own = tuple([Token(word, first - start, end - start) for word, first, end in wanted])
-    marks = tuple([each for each in own if _PARAMETER.fullmatch(each.word) and words[0] != "prepare"])
-    reads_catalogs, returns_rows = bool(_CATALOG.search(sql)), tag == "SELECT" or "returning" in words
-    found = Command(sql, offset + start, kind, tag, marks, own if keeps else (), reads_catalogs, returns_rows)
+    placeholders = tuple([each for each in own if _PARAMETER.fullmatch(each.text) and keywords[0] != "prepare"])
+    reads_catalogs, returns_rows = bool(_CATALOG.search(sql)), tag == "SELECT" or "returning" in keywords
+    found = SqlCommand(sql, offset + start, kind, tag, placeholders, own if keeps else (), reads_catalogs, returns_rows)
     if found.count > MAX_PARAMETERS:
-        raise refusal("42P02", f"there is no parameter ${found.count}")
+        raise sql_error("42P02", f"there is no parameter ${found.count}")
     if kind == DDL:
-        is_concurrent = ("index", "concurrently") in pairwise(words[:4])
-        found = found._replace(destroys=_destructive_part(words, tag), is_concurrent=is_concurrent)
-    elif (kind, tag) == (READ, "SELECT") and "for" in words:
-        found = found._replace(locks_rows=not _LOCKING.isdisjoint(pairwise(words)))
+        is_concurrent = ("index", "concurrently") in pairwise(keywords[:4])
+        found = found._replace(destroys=destructive_action(keywords, tag), is_concurrent=is_concurrent)
+    elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
+        found = found._replace(locks_rows=True)
     return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
 
 
-def _destructive_part(words: list[str], tag: str) -> str:
-    """Returns the name of a schema change that loses values, a definition or a name, and otherwise ""."""
-    if words[0] in ("drop", "truncate"):
-        return tag
-    if words[:3] == ["create", "or", "replace"] and tag == "CREATE VIEW":
-        return "CREATE OR REPLACE VIEW"
-    depth, outer = 0, list[str]()
-    for word in words:
-        if not depth:
-            outer.append("quoted " if word[-1] in "\"'$" else f"{word} ")
-        depth += (word in ("(", "[")) - (word in (")", "]"))
-    head = _ALTERED.match(text := "".join(outer).replace(" u & quoted", " quoted").replace(" uescape quoted", ""))
-    for action in text[head.end() :].split(", ") if head else ():
-        if found := _DESTRUCTIVE.match(action) or _RESTART.match(action):
-            return f"{tag} ... {(found[1] or found[2]).upper()}"
-    return ""
-
-
-def new_defaults(command: Command) -> list[tuple[str, str]]:
+def new_defaults(command: SqlCommand) -> list[tuple[str, str]]:
     """Returns the table and the column of each SET DEFAULT in a schema change."""
     if command.tag not in ("ALTER TABLE", "ALTER VIEW"):
         return []
-    words, found = Words(command._replace(tokens=tuple(tokens_of(command.sql)[2:]))), list[tuple[str, str]]()
-    words.take("if exists")
-    table = words.table()
-    while words.peek():
-        if not words.take("alter column", "alter"):
-            words.next()
-        elif (column := words.next()) and words.take("set default"):
+    tokens, found = TokenStream(command._replace(tokens=tuple(tokenize(command.sql)[2:]))), list[tuple[str, str]]()
+    tokens.take("if exists")
+    table = tokens.table()
+    while tokens.peek():
+        if not tokens.take("alter column", "alter"):
+            tokens.next()
+        elif (column := tokens.next()) and tokens.take("set default"):
             found.append((table, name(column)))
     return found
 
 
-def _long_command(text: str, tokens: Sequence[Token]) -> Command:
+def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
     """Turns long strings into parameters, whose types PostgreSQL infers in the same way. Django puts values into the
     text, and a node could not read the typed tree of a constant that has megabytes."""
-    count = max([int(each.word[1:]) for each in tokens if _PARAMETER.fullmatch(each.word)], default=0)
+    count = max([int(each.text[1:]) for each in tokens if _PARAMETER.fullmatch(each.text)], default=0)
     pieces, literals, end = [], [], tokens[0].start
-    for token in [each for each in tokens if is_long_string(each.word)]:
+    for token in [each for each in tokens if is_long_string(each.text)]:
         literals.append(_string(text[token.start : token.end]))
         pieces += [text[end : token.start], f" ${count + len(literals)} "]
         end = token.end
     sql = "".join(pieces) + text[end : tokens[-1].end]
-    found = _command(sql, tokens_of(sql), tokens[0].start)
+    found = _command(sql, tokenize(sql), tokens[0].start)
     if literals and (found.tokens or found.kind == DDL):
         raise TooLarge(f"a query with this command has at most {MAX_CHARACTERS} characters")
-    marks = tuple([each for each in found.marks if int(each.word[1:]) <= count])
-    return found._replace(marks=marks, literals=tuple(literals))
+    placeholders = tuple([each for each in found.placeholders if int(each.text[1:]) <= count])
+    return found._replace(placeholders=placeholders, literals=tuple(literals))
 
 
 def _string(literal: str) -> str:
     """Returns the value of a string constant. No query has NUL, so that can stand for an escaped backslash."""
     if (found := _STRING.fullmatch(literal)) is None:
-        raise refusal("42601", "unterminated quoted string")
+        raise sql_error("42601", "unterminated quoted string")
     if found["tag"]:
         return found["raw"]
     if found["plain"] is not None:
@@ -218,65 +194,45 @@ def _string(literal: str) -> str:
     return (_ESCAPE.sub(_unescaped, text) if "\\" in text else text.replace("''", "'")).replace("\0", "\\")
 
 
-def _kind(words: list[str]) -> tuple[str, str]:
-    words = words[next((at for at, word in enumerate(words) if word != "("), 0) :]
-    first = words[0]
-    if words[:2] == ["set", "constraints"] or first == "explain":
-        return READ, "EXPLAIN" if first == "explain" else "SET CONSTRAINTS"
-    if first in _OWN:
-        return OWN, first.upper()
-    if first in _DDL:
-        noun = next((each for each in words[1:] if each not in _ADJECTIVES), "")
-        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {noun:.20}".upper())
-    depth, verb, writes = 0, first, first in _WRITES
-    for before, word in pairwise(words) if first == "with" else ():
-        depth += (before == "(") - (before == ")")
-        is_update = word == "update" and before not in ("for", "key", "as", ".", ",", "select")
-        writes = writes or is_update or (before, word) in (("insert", "into"), ("merge", "into"), ("delete", "from"))
-        if verb == "with" and depth == 0 and word in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
-            verb, writes = word, writes or word in _WRITES
-    return WRITE if writes else READ, "INSERT 0" if verb == "insert" else verb.upper() if verb in _WRITES else "SELECT"
-
-
-class Words:
+class TokenStream:
     """Reads the tokens of a command that the session runs itself. Raises BadRequest for a syntax error."""
 
-    def __init__(self, command: Command, params: Sequence[str | None] = ()) -> None:
+    def __init__(self, command: SqlCommand, params: Sequence[str | None] = ()) -> None:
         self.command, self.at, self._params = command, 0, params
         self._characters = 0
 
     def peek(self) -> str:
         """Returns the next word, or "" at the end."""
-        return self.command.tokens[self.at].word if self.at < len(self.command.tokens) else ""
+        return self.command.tokens[self.at].text if self.at < len(self.command.tokens) else ""
 
     def next(self) -> str:
         if not (word := self.peek()):
-            raise self.wrong()
+            raise self.syntax_error()
         self.at += 1
         return word
 
     def take(self, *phrases: str) -> str:
         """Skips and returns the first of these phrases that comes next, or returns ""."""
         for phrase in phrases:
-            words = phrase.split()
-            if [each.word for each in self.command.tokens[self.at : self.at + len(words)]] == words:
-                self.at += len(words)
+            keywords = phrase.split()
+            if [each.text for each in self.command.tokens[self.at : self.at + len(keywords)]] == keywords:
+                self.at += len(keywords)
                 return phrase
         return ""
 
     def expect(self, *phrases: str) -> str:
         if not (phrase := self.take(*phrases)):
-            raise self.wrong()
+            raise self.syntax_error()
         return phrase
 
     def end(self) -> None:
         if self.peek():
-            raise self.wrong()
+            raise self.syntax_error()
 
     def name(self) -> str:
         word = self.peek()
         if not (word[:1].isidentifier() and "'" not in word) and not (len(word) > 2 and word[0] == '"' == word[-1]):
-            raise self.wrong()
+            raise self.syntax_error()
         return name(self.next())
 
     def table(self) -> str:
@@ -289,16 +245,16 @@ class Words:
         self.take(")" if is_enclosed else "*")
         return table
 
-    def last_name(self) -> str:
+    def final_name(self) -> str:
         name = self.name()
         self.end()
         return name
 
-    def query(self) -> Command:
+    def query(self) -> SqlCommand:
         """Returns the rest, which must be a statement for the store, and no schema change."""
         query = self.command.part(self.at, len(self.command.tokens))
-        if query.kind in (OWN, DDL):
-            raise self.wrong()
+        if query.kind in (UTILITY, DDL):
+            raise self.syntax_error()
         return query
 
     def value(self) -> str | None:
@@ -307,8 +263,8 @@ class Words:
         if _PARAMETER.fullmatch(word) and 0 < int(word[1:]) <= len(self._params):
             value = self._params[int(self.next()[1:]) - 1]
             self._characters += len(value or "")
-            if self._characters > MOST_VALUE_CHARACTERS:
-                raise TooLarge(f"the values of a command have at most {MOST_VALUE_CHARACTERS} characters")
+            if self._characters > MAX_VALUE_CHARACTERS:
+                raise TooLarge(f"the values of a command have at most {MAX_VALUE_CHARACTERS} characters")
             return value
         if re.fullmatch(r"[eE]?'.*'", word, re.S):
             return _string(self.next())
@@ -326,27 +282,27 @@ class Words:
 
     def text_since(self, at: int) -> str:
         if at >= self.at:
-            raise self.wrong()
+            raise self.syntax_error()
         return self.command.sql[self.command.tokens[at].start : self.command.tokens[self.at - 1].end]
 
-    def wrong(self) -> BadRequest:
+    def syntax_error(self) -> BadRequest:
         command, word = self.command, self.peek()
         position = command.start + (command.tokens[self.at].start if word else len(command.sql)) + 1
         where = f'at or near "{word:.80}"' if word else "at end of input"
         return BadRequest(f"syntax error {where}", sqlstate="42601", detail={"position": position})
 
 
-def first_call(command: Command, functions: Collection[str]) -> tuple[str, str, Words]:
+def first_call(command: SqlCommand, functions: Collection[str]) -> tuple[str, str, TokenStream]:
     """Reads a SELECT that begins with a call of one of the functions. Returns that function, the text of its arguments,
-    and the words after them. Raises BadRequest for any other statement."""
-    words = Words(split(command.sql)[0])  # the casts of its parameters have moved its tokens
-    words.expect("select")
-    words.take("pg_catalog .")
-    function = words.expect(*functions)
-    words.expect("(")
-    at = words.at
-    words.skip_parentheses()
-    return function, words.text_since(at)[:-1], words
+    and the tokens after them. Raises BadRequest for any other statement."""
+    tokens = TokenStream(split(command.sql)[0])  # the casts of its parameters have moved its tokens
+    tokens.expect("select")
+    tokens.take("pg_catalog .")
+    function = tokens.expect(*functions)
+    tokens.expect("(")
+    at = tokens.at
+    tokens.skip_parentheses()
+    return function, tokens.text_since(at)[:-1], tokens
 
 
 def _unescaped(found: re.Match[str]) -> str:

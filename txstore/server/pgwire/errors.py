@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from txstore.errors import (
     DID_NOT_HAPPEN,
-    TIME_UP,
+    LOCK_TIMED_OUT,
     BadRequest,
     NotFound,
     StoreError,
@@ -14,7 +14,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 
-RETRY, CANCELLED = "40001", "57014"
+SERIALIZATION_FAILURE, QUERY_CANCELED = "40001", "57014"
 STATEMENT_TIMEOUT = "statement timeout"
 _FIELDS = {
     "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
@@ -22,7 +22,7 @@ _FIELDS = {
 }  # fmt: skip
 
 
-class Fatal(Exception):
+class FatalError(Exception):
     """The connection must end. The default sqlstate is that of a violation of the protocol."""
 
     def __init__(self, message: str, sqlstate: str = "08P01", hint: str = "") -> None:
@@ -30,15 +30,15 @@ class Fatal(Exception):
         self.fields = {"S": "FATAL", "V": "FATAL", "C": sqlstate, "M": message, "H": hint}
 
 
-def refusal(sqlstate: str, message: str, hint: str = "") -> BadRequest:
+def sql_error(sqlstate: str, message: str, hint: str = "") -> BadRequest:
     return BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
 
 
 def cancelled(reason: str = "user request") -> BadRequest:
-    return refusal(CANCELLED, f"canceling statement due to {reason}")
+    return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")
 
 
-def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
+def error_fields(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
     """Maps the letters of PostgreSQL's fields to their texts."""
     info = error.info
     sqlstate = info.sqlstate or ("42704" if isinstance(error, NotFound) else "XX000")
@@ -49,13 +49,17 @@ def fields_of(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
         fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
         if ids.is_key(info.transaction):
             fields["H"] = "Send it again under the same idempotency key."
-    elif sqlstate == CANCELLED or (info.conflict is not None and info.conflict.cause == TIME_UP):
-        fields["C"] = CANCELLED
+    elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == LOCK_TIMED_OUT):
+        fields["C"] = QUERY_CANCELED
     elif _may_retry(error) and is_partly_committed:
         fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):
         advice = info.conflict.help if info.conflict else ""
-        fields |= {"C": RETRY, "D": advice, "H": "The transaction did not happen, and may succeed if it runs again."}
+        fields |= {
+            "C": SERIALIZATION_FAILURE,
+            "D": advice,
+            "H": "The transaction did not happen, and may succeed if it runs again.",
+        }
     return fields
 
 

@@ -7,27 +7,28 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from txstore.protocol.requests import Column
-from txstore.server.pgwire.commands import Command
-from txstore.server.pgwire.errors import refusal
-from txstore.server.pgwire.store.rows import CELL_BYTES, Row, Rows
+from txstore.server.pgwire.commands import SqlCommand
+from txstore.server.pgwire.errors import sql_error
+from txstore.server.pgwire.store.result_sets import CELL_BYTES, ResultSet
 from txstore.server.pgwire.wire import messages, types
-from txstore.server.pgwire.wire.binary import Codecs
+from txstore.server.pgwire.wire.binary import BinaryCodecs
+from txstore.server.pgwire.wire.messages import Row
 
 TEXT, BINARY = 0, 1
 
 
 @dataclass
-class Prepared:
+class PreparedStatement:
     """`command` is None for an empty text. `oids` are the types of the parameters, or 0 while one is unknown. Once the
     statement `is_described`, the client relies on its `columns`."""
 
-    command: Command | None
+    command: SqlCommand | None
     oids: list[int]
     is_described: bool = False
     columns: list[Column] | None = None
     is_from_sql: bool = False  # PREPARE has made it
     source: str = ""  # the PREPARE or DECLARE that has made it
-    made_at: int = field(default_factory=time.monotonic_ns)
+    created_at: int = field(default_factory=time.monotonic_ns)
 
     def infer(self, inferred: list[int]) -> None:
         """Completes the description with the types that the store has found for the parameters."""
@@ -42,17 +43,17 @@ class Prepared:
 
 @dataclass
 class Portal:
-    """`formats` is as in Bind. `rows` is None until the statement has run. A portal that `is_held` outlives its
-    transaction, once that has committed. If it `is_alone`, no other statement follows before the end of a block that
-    BEGIN did not open."""
+    """`formats` is as in Bind. `rows` is None until the statement has run. A portal that `is_holdable` outlives its
+    transaction, once that has committed. If it `is_autocommit`, no other statement follows before the end of a block
+    that BEGIN did not open."""
 
-    statement: Prepared
+    statement: PreparedStatement
     params: list[str | None] = field(default_factory=list)
     formats: list[int] = field(default_factory=list)
-    rows: Rows | None = None
-    is_held: bool = False
-    is_alone: bool = False
-    made_at: int = field(default_factory=time.monotonic_ns)
+    rows: ResultSet | None = None
+    is_holdable: bool = False
+    is_autocommit: bool = False
+    created_at: int = field(default_factory=time.monotonic_ns)
     is_new: bool = True  # its transaction is still open
     write_count: int = 0  # that of the session when its rows were last known to be current
 
@@ -70,13 +71,13 @@ class Portal:
 def formats_for(given: Sequence[int], count: int) -> Sequence[int]:
     """Bind gives no format for text, one for all values, or one for each."""
     if len(given) not in (0, 1, count):
-        raise refusal("08P01", f"bind message has {len(given)} formats for {count} values")
+        raise sql_error("08P01", f"bind message has {len(given)} formats for {count} values")
     if not {TEXT, BINARY}.issuperset(given):
-        raise refusal("22023", f"unsupported format code: {max(given)}")
+        raise sql_error("22023", f"unsupported format code: {max(given)}")
     return given if len(given) == count else [given[0] if given else TEXT] * count
 
 
-def encoder(columns: Sequence[Column], formats: Sequence[int], codecs: Codecs) -> Callable[[Row], messages.Cells]:
+def encoder(columns: Sequence[Column], formats: Sequence[int], codecs: BinaryCodecs) -> Callable[[Row], messages.Cells]:
     """Returns the function that converts a row to these formats."""
     if BINARY not in formats and codecs.encoding.is_unicode:
         return lambda row: [None if each is None else each.encode() for each in row]

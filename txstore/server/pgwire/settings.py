@@ -11,14 +11,14 @@ from txstore.client import arguments
 from txstore.errors import NotSupported
 from txstore.protocol import zones
 from txstore.protocol.requests import MAX_STALENESS_MS, TimeSettings
-from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import encodings
 from txstore.version import VERSION
 
-MOST_TIMEOUT_MS = 1_800_000
+MAX_TIMEOUT_MS = 1_800_000
 MAX_DURATION_MS = 2**31 - 1
 MAX_CHARACTERS = 200
-AS_OF, STALENESS, KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
+AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
 LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
 SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
@@ -31,12 +31,12 @@ REPORTED = (
 )  # fmt: skip
 
 _UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
-_SWITCHES = {
+_BOOLEANS = {
     **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
     **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
 }
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
-# A view or a default would get the mirror's values of these. The nodes also recognize pg_dump by its name.
+# A view or a default would get the embedded PostgreSQL's values of these. The nodes also recognize pg_dump by its name.
 _ALWAYS_SENT = ("search_path", "timezone", "server_version", "server_version_num", "application_name")
 _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
@@ -47,11 +47,11 @@ _DATE_ORDERS = {
     **dict.fromkeys(("mdy", "us", "noneuro", "noneuropean"), "MDY"),
 }  # fmt: skip
 
-Check = Callable[[str], str]
+Validator = Callable[[str], str]
 """Returns the value to keep. Raises ValueError or KeyError for an invalid one, and NotSupported for a valid one."""
 
 
-def _only(value: str, pattern: str) -> tuple[str, Check]:
+def _fixed_value(value: str, pattern: str) -> tuple[str, Validator]:
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text, re.I):
             raise NotSupported(f"the value {text!r}: it is always {value!r}")
@@ -60,14 +60,14 @@ def _only(value: str, pattern: str) -> tuple[str, Check]:
     return value, check
 
 
-def _switch(text: str) -> str:
-    return _SWITCHES[text.lower()]
+def _boolean(text: str) -> str:
+    return _BOOLEANS[text.lower()]
 
 
 def is_on(name: str, text: str) -> bool:
-    if text.lower() not in _SWITCHES:
-        raise refusal("22023", f'parameter "{name}" requires a Boolean value')
-    return _switch(text) == "on"
+    if text.lower() not in _BOOLEANS:
+        raise sql_error("22023", f'parameter "{name}" requires a Boolean value')
+    return _boolean(text) == "on"
 
 
 @lru_cache(maxsize=100)
@@ -95,15 +95,17 @@ def _float_digits(text: str) -> str:
 
 def _date_style(text: str, current: str) -> str:
     """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
-    words = {each.strip(' "').lower() for each in text.split(",")}
-    forms, orders = ({names[each] for each in words if each in names} for names in (_DATE_FORMS, _DATE_ORDERS))
-    if len(forms) > 1 or len(orders) > 1 or words - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
+    keywords = {each.strip(' "').lower() for each in text.split(",")}
+    forms, notify_actions = (
+        {names[each] for each in keywords if each in names} for names in (_DATE_FORMS, _DATE_ORDERS)
+    )
+    if len(forms) > 1 or len(notify_actions) > 1 or keywords - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
         raise ValueError(text)
     form, order = current.split(", ")
-    return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in words else order)}"
+    return f"{min(forms, default=form)}, {min(notify_actions, default='DMY' if 'german' in keywords else order)}"
 
 
-def _one_of(values: tuple[str, ...]) -> Check:
+def _one_of(values: tuple[str, ...]) -> Validator:
     return lambda text: values[values.index(text.lower())]
 
 
@@ -117,7 +119,7 @@ _FIXED = {
     "server_version": f"18.0 (txstore {VERSION})", "server_version_num": "180000", "server_encoding": "UTF8",
     "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
 }  # fmt: skip
-_SERIALIZABLE = _only("serializable", "serializable|repeatable read|read (un)?committed")
+_SERIALIZABLE = _fixed_value("serializable", "serializable|repeatable read|read (un)?committed")
 _SPEED_HINTS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
 # Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
 # and no read-only transaction that can fail.
@@ -125,41 +127,41 @@ _EQUIVALENT = {
     "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
     "default_transaction_deferrable": "off",
 }  # fmt: skip
-_SETTABLE: dict[str, tuple[str, Check]] = {
+_SETTABLE: dict[str, tuple[str, Validator]] = {
     **{name: (value, str) for name, value in _SPEED_HINTS.items()},
-    **{name: (value, _switch) for name, value in _EQUIVALENT.items()},
+    **{name: (value, _boolean) for name, value in _EQUIVALENT.items()},
     **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
     "client_min_messages": ("notice", _one_of(_LEVELS)),
-    "default_table_access_method": _only("heap", "heap"),
-    "default_tablespace": _only("", "|pg_default"),
+    "default_table_access_method": _fixed_value("heap", "heap"),
+    "default_tablespace": _fixed_value("", "|pg_default"),
     "extra_float_digits": ("1", _float_digits),
-    "role": _only("none", "none"),
-    "xmloption": _only("content", "content"),
+    "role": _fixed_value("none", "none"),
+    "xmloption": _fixed_value("content", "content"),
     "application_name": ("", str),
-    "bytea_output": _only("hex", "hex"),
+    "bytea_output": _fixed_value("hex", "hex"),
     "client_encoding": ("UTF8", encodings.canonical),
     "datestyle": ("ISO, MDY", str),
     "default_transaction_isolation": _SERIALIZABLE,
     "transaction_isolation": _SERIALIZABLE,
     "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
-    "standard_conforming_strings": _only("on", "on|true"),
+    "standard_conforming_strings": _fixed_value("on", "on|true"),
     "timezone": ("UTC", zones.canonical),
     "search_path": ('"$user", public', _search_path),
     "statement_timeout": ("1min", _timeout),
-    READ_ONLY: ("off", _switch),
+    READ_ONLY: ("off", _boolean),
     AS_OF: ("", str),
     SHARD: ("", str),
     STALENESS: ("0", lambda text: str(min(_milliseconds(text), MAX_STALENESS_MS))),
-    KEY: ("", arguments.key),
-    COMMITS_BEFORE_DDL: ("off", _switch),
+    IDEMPOTENCY_KEY: ("", arguments.key),
+    COMMITS_BEFORE_DDL: ("off", _boolean),
 }
 
-Saved = tuple[dict[str, str], dict[str, str]]
+SavedSettings = tuple[dict[str, str], dict[str, str]]
 
 
-class Settings:
-    """Names are in lower case. `facts` are settings that the client cannot change. The other attributes follow from
-    the settings, and are kept because every statement needs them. So are the `identities`, which are the
+class SessionSettings:
+    """Names are in lower case. `server_values` are settings that the client cannot change. The other attributes follow
+    from the settings, and are kept because every statement needs them. So are the `identities`, which are the
     `Statement.session` of a reader and of a writer.
 
     `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
@@ -167,7 +169,7 @@ class Settings:
 
     def __init__(self, user: str, pid: int) -> None:
         self._pid = pid
-        self.facts = {"session_authorization": user, LAST_TRANSACTION: ""}
+        self.server_values = {"session_authorization": user, LAST_TRANSACTION: ""}
         self._initial: dict[str, str] = {}
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
         self._local: dict[str, str] = {}
@@ -185,32 +187,32 @@ class Settings:
         timeout_ms = _milliseconds(self["statement_timeout"])
         is_chosen = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
         self.statement_timeout_ms = timeout_ms if is_chosen else 0
-        self.request_timeout_ms = min(timeout_ms or MOST_TIMEOUT_MS, MOST_TIMEOUT_MS)
-        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MOST_TIMEOUT_MS)
+        self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
+        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MAX_TIMEOUT_MS)
 
     def __contains__(self, name: str) -> bool:
-        return name in _SETTABLE or name in _FIXED or name in self.facts
+        return name in _SETTABLE or name in _FIXED or name in self.server_values
 
     def __getitem__(self, name: str) -> str:
-        for values in (self._local, self._changed, self._initial, self.facts, _FIXED):
+        for values in (self._local, self._changed, self._initial, self.server_values, _FIXED):
             if name in values:
                 return values[name]
         return _SETTABLE[name][0]
 
     def with_all(self, identity: str, is_read_only: bool) -> str:
         """Adds all settings to one of the `identities`."""
-        values = {name: self[name] for name in (*_SETTABLE, *_FIXED, *self.facts)}
+        values = {name: self[name] for name in (*_SETTABLE, *_FIXED, *self.server_values)}
         values["transaction_read_only"] = "on" if is_read_only else "off"
         return json.dumps(json.loads(identity) | {"settings": values})
 
-    def start_with(self, name: str, text: str) -> None:
+    def set_initial(self, name: str, text: str) -> None:
         """Sets the value to which RESET returns."""
-        self._initial[name] = _checked(name, text, self)
+        self._initial[name] = _validate(name, text, self)
         self._on_change()
 
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
         """None resets the value. Raises BadRequest."""
-        value = _checked(name, self[name] if text is None and name in self else text or "", self)
+        value = _validate(name, self[name] if text is None and name in self else text or "", self)
         value = self._initial.get(name, _SETTABLE[name][0]) if text is None else value
         others = {each: kept for each, kept in self._local.items() if each != name}
         changed = self._changed | {name: value}
@@ -218,10 +220,10 @@ class Settings:
             del changed[name]
         self.restore((self._changed, others | {name: value}) if is_local else (changed, others))
 
-    def saved(self) -> Saved:
+    def saved(self) -> SavedSettings:
         return self._changed, self._local
 
-    def restore(self, saved: Saved) -> None:
+    def restore(self, saved: SavedSettings) -> None:
         self._changed, self._local = saved
         self._on_change()
 
@@ -229,7 +231,7 @@ class Settings:
         if self._local:
             self.restore((self._changed, {}))
 
-    def news(self) -> list[tuple[str, str]]:
+    def unreported_changes(self) -> list[tuple[str, str]]:
         """Returns the settings that clients follow, if they have changed since the last call."""
         if not self._may_differ:
             return []
@@ -249,16 +251,16 @@ def _identities(user: str, pid: int, *values: str) -> list[str]:
     return [json.dumps({"user": user, "pid": pid, "role": role, "settings": settings}) for role in ("reader", "writer")]
 
 
-def _checked(name: str, text: str, settings: Settings) -> str:
+def _validate(name: str, text: str, settings: SessionSettings) -> str:
     if name not in _SETTABLE:
         if name in settings:
-            raise refusal("55P02", f'parameter "{name}" cannot be changed')
-        raise refusal("42704", f'unrecognized configuration parameter "{name:.80}"', "See docs/connecting.md.")
+            raise sql_error("55P02", f'parameter "{name}" cannot be changed')
+        raise sql_error("42704", f'unrecognized configuration parameter "{name:.80}"', "See docs/how-to/connecting.md.")
     try:
         if len(text) > MAX_CHARACTERS:
             raise ValueError(text)
         return _date_style(text, settings[name]) if name == "datestyle" else _SETTABLE[name][1](text)
     except (ValueError, KeyError):
-        raise refusal("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
+        raise sql_error("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
     except NotSupported as error:
         raise NotSupported(f"{name} cannot have {error}") from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from txstore.server.pgwire.settings import IDLE_IN_TRANSACTION, IDLE_SESSION, TRANSACTION_TIMEOUT, Settings
+from txstore.server.pgwire.settings import IDLE_IN_TRANSACTION, IDLE_SESSION, TRANSACTION_TIMEOUT, SessionSettings
 
 _ERRORS = {
     IDLE_IN_TRANSACTION: ("terminating connection due to idle-in-transaction timeout", "25P03"),
@@ -17,10 +17,10 @@ _ERRORS = {
 }
 
 
-class Timeouts:
+class SessionTimeouts:
     """Keeps a timer for each of these settings. `terminate` takes a message and a sqlstate."""
 
-    def __init__(self, settings: Settings, terminate: Callable[[str, str], None]) -> None:
+    def __init__(self, settings: SessionSettings, terminate: Callable[[str, str], None]) -> None:
         self._settings, self._terminate = settings, terminate
         self._timers: dict[str, asyncio.TimerHandle] = {}
 

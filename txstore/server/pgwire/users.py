@@ -1,6 +1,6 @@
-"""Looks up Django's users, and rations what each of them may use on this server.
+"""Looks up Django's users, and limits what each of them may use on this server.
 
-*Invariant*: a change of a user's rights reaches an open session before its next statement after CHECK_EVERY_S.
+*Invariant*: a change of a user's rights reaches an open session before its next statement after RECHECK_INTERVAL_S.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from weakref import WeakValueDictionary, finalize
 from django.contrib.auth.models import User as DjangoUser
 from django.db import Error, connection
 
+from nodes.fairness import TimeSlicer
 from txstore.errors import TooManyRequests, Unavailable
 from txstore.server.accounts import scram
 from txstore.server.models import READ, WRITE
-from txstore.server.pgwire.errors import Fatal
-from txstore.server.pgwire.turns import Turns
+from txstore.server.pgwire.errors import FatalError
 
-CHECK_EVERY_S = 5.0
-MOST_CONNECTIONS = 1_000
-MOST_REQUESTS = 64  # more statements outside transactions wait, so that they cannot take all connections to the nodes
-MAX_KEPT_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
+RECHECK_INTERVAL_S = 5.0
+MAX_CONNECTIONS = 1_000
+MAX_REQUESTS = 64  # more statements outside transactions wait, so that they cannot take all connections to the nodes
+MAX_USER_MEMORY_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
 ENTRY_BYTES = 1_000
-LONG_BYTES = 5_000  # converting more than this could hold up the event loop
+MAX_INLINE_BYTES = 5_000  # converting more than this could hold up the event loop
 
 T = TypeVar("T")
 
-# Strangers can keep the first thread busy, so the checks of open sessions have their own.
-_LOG_INS, _CHECKS = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
-_CONVERTING = ThreadPoolExecutor(8, "converts")
+# Unauthenticated clients can keep the first thread busy, so the checks of open sessions have their own.
+_LOGIN_THREAD, _RECHECK_THREAD = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
+_CONVERSION_THREADS = ThreadPoolExecutor(8, "converts")
 _logging_in = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
 
@@ -45,7 +45,7 @@ class Account(NamedTuple):
     verifier: scram.Verifier | None
 
 
-class Stoppable(Protocol):
+class CancellableSession(Protocol):
     """A session offers this to the other sessions of its user."""
 
     def cancel(self) -> None: ...
@@ -53,10 +53,10 @@ class Stoppable(Protocol):
     def terminate(self, reason: str) -> None: ...
 
 
-async def for_stranger(address: str, function: Callable[[], T]) -> T:
+async def run_login_step(address: str, function: Callable[[], T]) -> T:
     """Runs a step of a log-in. The addresses take turns. Raises Unavailable."""
     async with _logging_in.setdefault(address, asyncio.Lock()):
-        return await _in_thread(_LOG_INS, function)
+        return await _in_thread(_LOGIN_THREAD, function)
 
 
 async def _in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
@@ -80,15 +80,15 @@ def look_up(**condition: object) -> Account | None:
     return Account(user.pk, user.username, user.has_perm(READ), user.has_perm(WRITE), scram.verifier_of(user))
 
 
-class User:
-    """All sessions of one user share this."""
+class UserState:
+    """Holds the account and the resource usage that all sessions of one user share."""
 
     def __init__(self, account: Account) -> None:
         self.account = account
-        self.sessions: dict[int, Stoppable] = {}  # by their numbers
-        self.kept_bytes = self.spooled_bytes = self.advisory_locks = 0
-        self.requests = asyncio.Semaphore(MOST_REQUESTS)
-        self.turns = Turns()
+        self.sessions: dict[int, CancellableSession] = {}  # by their numbers
+        self.memory_bytes = self.spooled_bytes = self.advisory_locks = 0
+        self.requests = asyncio.Semaphore(MAX_REQUESTS)
+        self.time_slicer = TimeSlicer()
         # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
         # which may be waiting for its locks. So the key says whether the session has one.
         self.notifying = {False: asyncio.Lock(), True: asyncio.Lock()}
@@ -99,44 +99,45 @@ class User:
         self.account, self._checked_at = account, time.monotonic()
 
     async def check(self) -> None:
-        """Raises Fatal if the user may not read any more."""
-        if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+        """Raises FatalError if the user may not read any more."""
+        if time.monotonic() > self._checked_at + RECHECK_INTERVAL_S:
             async with self._checking:
-                if time.monotonic() > self._checked_at + CHECK_EVERY_S:
-                    found = await _in_thread(_CHECKS, lambda: look_up(pk=self.account.id))
+                if time.monotonic() > self._checked_at + RECHECK_INTERVAL_S:
+                    found = await _in_thread(_RECHECK_THREAD, lambda: look_up(pk=self.account.id))
                     self.update(found or self.account._replace(may_read=False, may_write=False))
         if not self.account.may_read:
-            raise Fatal(f'the user "{self.account.name}" may not read the store any more', "28000")
+            raise FatalError(f'the user "{self.account.name}" may not read the store any more', "28000")
 
-    async def convert(self, size: int, function: Callable[[], T]) -> T:
+    async def offload(self, size: int, function: Callable[[], T]) -> T:
         """Runs a function that works on `size` bytes. Long work gets a thread, of which a user has one at a time."""
-        if size <= LONG_BYTES:
+        if size <= MAX_INLINE_BYTES:
             return function()
         async with self._converting:
-            return await asyncio.get_running_loop().run_in_executor(_CONVERTING, function)
+            return await asyncio.get_running_loop().run_in_executor(_CONVERSION_THREADS, function)
 
-    def require_room(self, size: int = 0) -> None:
+    def check_memory_limit(self, size: int = 0) -> None:
         """Raises TooManyRequests unless the user may hold this much more memory."""
-        if self.kept_bytes + size > MAX_KEPT_BYTES:
-            words = f"this user's prepared statements, cursors and unread results have over {MAX_KEPT_BYTES >> 20} MiB"
-            raise TooManyRequests(f"{words}: close some, or read many rows in a READ ONLY transaction")
+        if self.memory_bytes + size > MAX_USER_MEMORY_BYTES:
+            limit_mib = MAX_USER_MEMORY_BYTES >> 20
+            message = f"this user's prepared statements, cursors and unread results have over {limit_mib} MiB"
+            raise TooManyRequests(f"{message}: close some, or read many rows in a READ ONLY transaction")
 
     def reserve(self, size: int) -> None:
         """Counts memory until `release`. Raises TooManyRequests."""
-        self.require_room(size)
+        self.check_memory_limit(size)
         self.hold(size)
 
     def hold(self, size: int) -> None:
         """Counts memory that cannot be refused any more, until `release`. The user's next statements are refused."""
-        self.kept_bytes += size
+        self.memory_bytes += size
 
     def release(self, size: int) -> None:
-        self.kept_bytes -= size
+        self.memory_bytes -= size
 
     def reserving(self, size: int) -> AbstractContextManager[None]:
         """Counts memory during the block. Raises TooManyRequests, unless `size` is 0."""
         if size:
-            self.require_room(size)
+            self.check_memory_limit(size)
         return self.holding(size)
 
     @contextmanager
@@ -154,10 +155,10 @@ class User:
         finalize(holder, self.release, size).atexit = False
 
 
-class Kept(Generic[T]):
+class MeteredDict(Generic[T]):
     """Holds a session's objects by name, and counts their memory against the user's limit."""
 
-    def __init__(self, user: User) -> None:
+    def __init__(self, user: UserState) -> None:
         self._user = user
         self._objects: dict[str, tuple[T, int]] = {}
 

@@ -11,15 +11,15 @@ from django.contrib.auth.models import AbstractUser
 from django.db import transaction
 from django.utils import timezone
 
-from monitoring.checks import collect
+from monitoring import collect
 from txstore.errors import Forbidden, NotFound, TooLarge
 from txstore.server.models import OPERATE, ServiceInstance
 
 NODES = "txstore"  # the service whose instances are the store's nodes
-MAX_OF_ONE_USER = 1_000
+MAX_PER_USER = 1_000
 
 
-class Health(NamedTuple):
+class InstanceHealth(NamedTuple):
     """`why` says what is wrong with an instance, and is "" for a healthy one."""
 
     name: str
@@ -27,8 +27,8 @@ class Health(NamedTuple):
     why: str
 
 
-def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Health:
-    """Adds or replaces an instance. For a TTL check, this is also its sign of life. Raises Forbidden or TooLarge."""
+def register(user: AbstractUser, service: str, name: str, **fields: Any) -> InstanceHealth:
+    """Adds or replaces an instance. For a TTL check, this is also its heartbeat. Raises Forbidden or TooLarge."""
     is_probed, now = fields["kind"] != ServiceInstance.TTL, timezone.now()
     if service == NODES:
         raise Forbidden(f"The service {NODES} lists the store's own nodes. Choose another name.")
@@ -39,8 +39,8 @@ def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Heal
             service=service, name=name, defaults={"owner": user, "registered_at": now, **fields}
         )
         _require_owner(user, row)
-        if is_new and ServiceInstance.objects.filter(owner=user).count() > MAX_OF_ONE_USER:
-            raise TooLarge(f"A user may register {MAX_OF_ONE_USER} instances. Remove one first.")
+        if is_new and ServiceInstance.objects.filter(owner=user).count() > MAX_PER_USER:
+            raise TooLarge(f"A user may register {MAX_PER_USER} instances. Remove one first.")
         is_changed = any(getattr(row, field) != value for field, value in fields.items())
         if is_changed or not is_probed:
             fields |= {"passed_at": None if is_probed else now, "failure": ""}
@@ -64,19 +64,21 @@ def names(after: str, limit: int) -> list[str]:
     return sorted(name for name in found if name > after)[:limit]
 
 
-def instances(service: str) -> list[Health]:
+def instances(service: str) -> list[InstanceHealth]:
     if service != NODES:
         return [_health(row) for row in ServiceInstance.objects.filter(service=service).order_by("name")]
     status = collect.status().status
     nodes = [] if status is None else status["nodes"]
-    return [Health(each["name"], each["address"], "" if each["up"] else each["error"]) for each in nodes]
+    return [InstanceHealth(each["name"], each["address"], "" if each["up"] else each["error"]) for each in nodes]
 
 
-def _health(row: ServiceInstance) -> Health:
+def _health(row: ServiceInstance) -> InstanceHealth:
     if row.failure or row.passed_at is None:
-        return Health(row.name, row.address, row.failure or "it has not been probed yet")
+        return InstanceHealth(row.name, row.address, row.failure or "it has not been probed yet")
     age_s = (timezone.now() - row.passed_at).total_seconds()
-    return Health(row.name, row.address, "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago")
+    return InstanceHealth(
+        row.name, row.address, "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago"
+    )
 
 
 def _require_owner(user: AbstractUser, row: ServiceInstance) -> None:

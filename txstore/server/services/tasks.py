@@ -11,11 +11,11 @@ from http.client import HTTPException
 from celery import shared_task
 from django.utils import timezone
 
-from monitoring.brief_http import BriefConnection
+from txstore.http_client import DeadlineConnection
 from txstore.server.models import ServiceInstance
 
-PATIENCE_S, AT_ONCE = 2.0, 32
-FORGOTTEN_AFTER = timedelta(days=3)
+TIMEOUT_S, CONCURRENCY = 2.0, 32
+RETENTION = timedelta(days=3)
 
 _probing = threading.Lock()
 
@@ -26,10 +26,10 @@ def check_services() -> None:
     if not _probing.acquire(blocking=False):
         return
     try:
-        long_ago = timezone.now() - FORGOTTEN_AFTER
-        ServiceInstance.objects.filter(registered_at__lt=long_ago).exclude(passed_at__gt=long_ago).delete()
+        cutoff = timezone.now() - RETENTION
+        ServiceInstance.objects.filter(registered_at__lt=cutoff).exclude(passed_at__gt=cutoff).delete()
         rows = list(ServiceInstance.objects.exclude(kind=ServiceInstance.TTL))
-        with ThreadPoolExecutor(AT_ONCE) as threads:
+        with ThreadPoolExecutor(CONCURRENCY) as threads:
             for row, failure in zip(rows, threads.map(_probe, rows), strict=True):
                 unchanged = ServiceInstance.objects.filter(pk=row.pk, address=row.address, kind=row.kind, path=row.path)
                 unchanged.update(failure=failure[:200], passed_at=row.passed_at if failure else timezone.now())
@@ -40,7 +40,7 @@ def check_services() -> None:
 def _probe(row: ServiceInstance) -> str:
     """Returns why the instance fails, or ""."""
     try:
-        with closing(BriefConnection(row.address, timeout=PATIENCE_S)) as connection:
+        with closing(DeadlineConnection(row.address, timeout=TIMEOUT_S)) as connection:
             connection.connect()
             if row.kind == ServiceInstance.TCP:
                 return ""

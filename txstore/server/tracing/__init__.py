@@ -1,4 +1,4 @@
-"""OpenTelemetry (docs/tracing.md). The web server exports all spans, so the nodes need no SDK and no settings."""
+"""OpenTelemetry (docs/how-to/tracing.md). The web server exports all spans, so the nodes need no SDK or settings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 FLUSH_S = 1.0
 
-logger = logging.getLogger("txstore.server.tracing")
+logger = logging.getLogger("txstore.tracing")
 tracer = trace.get_tracer("txstore")
 _w3c = TraceContextTextMapPropagator()
 

@@ -20,12 +20,10 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 from txstore.client.exchange import attempt_ids
 from txstore.server import store
+from txstore.server.config.http import API_PREFIX, ARRIVED_KEY, USER_KEY
 from txstore.server.tracing import callers_context, traceparent, tracer
 from txstore.server.tracing.databases import WITHOUT_MESSAGES
-from txstore.server.tracing.fetcher import StepFetcher
-from txstore.server.web.callers import USER
-from txstore.server.web.django_calls import ARRIVED
-from txstore.server.web.middleware import API
+from txstore.server.tracing.transactions import StepFetcher
 from txstore.version import VERSION
 
 SLOW_S = 0.1
@@ -44,9 +42,9 @@ class RequestSpans:
         self._fetcher.start()
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
-        if not request.path_info.startswith(API):
+        if not request.path_info.startswith(API_PREFIX):
             return self._get_response(request)
-        arrived = request.META.get(ARRIVED) or time.monotonic()
+        arrived = request.META.get(ARRIVED_KEY) or time.monotonic()
         queued_s = time.monotonic() - arrived
         began_ns, caller = time.time_ns() - int(queued_s * 1e9), callers_context(request.META)
         span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=began_ns)
@@ -59,7 +57,7 @@ class RequestSpans:
                 return response
         finally:
             attempt_ids.reset(collecting)
-            if span.is_recording() and USER in request.META:
+            if span.is_recording() and USER_KEY in request.META:
                 span.set_attribute("txstore.queued_ms", queued_s * 1000)
                 self._finish(span, request, response, attempts, is_slow=time.monotonic() - arrived > SLOW_S)
 
@@ -67,19 +65,19 @@ class RequestSpans:
         self, span: trace.Span, request: HttpRequest, response: Any, attempts: list[str], is_slow: bool
     ) -> None:
         """Ends the span. `response` is None if the caller hung up or the request ran out of time."""
-        facts = _attributes(request, response)
+        attributes = _attributes(request, response)
         status, reply = getattr(response, "status_code", 0), getattr(response, "data", None)
         id = request.resolver_match.kwargs.get("id", "")
         may_have_ended = status in (409, 504) or getattr(reply, "state", "") in ("committed", "aborted")
         if id and request.method == "POST" and may_have_ended and not request.path.endswith("/fence"):
             attempts = [id]
         # Slow and failed requests have their own allowance, so that a flood of ordinary ones does not hide them.
-        allowance = (request.META[USER], is_slow or "error.type" in facts)
-        facts["txstore.steps_skipped"] = sum(
-            not self._fetcher.add(each, span, allowance, may_be_open=bool(id)) for each in reversed(attempts)
+        quota_key = (request.META[USER_KEY], is_slow or "error.type" in attributes)
+        attributes["txstore.steps_skipped"] = sum(
+            not self._fetcher.add(each, span, quota_key, may_be_open=bool(id)) for each in reversed(attempts)
         )
-        span.update_name(f"{request.method} {facts['http.route']}")
-        span.set_attributes({name: value for name, value in facts.items() if value})
+        span.update_name(f"{request.method} {attributes['http.route']}")
+        span.set_attributes({name: value for name, value in attributes.items() if value})
         if not 200 <= status < 500:
             span.set_status(trace.StatusCode.ERROR)
         span.end()
@@ -87,19 +85,21 @@ class RequestSpans:
 
 def _attributes(request: HttpRequest, response: Any) -> dict[str, Any]:
     match, reply = request.resolver_match, getattr(response, "data", None)
-    facts = {
+    attributes = {
         "http.request.method": request.method,
         "http.route": "/" + re.sub(r"<\w+:(\w+)>", r"{\1}", match.route),
         "url.scheme": request.scheme,
-        "user.id": str(request.META[USER]),
+        "user.id": str(request.META[USER_KEY]),
     }
     if response is None:
-        return facts | {"error.type": "cancelled"}
-    facts["http.response.status_code"] = response.status_code
+        return attributes | {"error.type": "cancelled"}
+    attributes["http.response.status_code"] = response.status_code
     if response.status_code >= 400 and isinstance(reply, dict):
-        facts |= {"error.type": reply["code"], "db.response.status_code": reply.get("sqlstate")}
-        return facts | {"txstore.outcome": reply["outcome"], "txstore.transaction.id": reply.get("transaction")}
+        attributes |= {"error.type": reply["code"], "db.response.status_code": reply.get("sqlstate")}
+        return attributes | {"txstore.outcome": reply["outcome"], "txstore.transaction.id": reply.get("transaction")}
     if match.route.startswith("api/v1/transactions"):
-        facts["txstore.transaction.id"] = getattr(reply, "id", None)
-        facts |= {f"txstore.{name}": getattr(reply, name, None) for name in ("shards", "attempts", "commit_ts", "ts")}
-    return facts
+        attributes["txstore.transaction.id"] = getattr(reply, "id", None)
+        attributes |= {
+            f"txstore.{name}": getattr(reply, name, None) for name in ("shards", "attempts", "commit_ts", "ts")
+        }
+    return attributes

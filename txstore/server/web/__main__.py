@@ -11,7 +11,7 @@ from txstore.server.wsgi import application
 
 
 def main() -> None:
-    from txstore.server.web.serving import serve  # this import needs Django's apps to be loaded
+    from txstore.server.web.server import serve  # this import needs Django's apps to be loaded
 
     parser = argparse.ArgumentParser(prog="python -m txstore.server.web", description="The web server of txstore.")
     parser.add_argument("--address", default="127.0.0.1", help="the address to listen on (default: %(default)s)")

@@ -1,7 +1,7 @@
 """Adds time and size limits to uvicorn's HTTP connection. They are enforced on the event loop, without a thread.
 
 A request must arrive within `read_s` seconds, and the caller must read its response as quickly. A large one gets more
-time while at least RATE bytes pass per second. `crowd.py` limits the number of connections.
+time while at least RATE bytes pass per second. `admission.py` limits the number of connections.
 
 *Invariant*: an idle connection is closed without an answer. A browser opens connections in advance, and would
 mistake that answer for the response to its next request.
@@ -18,25 +18,25 @@ from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from txstore.errors import ErrorInfo
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.server.web.answers import problem
-from txstore.server.web.crowd import Crowd
-from txstore.server.web.limits import Limits
+from txstore.server.config.environment import WebLimits
+from txstore.server.web.admission import ConnectionLimiter
+from txstore.server.web.responses import problem
 
-OFFER = re.compile(rb"\r\nupgrade:", re.IGNORECASE)
+UPGRADE_HEADER = re.compile(rb"\r\nupgrade:", re.IGNORECASE)
 RATE = 64 << 10
-HEAD_BYTES_MAX = 64 << 10
-HEADERS_MAX, PIPELINE_MAX = 200, 64
+MAX_HEAD_BYTES = 64 << 10
+MAX_HEADERS, MAX_PIPELINED = 200, 64
 """One packet can bring thousands of headers or of whole requests. The parser stops where there are too many."""
-REQUEST_BYTES_MAX = MAX_MESSAGE_BYTES + (12 << 20)
+MAX_REQUEST_BYTES = MAX_MESSAGE_BYTES + (12 << 20)
 """The server refuses a body over the API's limit, but reads and discards it, so that the sender gets to see the error.
 Beyond this size it closes the connection instead."""
 
 
-class TooMany(Exception):
+class ParserLimitExceeded(Exception):
     """Stops the parser and closes the connection."""
 
 
-class Waiting(Protocol):
+class PendingRequest(Protocol):
     """A request that waits for its answer."""
 
     def check(self, now: float) -> None:
@@ -46,34 +46,34 @@ class Waiting(Protocol):
         """Ends the request, because its caller has disconnected."""
 
 
-class Connection(HttpToolsProtocol):
+class HttpConnection(HttpToolsProtocol):
     """`job` is the request that waits for its answer, and `held` counts the bytes of its body in memory."""
 
-    def __init__(self, crowd: Crowd, limits: Limits, **of_uvicorn: Any) -> None:
-        super().__init__(**of_uvicorn)
+    def __init__(self, limiter: ConnectionLimiter, limits: WebLimits, **options: Any) -> None:
+        super().__init__(**options)
         self.owner = self.address = ""
-        self.is_known = False
-        self.job: Waiting | None = None
+        self.is_authenticated = False
+        self.job: PendingRequest | None = None
         self.held = 0
         self.is_paused = self.is_streaming = False
         self._early = b""  # bytes of the first request that arrived during a pause
-        self._crowd, self._limits = crowd, limits
+        self._limiter, self._limits = limiter, limits
         self._since = time.monotonic()
         self._is_arriving = True  # a request is arriving, or the first one is expected
-        self._has_head = self._is_answered = False
+        self._has_head = self._has_responded = False
         self._received = self._sent = 0
-        self._moved = 0  # the bytes that had been transferred at `_since`
+        self._transferred = 0  # the bytes that had been transferred at `_since`
 
     # uvicorn and asyncio call these methods.
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
         self.owner = self.address = self.client[0] if self.client else ""
-        self._crowd.add(self)
-        self._crowd.begins(self)
+        self._limiter.add(self)
+        self._limiter.on_request(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._crowd.remove(self)
+        self._limiter.remove(self)
         super().connection_lost(exc)
         if self.job is not None:
             self.job.abandon()
@@ -88,26 +88,26 @@ class Connection(HttpToolsProtocol):
             self.flow.pause_reading()
             return
         self._received += len(data)
-        self._crowd.received(self, len(data))
+        self._limiter.received(self, len(data))
         if b"pgrade:" in data and not (self._is_arriving and self._has_head):
-            data = _without_offer(data)
+            data = _without_upgrade(data)
         super().data_received(data)
-        if self._is_arriving and self._received > (REQUEST_BYTES_MAX if self._has_head else HEAD_BYTES_MAX):
+        if self._is_arriving and self._received > (MAX_REQUEST_BYTES if self._has_head else MAX_HEAD_BYTES):
             self.send_400_response("The request or its headers are too long")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        if len(self.headers) >= HEADERS_MAX:
-            raise TooMany
+        if len(self.headers) >= MAX_HEADERS:
+            raise ParserLimitExceeded
         super().on_header(name, value)
 
     def on_message_begin(self) -> None:
-        if len(self.pipeline) >= PIPELINE_MAX:
-            raise TooMany
+        if len(self.pipeline) >= MAX_PIPELINED:
+            raise ParserLimitExceeded
         super().on_message_begin()
         self.scope["state"]["connection"] = self
-        self._crowd.begins(self)
-        self._since, self._received, self._moved = time.monotonic(), 0, 0
-        self._is_arriving, self._has_head, self._is_answered = True, False, False
+        self._limiter.on_request(self)
+        self._since, self._received, self._transferred = time.monotonic(), 0, 0
+        self._is_arriving, self._has_head, self._has_responded = True, False, False
 
     def on_headers_complete(self) -> None:
         self._has_head = True
@@ -129,33 +129,33 @@ class Connection(HttpToolsProtocol):
 
     def send_400_response(self, msg: str) -> None:
         """Sends a 400 and closes the connection, because the caller violates HTTP or a limit."""
-        if self.job is not None or self._is_answered or self.transport.is_closing():
+        if self.job is not None or self._has_responded or self.transport.is_closing():
             self.transport.abort()
             return
-        answer = problem(ErrorInfo("bad_request", f"{msg.rstrip('.')}. The connection is closed."))
-        head = [STATUS_LINE[answer.status], *(b"%s: %s\r\n" % header for header in answer.headers)]
-        self.transport.write(b"".join([*head, b"connection: close\r\n\r\n", answer.body]))
+        response = problem(ErrorInfo("bad_request", f"{msg.rstrip('.')}. The connection is closed."))
+        head = [STATUS_LINE[response.status], *(b"%s: %s\r\n" % header for header in response.headers)]
+        self.transport.write(b"".join([*head, b"connection: close\r\n\r\n", response.body]))
         self.transport.close()
 
-    # front.py calls these methods.
+    # asgi.py calls these methods.
 
-    def begin(self, job: Waiting) -> None:
+    def begin(self, job: PendingRequest) -> None:
         """Attaches a complete request, and keeps reading to notice if the caller disconnects."""
         self.job = job
         if not self.is_paused:
             self.flow.resume_reading()
 
-    def answered(self, size: int, owner: str, is_known: bool) -> None:
+    def on_response(self, size: int, owner: str, is_authenticated: bool) -> None:
         """Records that a response of `size` bytes is about to be sent."""
-        self.job, self.held, self._is_answered = None, 0, True
-        self._since, self._sent, self._moved = time.monotonic(), size, 0
-        self._crowd.served(self, owner, is_known)
+        self.job, self.held, self._has_responded = None, 0, True
+        self._since, self._sent, self._transferred = time.monotonic(), size, 0
+        self._limiter.served(self, owner, is_authenticated)
 
     def mark_disconnected(self, scope: Any) -> None:
         """Marks a request as disconnected. uvicorn fails to do that if pipelined requests follow it."""
         scope["state"].pop("cycle").disconnected = True
 
-    # crowd.py calls these methods.
+    # admission.py calls these methods.
 
     @property
     def is_waiting(self) -> bool:
@@ -176,14 +176,15 @@ class Connection(HttpToolsProtocol):
         elif self._is_arriving and self.scope is not None:  # a request has begun
             if self._is_stuck(now, self._received):
                 self.send_400_response(f"The request did not arrive within {self._limits.read_s} s")
-        elif now - self._since > (self._limits.idle_s if self.is_known else self._limits.read_s):
+        elif now - self._since > (self._limits.idle_s if self.is_authenticated else self._limits.read_s):
             self.transport.close()
 
-    def _is_stuck(self, now: float, moved: int) -> bool:
-        """Returns whether the last `read_s` seconds were slower than RATE. `moved` is the total of bytes so far."""
+    def _is_stuck(self, now: float, transferred: int) -> bool:
+        """Returns whether the last `read_s` seconds were slower than RATE. `transferred` is the total of bytes so
+        far."""
         if now - self._since <= self._limits.read_s:
             return False
-        passed, self._since, self._moved = moved - self._moved, now, moved
+        passed, self._since, self._transferred = transferred - self._transferred, now, transferred
         return passed < RATE * self._limits.read_s
 
     def pause(self) -> None:
@@ -204,10 +205,10 @@ class Connection(HttpToolsProtocol):
         self.transport.abort()
 
 
-def _without_offer(data: bytes) -> bytes:
+def _without_upgrade(data: bytes) -> bytes:
     """Hides an Upgrade header. Some clients offer HTTP/2 with it, and the parser would then skip their body."""
     head, end, rest = data.partition(b"\r\n\r\n")
-    return OFFER.sub(b"\r\nx-not-taken:", head) + end + rest
+    return UPGRADE_HEADER.sub(b"\r\nx-not-taken:", head) + end + rest
 
 
 def _has_hung_up(transport: Any) -> bool:

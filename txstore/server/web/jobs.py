@@ -13,75 +13,76 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from txstore.client.work import Work
+from txstore.client.cancellation import CancelScope
 from txstore.errors import DID_NOT_HAPPEN, UNKNOWN, ErrorInfo
-from txstore.server.api.errors import SAFE_METHODS
-from txstore.server.web.answers import Answer, problem
-from txstore.server.web.callers import Caller
-from txstore.server.web.lanes import Full, Lane
-from txstore.server.web.limits import Limits
+from txstore.problems import SAFE_METHODS
+from txstore.server.config.environment import WebLimits
+from txstore.server.web.admission import Caller, FairQueue, QueueFull
+from txstore.server.web.responses import RawResponse, problem
 
-Ask = Callable[["Job", dict[str, Any]], Answer]
+Handler = Callable[["HttpJob", dict[str, Any]], RawResponse]
 
 
-class Job:
-    """`scope` is the request's ASGI scope. `ask` runs in a thread, fills the WSGI environment and returns the
+class HttpJob:
+    """`scope` is the request's ASGI scope. `handler` runs in a thread, fills the WSGI environment and returns the
     answer."""
 
-    def __init__(self, scope: Any, body: bytes, caller: Caller, lane: Lane[Job], ask: Ask, limits: Limits) -> None:
-        self.scope, self.body, self.caller, self.ask = scope, body, caller, ask
-        self.work = Work()
-        self.answer: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
-        self.lane = lane
+    def __init__(
+        self, scope: Any, body: bytes, caller: Caller, queue: FairQueue[HttpJob], handler: Handler, limits: WebLimits
+    ) -> None:
+        self.scope, self.body, self.caller, self.handler = scope, body, caller, handler
+        self.work = CancelScope()
+        self.response: asyncio.Future[RawResponse | None] = asyncio.get_running_loop().create_future()
+        self.queue = queue
         self._begun = False
         self.arrived = now = time.monotonic()
-        self._until, self._last = now + limits.queue_s, now + limits.request_s
+        self._deadline, self._request_deadline = now + limits.queue_s, now + limits.request_s
 
     def enter(self) -> None:
         """Queues the job. It starts at once if a thread is free."""
         try:
-            self.lane.enter(self, self.caller.name)
-        except Full:
-            self.finish(self._refusal("has too many queued requests"))
+            self.queue.enter(self, self.caller.name)
+        except QueueFull:
+            self.finish(self._rejection("has too many queued requests"))
 
     def begin(self) -> None:
         """Records that the job has a thread."""
-        self._begun, self._until = True, self._last
+        self._begun, self._deadline = True, self._request_deadline
 
     def leave(self, name: str) -> None:
         """Frees the job's thread. `name` is the name that the caller had when the job began."""
-        self.lane.leave(self, name)
+        self.queue.leave(self, name)
 
-    def finish(self, answer: Answer | None) -> None:
-        if not self.answer.done():
-            self.answer.set_result(answer)
+    def finish(self, response: RawResponse | None) -> None:
+        if not self.response.done():
+            self.response.set_result(response)
 
     def check(self, now: float) -> None:
-        if now > self._until:
-            self._stop(self._time_up() if self._begun else self._refusal("has waited too long for a thread"))
+        if now > self._deadline:
+            self._stop(self._timeout_response() if self._begun else self._rejection("has waited too long for a thread"))
 
     def abandon(self) -> None:
         self._stop(None)
 
-    def _stop(self, answer: Answer | None) -> None:
-        if self.answer.done() and not self.answer.cancelled():  # a shutdown cancels the future
+    def _stop(self, response: RawResponse | None) -> None:
+        if self.response.done() and not self.response.cancelled():  # a shutdown cancels the future
             return
-        self.finish(answer)
+        self.finish(response)
         if self._begun:
             self.work.cancel()
         else:
-            self.lane.leave(self, self.caller.name)
+            self.queue.leave(self, self.caller.name)
 
-    def _refusal(self, why: str) -> Answer:
+    def _rejection(self, why: str) -> RawResponse:
         """Returns 429 if the caller's own requests cause the wait, or 503 if other callers do."""
-        seconds, is_busy = self.lane.retry_after(self.caller.name), self.lane.is_served(self.caller.name)
+        seconds, is_busy = self.queue.retry_after(self.caller.name), self.queue.is_served(self.caller.name)
         code = "too_many_requests" if is_busy else "unavailable"
-        words = f"The caller {why}. Nothing happened. Try again in {seconds} s."
-        return problem(ErrorInfo(code, words, retryable=True), seconds)
+        message = f"The caller {why}. Nothing happened. Try again in {seconds} s."
+        return problem(ErrorInfo(code, message, retryable=True), seconds)
 
-    def _time_up(self) -> Answer:
+    def _timeout_response(self) -> RawResponse:
         if self.scope["method"] in SAFE_METHODS:
-            words = "The request took too long and was stopped. Nothing happened."
-            return problem(ErrorInfo("unavailable", words, outcome=DID_NOT_HAPPEN, retryable=True), 1)
-        words = "The request took too long and was stopped. It is not known whether it happened."
-        return problem(ErrorInfo("outcome_unknown", words, outcome=UNKNOWN))
+            message = "The request took too long and was stopped. Nothing happened."
+            return problem(ErrorInfo("unavailable", message, outcome=DID_NOT_HAPPEN, retryable=True), 1)
+        message = "The request took too long and was stopped. It is not known whether it happened."
+        return problem(ErrorInfo("outcome_unknown", message, outcome=UNKNOWN))

@@ -12,8 +12,8 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBadRequest
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_safe
 
-from monitoring.metrics import scrape
-from monitoring.metrics.shared import Shared
+from monitoring.collect import CachedCall
+from monitoring.export import collectors
 from nodes.metrics.exposition import CONTENT_TYPE, text_of
 from txstore.protocol.samples import Histogram, Sample, sample
 
@@ -22,18 +22,18 @@ FRESH_S = 1.0
 gauges: dict[str, Callable[[], int]] = {}
 """The running server puts a function here for each of its gauges, by the name of the metric."""
 
-_answered: Counter[int] = Counter({200: 0})
+_responses: Counter[int] = Counter({200: 0})
 _durations = Histogram()
 
 
-def count_answer(status: int, seconds: float) -> None:
+def count_response(status: int, seconds: float) -> None:
     """Counts one request. Only the event loop calls this."""
-    _answered[status] += 1
+    _responses[status] += 1
     _durations.observe(seconds)
 
 
 def _of_http() -> Iterator[Sample]:
-    for status, count in dict(_answered).items():
+    for status, count in dict(_responses).items():
         yield sample("txstore_http_requests_total", count, code=str(status))
     yield from _durations.samples("txstore_http_request_duration_seconds")
     for name, read in gauges.items():
@@ -41,8 +41,8 @@ def _of_http() -> Iterator[Sample]:
 
 
 _TEXTS = {
-    "": Shared(lambda: text_of([*scrape.of_cluster(), *_of_http()])),
-    "only=web": Shared(lambda: text_of([*scrape.of_web(), *_of_http()])),
+    "": CachedCall(lambda: text_of([*collectors.cluster_samples(), *_of_http()])),
+    "only=web": CachedCall(lambda: text_of([*collectors.web_samples(), *_of_http()])),
 }
 
 

@@ -19,37 +19,34 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.csrf import CsrfViewMiddleware
 
-from txstore.server.config.headers import UNUSED
-from txstore.server.web.callers import USER
+from txstore.server.config.http import API_PREFIX, PERMISSIONS_POLICY, USER_KEY
 
-API = "/api/v1/"
-
-logger = logging.getLogger("txstore.server.pages")
+logger = logging.getLogger("txstore.pages")
 
 
-class ForBrowsers:
+class BrowserOnlyMixin:
     """Skips API requests. The API never authenticates by cookie, so they cannot be forged across sites."""
 
     get_response: Any
 
     def __call__(self, request: HttpRequest) -> Any:
-        if request.path_info.startswith(API):
+        if request.path_info.startswith(API_PREFIX):
             return self.get_response(request)
         return super().__call__(request)  # type: ignore[misc]
 
 
-class Policies(ForBrowsers, CSPMiddleware):
-    """Sets the headers that txstore/server/config/headers.py defines. Behind TLS, it makes all cookies Secure."""
+class SecurityHeaders(BrowserOnlyMixin, CSPMiddleware):
+    """Sets the headers that txstore/server/config/http.py defines. Behind TLS, it makes all cookies Secure."""
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
-        response.headers["Permissions-Policy"] = UNUSED
+        response.headers["Permissions-Policy"] = PERMISSIONS_POLICY
         if request.is_secure() or settings.PUBLIC_URL.startswith("https:"):
             for cookie in response.cookies.values():
                 cookie["secure"] = True
         return super().process_response(request, response)
 
 
-class BadQueries:
+class BadQueryHandler:
     """Answers 400 if a page cannot use its query parameters. Django's admin passes some of them to the database
     unchecked, and fails on a number beyond 64 bits, a NUL, or a negative year."""
 
@@ -69,27 +66,27 @@ class BadQueries:
         if request.method not in ("GET", "HEAD") or not request.GET or not isinstance(error, self.UNREADABLE):
             return None
         logger.warning("%s cannot read its parameters: %s: %s", request.path, type(error).__name__, error)
-        words = "This page cannot read the parameters in its address (what follows the question mark).\n"
-        return HttpResponse(words, status=400, content_type="text/plain")
+        message = "This page cannot read the parameters in its address (what follows the question mark).\n"
+        return HttpResponse(message, status=400, content_type="text/plain")
 
 
-class Sessions(ForBrowsers, SessionMiddleware):
+class Sessions(BrowserOnlyMixin, SessionMiddleware):
     pass
 
 
-class Csrf(ForBrowsers, CsrfViewMiddleware):
+class Csrf(BrowserOnlyMixin, CsrfViewMiddleware):
     pass
 
 
-class Users(ForBrowsers, AuthenticationMiddleware):
+class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
     """Also reports the session's user to the web server, if the page has loaded that user."""
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         user = getattr(request, "_cached_user", None)
         if user is not None and user.is_authenticated:
-            request.META[USER] = user.pk
+            request.META[USER_KEY] = user.pk
         return response
 
 
-class Messages(ForBrowsers, MessageMiddleware):
+class Messages(BrowserOnlyMixin, MessageMiddleware):
     pass

@@ -1,8 +1,18 @@
-"""Keeps the worker alive when it loses Redis while it holds tasks that it has not acknowledged."""
+"""Makes the worker wait for the migrations, and keeps it alive when it loses Redis with unacknowledged tasks."""
 
 from __future__ import annotations
 
+from typing import Any
+
+from celery.signals import worker_init
 from celery.worker import consumer
+
+from txstore.server.launcher.database import wait_until_migrated
+
+
+@worker_init.connect
+def wait_for_database(**_: Any) -> None:
+    wait_until_migrated()
 
 
 class Consumer(consumer.Consumer):

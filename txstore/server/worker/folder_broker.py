@@ -24,9 +24,9 @@ from typing import Any
 from kombu.transport import filesystem
 from kombu.utils.json import dumps, loads
 
-from txstore.server.config.home import write_atomically
+from txstore.server.config.data_dir import write_atomically
 
-MESSAGES_MAX = 1_000
+MAX_MESSAGES = 1_000
 
 logger = logging.getLogger(__name__)
 
@@ -36,8 +36,8 @@ class Channel(filesystem.Channel):
 
     def _put(self, queue: str, payload: Any, **_: Any) -> None:
         folder = Path(self.data_folder_out)
-        self._make_room(folder)
-        write_atomically(folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg", _sealed(dumps(payload)))
+        self._evict_oldest(folder)
+        write_atomically(folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg", _with_checksum(dumps(payload)))
 
     def _get(self, queue: str) -> Any:
         folder = Path(self.data_folder_in)
@@ -46,11 +46,11 @@ class Channel(filesystem.Channel):
                 taken = folder / f"{name}.taken"
                 try:
                     (folder / name).rename(taken)
-                    payload = loads(_opened(taken.read_text()))
+                    payload = loads(_verified(taken.read_text()))
                 except FileNotFoundError:
                     continue  # another worker took it, or it was dropped to make room
                 except ValueError as error:
-                    _set_aside(taken, folder / f"{name}.damaged", error)
+                    _quarantine(taken, folder / f"{name}.damaged", error)
                     continue
                 taken.unlink(missing_ok=True)
                 return payload
@@ -71,7 +71,7 @@ class Channel(filesystem.Channel):
             return list(super().get_table(exchange))
         except (ValueError, TypeError) as error:
             file = self._exchange_file(exchange)
-            _set_aside(file, file.with_name(f"{file.name}.damaged"), error)
+            _quarantine(file, file.with_name(f"{file.name}.damaged"), error)
             return None
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
@@ -80,22 +80,22 @@ class Channel(filesystem.Channel):
             if binding not in table:
                 write_atomically(self._exchange_file(exchange), dumps([binding, *table]))
 
-    def _make_room(self, folder: Path) -> None:
+    def _evict_oldest(self, folder: Path) -> None:
         """Deletes the oldest files, including damaged ones and those that a crashed process left behind."""
         names = sorted(os.listdir(folder))
-        for name in names[: max(0, len(names) - MESSAGES_MAX + 1)]:
+        for name in names[: max(0, len(names) - MAX_MESSAGES + 1)]:
             (folder / name).unlink(missing_ok=True)  # a worker may have taken it just now
 
 
-def _sealed(payload: str) -> str:
+def _with_checksum(payload: str) -> str:
     """Prefixes the payload with a line that holds its checksum."""
     return f"{hashlib.sha256(payload.encode()).hexdigest()}\n{payload}"
 
 
-def _opened(text: str) -> str:
+def _verified(text: str) -> str:
     """Verifies and strips the checksum. Raises ValueError if the text is damaged."""
     payload = text.partition("\n")[2]
-    if text != _sealed(payload):
+    if text != _with_checksum(payload):
         raise ValueError("the checksum does not match")
     return payload
 
@@ -112,7 +112,7 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def _set_aside(file: Path, aside: Path, error: Exception) -> None:
+def _quarantine(file: Path, aside: Path, error: Exception) -> None:
     with suppress(FileNotFoundError):  # another process has already moved it
         file.replace(aside)
     logger.error("%s is damaged, so it is ignored and set aside: %r", aside, error)

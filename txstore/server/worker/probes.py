@@ -25,15 +25,15 @@ from knox.crypto import hash_token
 from knox.models import AuthToken
 from knox.settings import CONSTANTS
 
-from monitoring.brief_http import post_json, shut_down_after
-from monitoring.checks.servers import Probe
+from monitoring.checks.rules import ProbeResult
+from txstore.http_client import post_json, shut_down_after
 
 USER = "txstore-health-check"
 QUERY = "SELECT id FROM txstore_tables WHERE name = ''"
 TIMEOUT_S = 5
 
 
-def probe_servers() -> list[Probe]:
+def probe_servers() -> list[ProbeResult]:
     """Asks all servers at the same time. A failure is a result, too."""
     if not settings.SERVERS:
         return []
@@ -43,7 +43,9 @@ def probe_servers() -> list[Probe]:
 
 def _credential() -> str:
     """Returns the text that is both the password and the token of USER, and creates these if they are missing."""
-    secret: str = salted_hmac(__name__, settings.HOME.cluster_secret(), algorithm="sha256").hexdigest()
+    secret: str = salted_hmac(
+        "txstore.worker.probes", settings.DATA_DIR.cluster_secret(), algorithm="sha256"
+    ).hexdigest()
     digest = hash_token(secret)
     if not AuthToken.objects.filter(digest=digest).exists():
         password = make_password(secret)  # this is slow, so it comes before the locks
@@ -55,22 +57,22 @@ def _credential() -> str:
     return secret
 
 
-def _probe(server: str, secret: str) -> Probe:
+def _probe(server: str, secret: str) -> ProbeResult:
     began, failure = time.monotonic(), ""
     try:
-        (_ask_rest if server.startswith("http") else _ask_sql)(server, secret)
+        (_probe_rest if server.startswith("http") else _probe_sql)(server, secret)
     except (OSError, psycopg.Error) as error:
         is_late = time.monotonic() - began >= TIMEOUT_S
         failure = f"no answer within {TIMEOUT_S} s" if is_late else str(error).partition("\n")[0]
-    return Probe(server, round((time.monotonic() - began) * 1000), failure)
+    return ProbeResult(server, round((time.monotonic() - began) * 1000), failure)
 
 
-def _ask_rest(server: str, token: str) -> None:
+def _probe_rest(server: str, token: str) -> None:
     body = json.dumps({"statements": [{"sql": QUERY}]}).encode()
     post_json(f"{server}/api/v1/transactions", body, TIMEOUT_S, {"Authorization": f"Bearer {token}"}, is_direct=True)
 
 
-def _ask_sql(server: str, password: str) -> None:
+def _probe_sql(server: str, password: str) -> None:
     connection = psycopg.connect(
         server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True
     )

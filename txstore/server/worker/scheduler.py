@@ -12,12 +12,12 @@ from typing import Any
 
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
-from monitoring.checks import signs
+from monitoring.health import watchdog
 from txstore.server import store
 from txstore.server.launcher.database import wait_until_migrated
 from txstore.server.worker.election import Election
 
-SET_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
+CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
 STANDBY_S = 0.1
 
 logger = logging.getLogger(__name__)
@@ -43,11 +43,11 @@ class Scheduler(DatabaseScheduler):
     def schedules_equal(self, *args: Any, **kwargs: Any) -> bool:
         """Reports a change after a clock jump, so that Celery recomputes the schedule. Celery asks every two
         seconds."""
-        return not self._is_clock_set() and bool(super().schedules_equal(*args, **kwargs))
+        return not self._has_clock_jumped() and bool(super().schedules_equal(*args, **kwargs))
 
-    def _is_clock_set(self) -> bool:
+    def _has_clock_jumped(self) -> bool:
         before, self._ahead_s = self._ahead_s, time.time() - time.monotonic()
-        if before is None or abs(self._ahead_s - before) < SET_S:
+        if before is None or abs(self._ahead_s - before) < CLOCK_JUMP_S:
             return False
         logger.warning("the clock was set by %+.0f s: beat recomputes when tasks are due", self._ahead_s - before)
         self._initial_read = True  # rereads all rows, because the time of the last read may be in the future too
@@ -55,7 +55,7 @@ class Scheduler(DatabaseScheduler):
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
         """Beat's loop calls this at least every two seconds."""
-        signs.give("beat")
+        watchdog.record_heartbeat("beat")
         return super().tick(*args, **kwargs)
 
 
@@ -68,7 +68,7 @@ class ElectedScheduler(Scheduler):
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
         self._election = self._election or Election(store.cluster)
-        if self._election.is_my_turn:
+        if self._election.should_schedule:
             return super().tick(*args, **kwargs)
         if self._heap is not None:
             self.sync()

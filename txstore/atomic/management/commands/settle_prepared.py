@@ -8,9 +8,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import Error, connections
 
-from txstore.atomic.closing import close
-from txstore.atomic.databases import of_postgresql
-from txstore.atomic.recovery import GRACE_S, ROUND_S, delete_decisions, reports, settle
+from txstore.atomic.databases import postgresql_aliases
+from txstore.atomic.recovery import GRACE_S, ROUND_S, clean_up, delete_decisions, foreign_warnings, settle
 from txstore.errors import StoreError
 
 
@@ -25,10 +24,10 @@ class Command(BaseCommand):
         parser.add_argument("--forever", action="store_true", help="keep running, and check every second")
 
     def handle(self, *, forever: bool, **_: Any) -> None:
-        failures = [alias for alias in of_postgresql() if not self._settle(alias, quiet=False)]
+        failures = [alias for alias in postgresql_aliases() if not self._settle(alias, quiet=False)]
         while forever:
             time.sleep(ROUND_S)
-            for alias in of_postgresql():
+            for alias in postgresql_aliases():
                 self._settle(alias, quiet=True)
         if failures:
             raise CommandError(f"not settled: {', '.join(failures)}")
@@ -36,7 +35,7 @@ class Command(BaseCommand):
     def _settle(self, alias: str, quiet: bool) -> bool:
         try:
             settled = settle(alias, GRACE_S)
-            close()
+            clean_up()
             delete_decisions(alias)
         except (Error, StoreError) as error:
             self.stderr.write(f"{alias}: {error}")
@@ -45,6 +44,6 @@ class Command(BaseCommand):
             connections[alias].close()
         if not quiet or settled.committed or settled.rolled_back:
             self.stdout.write(f"{alias}: {settled.committed} committed, {settled.rolled_back} rolled back")
-            for line in reports(alias, settled):
+            for line in foreign_warnings(alias, settled):
                 self.stdout.write(line)
         return True

@@ -1,4 +1,4 @@
-"""`manage.py feed` runs a subscription to a table's changes (docs/feeds.md)."""
+"""`manage.py feed` runs a subscription to a table's changes (docs/how-to/feeds.md)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import msgspec
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import close_old_connections
 
-from monitoring.brief_http import post_json
 from txstore.errors import LockNotAvailable, SnapshotTooOld, StoreError
 from txstore.feeds import changed
 from txstore.feeds.subscription import Subscription
+from txstore.http_client import post_json
 from txstore.protocol.feed import Changes, page_to_json
 
 SECRET = "TXSTORE_FEED_SECRET"
-PATIENCE_S = 30.0
+WEBHOOK_TIMEOUT_S = 30.0
 
 
 class Command(BaseCommand):
@@ -64,4 +64,4 @@ def _post(subscription: Subscription, url: str, page: Changes) -> None:
     body = msgspec.json.encode({"name": subscription.name, "table": subscription.table, **page_to_json(page)})
     secret = os.environ.get(SECRET, "").encode()
     headers = {"Txstore-Signature": f"sha256={hmac.digest(secret, body, 'sha256').hex()}"} if secret else {}
-    post_json(url, body, PATIENCE_S, headers)
+    post_json(url, body, WEBHOOK_TIMEOUT_S, headers)

@@ -15,11 +15,13 @@ from django.views.decorators.http import require_POST
 from msgspec import Meta, Struct
 from rest_framework.request import Request
 
-from monitoring.alerts import alertmanager, models, pages
-from monitoring.alerts.muting import Muting
+from monitoring import models
+from monitoring.alerts import alertmanager
+from monitoring.alerts.muting import Muter
+from monitoring.pages import alert_pages
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.endpoints.health import Moment
+from txstore.server.api.endpoints.health import AwareDatetime
 from txstore.server.api.fields import Page, PageQuery, about
 
 State = Literal["pending", "firing", "resolved"]
@@ -32,24 +34,25 @@ class Alert(Struct):
     source: Literal["txstore", "alertmanager"]
     state: State
     severity: Literal["warn", "fail"]
-    words: Annotated[str, about("Says what is wrong.")]
+    message: Annotated[str, about("Says what is wrong.")] = msgspec.field(name="words")
     advice: Annotated[str, about("Says what to do.")]
-    since: Moment
-    fired_at: Moment | None
-    resolved_at: Moment | None
+    since: AwareDatetime
+    fired_at: AwareDatetime | None
+    resolved_at: AwareDatetime | None
     muted: Annotated[str, about("Names the silence or the alert that keeps notifications back; empty if none does.")]
     acknowledged: Annotated[str, about("Says who has acknowledged the alert, until when and why; may be empty.")]
     runbook_url: str = ""
     evidence_url: str = ""
 
     @classmethod
-    def of(cls, row: models.Alert, muting: Muting) -> Self:
+    def of(cls, row: models.Alert, muting: Muter) -> Self:
         more = {
             "check": row.check_name,
+            "words": row.message,
             "advice": row.advice,
             "source": "alertmanager" if row.fingerprint else "txstore",
         }
-        return msgspec.convert(vars(row) | pages.described(row, muting) | more, cls)
+        return msgspec.convert(vars(row) | alert_pages.describe(row, muting) | more, cls)
 
 
 class Alerts(Page[Alert]):
@@ -65,7 +68,7 @@ class AlertsView(StoreView):
     @endpoint("alerts", "List the alerts")
     def get(self, request: Request, query: AlertQuery) -> Alerts:
         rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
-        rows, muting = rows.filter(id__lt=query.after or fields.MAX_BIGINT), Muting(timezone.now())
+        rows, muting = rows.filter(id__lt=query.after or fields.MAX_BIGINT), Muter(timezone.now())
         found = [Alert.of(row, muting) for row in rows[: query.limit + 1]]
         return Alerts.of(request.path, query, found, lambda alert: alert.id)
 
@@ -77,12 +80,12 @@ def alertmanager_hook(request: HttpRequest) -> HttpResponse:
     expected = b"Basic " + b64encode(f"alertmanager:{settings.ALERTMANAGER_PASSWORD}".encode())
     given = request.headers.get("Authorization", "").encode()
     if not settings.ALERTMANAGER_PASSWORD or not hmac.compare_digest(given, expected):
-        words = "Log in as alertmanager, with the password in TXSTORE_ALERTMANAGER_PASSWORD.\n"
-        return HttpResponse(words, "text/plain", 401, headers={"WWW-Authenticate": 'Basic realm="txstore"'})
+        message = "Log in as alertmanager, with the password in TXSTORE_ALERTMANAGER_PASSWORD.\n"
+        return HttpResponse(message, "text/plain", 401, headers={"WWW-Authenticate": 'Basic realm="txstore"'})
     try:
-        report = msgspec.json.decode(request.body, type=alertmanager.Report)
+        report = msgspec.json.decode(request.body, type=alertmanager.WebhookPayload)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        words = f"Nothing was stored, because the body is not a report of Alertmanager of at most 64 KiB: {error}\n"
-        return HttpResponse(words, "text/plain", 400)
+        message = f"Nothing was stored, because the body is not a report of Alertmanager of at most 64 KiB: {error}\n"
+        return HttpResponse(message, "text/plain", 400)
     alertmanager.receive(report, timezone.now())
     return HttpResponse(status=204)

@@ -1,4 +1,5 @@
-"""Reads one page of a table's change feed (docs/feeds.md). txstore/server/web/events.py turns these pages into a stream."""
+"""Reads one page of a table's change feed (docs/how-to/feeds.md). txstore/server/web/sse.py turns these pages into a
+stream."""
 
 from __future__ import annotations
 
@@ -15,16 +16,16 @@ from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
 from txstore.server.api.fields import Input, Timestamp, about, matching
 
-MOST_WAIT_MS = 20_000
+MAX_WAIT_MS = 20_000
 
-Moment = Annotated[str, matching("[!-~]([ -~]*[!-~])?", f"a position, {PAST}"), Meta(max_length=50_000)]
+FeedPosition = Annotated[str, matching("[!-~]([ -~]*[!-~])?", f"a position, {PAST}"), Meta(max_length=50_000)]
 
 
 class ChangesQuery(Input):
-    after: Annotated[Moment, about(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
-    until: Annotated[Moment, about(f"The page has no later commit than this: {PAST}.")] = ""
+    after: Annotated[FeedPosition, about(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
+    until: Annotated[FeedPosition, about(f"The page has no later commit than this: {PAST}.")] = ""
     limit: Annotated[int, Meta(ge=1, le=PAGE_CHANGES)] = PAGE_CHANGES
-    wait_ms: Annotated[int, Meta(ge=0, le=MOST_WAIT_MS), about("Without `until`, wait this long for a change.")] = 0
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS), about("Without `until`, wait this long for a change.")] = 0
 
 
 class RowChange(Struct):

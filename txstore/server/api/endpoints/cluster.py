@@ -13,7 +13,7 @@ from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Count, NodeNumber, Page, PageQuery, about, matching
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit
-from txstore.server.operations.orders import give
+from txstore.server.operations.tasks import run_in_worker
 
 GroupName = Annotated[str, matching("[cs][0-9]+")]
 
@@ -110,7 +110,9 @@ class ShardsView(StoreView):
     @endpoint("shards", "List the shards in the order of their numbers")
     def get(self, request: Request, query: ShardQuery) -> Shards:
         found = [
-            fields.copied(one, Shard, kind="user" if one.slots else "system", slots=[Slots(*at) for at in one.slots])
+            fields.copy_fields(
+                one, Shard, kind="user" if one.slots else "system", slots=[Slots(*at) for at in one.slots]
+            )
             for one in store.on_behalf_of(request.user).shards()
             if not query.after or int(one.name[1:]) > int(query.after[1:])
         ]
@@ -118,9 +120,11 @@ class ShardsView(StoreView):
 
 
 class LeaderView(StoreView):
-    needs = {"PUT": OPERATE}
+    required_permissions = {"PUT": OPERATE}
 
     @endpoint("transfer_leader", "Make a node the leader of a group", errors=(504,))
     def put(self, request: Request, group: GroupName, body: Leader) -> Leadership:
         user, timeout = request.user.get_username(), body.timeout_ms / 1000
-        return fields.copied(give(audit.transfer_leader, [group, body.node], user, "REST", timeout), Leadership)
+        return fields.copy_fields(
+            run_in_worker(audit.transfer_leader, [group, body.node], user, "REST", timeout), Leadership
+        )

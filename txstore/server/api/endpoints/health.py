@@ -13,9 +13,9 @@ from django.views.decorators.http import require_safe
 from msgspec import Meta, Struct
 from rest_framework.request import Request
 
-from monitoring.checks.health import flips, health, verdict
 from monitoring.checks.rules import TITLES
-from monitoring.checks.verdicts import FAIL, STATES
+from monitoring.checks.states import FAIL, STATES
+from monitoring.health.overall import health, list_events, verdict
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Page, PageQuery, about
@@ -23,14 +23,14 @@ from txstore.server.api.fields import Page, PageQuery, about
 State = Literal[tuple(STATES)]
 CheckName = Literal[tuple(TITLES)]
 Since = Annotated[datetime, Meta(tz=True), about("The time at which the state began.")]
-Moment = Annotated[datetime, Meta(tz=True)]
+AwareDatetime = Annotated[datetime, Meta(tz=True)]
 
 
 class Finding(Struct):
     subject: Annotated[str, about("A node, a group, the cluster, or a program that monitors it.")]
     state: State
     since: Since
-    words: Annotated[str, about("Describes the latest sample.")]
+    message: Annotated[str, about("Describes the latest sample.")] = msgspec.field(name="words")
 
 
 class SubjectForm(Finding):
@@ -50,9 +50,9 @@ class CheckForm(Struct):
     enabled: bool
     every_s: Annotated[float | None, about("Null if the check is off, or if its schedule is not an interval.")]
     state: State
-    at: Moment | None
+    at: AwareDatetime | None
     took_ms: int | None
-    words: str
+    message: str = msgspec.field(name="words")
     stale: Annotated[bool, about("The check has missed so many runs that its state is unknown.")]
     subjects: list[SubjectForm]
 
@@ -67,22 +67,24 @@ class HealthForm(Struct):
     checks: list[CheckForm]
 
 
-class FlipForm(Struct):
+@fields.schema_name("FlipForm")
+class HealthEventReply(Struct):
     id: int
     check: str
     subject: str
-    at: Moment
+    at: AwareDatetime
     before: State
     after: State
     cause: str
-    told_at: Annotated[Moment | None, about("The time at which the webhook accepted the change.")]
+    told_at: Annotated[AwareDatetime | None, about("The time at which the webhook accepted the change.")]
 
 
-class FlipPageForm(Page[FlipForm]):
+@fields.schema_name("FlipPageForm")
+class HealthEventPage(Page[HealthEventReply]):
     """One page of state changes, newest first."""
 
 
-class FlipQuery(PageQuery):
+class HealthEventQuery(PageQuery):
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
     after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), about("The id that ended the previous page.")] = 0
     check: CheckName = ""
@@ -95,11 +97,13 @@ class HealthView(StoreView):
         return msgspec.convert(health(), HealthForm)
 
 
-class FlipsView(StoreView):
+class HealthEventsView(StoreView):
     @endpoint("health_flips", "List the state changes of the health checks")
-    def get(self, request: Request, query: FlipQuery) -> FlipPageForm:
-        found = flips(query.limit + 1, query.after or None, query.check, query.subject)
-        return FlipPageForm.of(request.path, query, [FlipForm(**flip) for flip in found], lambda flip: flip.id)
+    def get(self, request: Request, query: HealthEventQuery) -> HealthEventPage:
+        found = list_events(query.limit + 1, query.after or None, query.check, query.subject)
+        return HealthEventPage.of(
+            request.path, query, [HealthEventReply(**event) for event in found], lambda event: event.id
+        )
 
 
 @csrf_exempt
@@ -116,7 +120,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
     try:
         found = verdict()
         serves, state = found.serves, found.state
-        checks = {name: each.state for name, each in found.checks.items() if each.is_on or any(each.reasons())}
+        checks = {name: each.state for name, each in found.checks.items() if each.is_enabled or any(each.reasons())}
     except (DatabaseError, InterfaceError):
         serves, state, checks = False, FAIL, {"database": FAIL}
     lines = [f"{state}\t{'ready' if serves else 'not ready'}", *(f"{each}\t{check}" for check, each in checks.items())]

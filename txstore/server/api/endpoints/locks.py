@@ -1,4 +1,4 @@
-"""Takes, renews, releases and lists named locks (docs/locks.md). Any web server can take any of these requests."""
+"""Takes, renews, releases and lists named locks (docs/how-to/locks.md). Any web server can take each request."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from rest_framework.request import Request
 
-from txstore.client.locks.leases import LEAST_TTL_S, MOST_TTL_S
-from txstore.client.locks.table import MOST_BYTES
+from txstore.client.lock_table import MAX_NAME_BYTES
+from txstore.client.locks import MAX_TTL_S, MIN_TTL_S
 from txstore.errors import NotFound, TooManyRequests
 from txstore.protocol.json_values import time_to_json
 from txstore.server import store
@@ -21,11 +21,11 @@ from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Input, LeaseId, about, matching
 from txstore.server.models import WRITE
 
-LockText = Annotated[str, matching(f"[ -~]{{1,{MOST_BYTES}}}", f"1 to {MOST_BYTES} printable ASCII characters")]
-TtlMs = Annotated[int, Meta(ge=int(LEAST_TTL_S * 1000), le=int(MOST_TTL_S * 1000)), about("How long the lease lasts.")]
+LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_NAME_BYTES} printable ASCII characters")]
+TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), about("How long the lease lasts.")]
 MAX_WAITING = 4  # of one user, because each has one of the threads that the holder needs too
 
-_waiters, _counting = Counter[int](), threading.Lock()
+_waiters, _waiters_lock = Counter[int](), threading.Lock()
 
 
 class Renewal(Input):
@@ -72,7 +72,9 @@ class LocksView(StoreView):
     @endpoint("locks", "List who holds named locks, and who waits for them")
     def get(self, request: Request, query: LockQuery) -> Claims:
         found = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
-        shown = [fields.copied(each, Claim, expires_at=time_to_json(each.expires_at)) for each in found[: query.limit]]
+        shown = [
+            fields.copy_fields(each, Claim, expires_at=time_to_json(each.expires_at)) for each in found[: query.limit]
+        ]
         return Claims(shown, len(found) > query.limit)
 
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
@@ -84,7 +86,7 @@ class LocksView(StoreView):
 
 
 class LeaseView(StoreView):
-    needs = {"DELETE": WRITE}
+    required_permissions = {"DELETE": WRITE}
 
     @endpoint("release_lease", "Release a named lock", errors=(504,))
     def delete(self, request: Request, id: LeaseId) -> None:
@@ -100,12 +102,12 @@ class RenewView(StoreView):
 
 @contextmanager
 def _waiting(user: int) -> Iterator[None]:
-    with _counting:
+    with _waiters_lock:
         if _waiters[user] >= MAX_WAITING:
             raise TooManyRequests(f"You already wait for {MAX_WAITING} locks at this server; nothing happened.")
         _waiters[user] += 1
     try:
         yield
     finally:
-        with _counting:
+        with _waiters_lock:
             _waiters[user] -= 1

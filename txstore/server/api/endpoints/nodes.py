@@ -1,7 +1,7 @@
 """Lists, adds, removes and replaces nodes.
 
-The cluster has recorded an order by the time it answers. The groups then move in the background, and GET shows their
-progress. Repeating an order changes nothing.
+The cluster has recorded a command by the time it answers. The groups then move in the background, and GET shows their
+progress. Repeating a command changes nothing.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Input, NodeNumber, about
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit, members
-from txstore.server.operations.orders import give
+from txstore.server.operations.tasks import run_in_worker
 
 
-class NodeOrder(Struct):
+@fields.schema_name("NodeOrder")
+class MembershipReply(Struct):
     """The state that the cluster has recorded for the node. Its groups move in the background."""
 
     node: NodeNumber
@@ -29,12 +30,12 @@ class NodeOrder(Struct):
     successor: Annotated[NodeNumber | None, about("The replacement of a leaving node; null for any node with room.")]
 
     @classmethod
-    def of(cls, nodes: requests.Nodes, node: int) -> Self:
+    def of(cls, nodes: requests.NodeRemovals, node: int) -> Self:
         state = members.GONE if node in nodes.gone else members.LEAVING if node in nodes.leaving else members.MEMBER
         return cls(node, state, nodes.leaving.get(node) or None)
 
 
-class Member(NodeOrder):
+class Member(MembershipReply):
     address: str | None
     up: bool
     ready: Annotated[bool, about("The node takes requests.")]
@@ -57,27 +58,29 @@ class NodesView(StoreView):
     @endpoint("nodes", "List the members, and the nodes that are joining, leaving or gone")
     def get(self, request: Request) -> Nodes:
         status = store.on_behalf_of(request.user).status(wide=True)
-        return Nodes([fields.copied(each, Member) for each in members.members(status)])
+        return Nodes([fields.copy_fields(each, Member) for each in members.members(status)])
 
 
 class NodeView(StoreView):
-    needs = {"PUT": OPERATE, "DELETE": OPERATE}
+    required_permissions = {"PUT": OPERATE, "DELETE": OPERATE}
 
     @endpoint("add_node", "Add a node that has asked to join", errors=(504,))
-    def put(self, request: Request, node: NodeNumber, body: fields.Timeout) -> NodeOrder:
-        nodes = give(audit.add_node, [node], request.user.get_username(), "REST", body.timeout_ms / 1000)
-        return NodeOrder.of(nodes, node)
+    def put(self, request: Request, node: NodeNumber, body: fields.Timeout) -> MembershipReply:
+        nodes = run_in_worker(audit.add_node, [node], request.user.get_username(), "REST", body.timeout_ms / 1000)
+        return MembershipReply.of(nodes, node)
 
     @endpoint("remove_node", "Remove a node; other nodes take over its replicas", errors=(504,))
-    def delete(self, request: Request, node: NodeNumber, query: Removal) -> NodeOrder:
-        nodes = give(audit.remove_node, [node, query.fewer_replicas], request.user.get_username(), "REST")
-        return NodeOrder.of(nodes, node)
+    def delete(self, request: Request, node: NodeNumber, query: Removal) -> MembershipReply:
+        nodes = run_in_worker(audit.remove_node, [node, query.fewer_replicas], request.user.get_username(), "REST")
+        return MembershipReply.of(nodes, node)
 
 
 class SuccessorView(StoreView):
-    needs = {"PUT": OPERATE}
+    required_permissions = {"PUT": OPERATE}
 
     @endpoint("replace_node", "Replace a node, dead or alive, with another member", errors=(504,))
-    def put(self, request: Request, node: NodeNumber, body: Successor) -> NodeOrder:
-        nodes = give(audit.replace_node, [node, body.node], request.user.get_username(), "REST", body.timeout_ms / 1000)
-        return NodeOrder.of(nodes, node)
+    def put(self, request: Request, node: NodeNumber, body: Successor) -> MembershipReply:
+        nodes = run_in_worker(
+            audit.replace_node, [node, body.node], request.user.get_username(), "REST", body.timeout_ms / 1000
+        )
+        return MembershipReply.of(nodes, node)

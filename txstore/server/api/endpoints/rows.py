@@ -1,4 +1,4 @@
-"""Reads a result page by page, and loads and unloads a table's rows as files (docs/loading.md).
+"""Reads a result page by page, and loads and unloads a table's rows as files (docs/how-to/loading.md).
 
 *Invariant*: a request handles one page or one transaction. So the server keeps nothing between requests, and an error
 says what it says everywhere else.
@@ -19,8 +19,8 @@ from rest_framework.request import Request
 
 from txstore.client import pages
 from txstore.client.arguments import NOW
-from txstore.client.bulk import confined, formats
-from txstore.client.bulk.layout import CSV, DESCRIBE, FORMATS, JSON_LINES, PAGE_ROWS, PARQUET, Layout
+from txstore.client.bulk import formats, sandbox
+from txstore.client.bulk.layout import CSV, DESCRIBE, FORMATS, JSON_LINES, PAGE_ROWS, PARQUET, TableLayout
 from txstore.client.bulk.records import Record
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
@@ -42,7 +42,7 @@ TableName = Annotated[fields.Name, Meta(title="table")]
 Cursor = Annotated[str, matching(pages.CURSOR, "the cursor of an earlier page"), Meta(max_length=100_000)]
 
 _readers = threading.BoundedSemaphore(READERS)
-_turns: WeakValueDictionary[int, threading.Semaphore] = WeakValueDictionary()  # by user
+_user_slots: WeakValueDictionary[int, threading.Semaphore] = WeakValueDictionary()  # by user
 _lock = threading.Lock()
 
 
@@ -66,13 +66,17 @@ class ResultPage(Struct):
 
 
 class QueriesView(StoreView):
-    needs = {"POST": READ}
+    required_permissions = {"POST": READ}
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
     def post(self, request: Request, body: Query) -> ResultPage:
-        wanted = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
-        reply = store.on_behalf_of(request.user).submit(pages.ask_for_page(wanted, body.page_rows, body.cursor or ""))
-        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(wanted, reply)
+        store_request = requests.Request(
+            [Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of
+        )
+        reply = store.on_behalf_of(request.user).submit(
+            pages.page_request(store_request, body.page_rows, body.cursor or "")
+        )
+        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(store_request, reply)
         return ResultPage(result, fields.timestamp(reply.ts), cursor or None)
 
 
@@ -109,8 +113,8 @@ class RowsView(StoreView):
     def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
         cluster, seconds, file = store.on_behalf_of(request.user), query.timeout_ms / 1000, io.BytesIO()
         described = cluster.query(DESCRIBE, [name], seconds, pages.snapshot_of(query.cursor) or query.as_of or NOW)
-        layout = Layout(name, described)
-        sql, rows = layout.selection(query.format), min(query.page_rows, layout.page_rows)
+        layout = TableLayout(name, described)
+        sql, rows = layout.select_sql(query.format), min(query.page_rows, layout.page_rows)
         page = cluster.page(sql, (), query.cursor, rows, seconds, described.session_token)
         with closing(formats.writer(query.format, layout, file)) as writer:
             writer.add(page[:])
@@ -130,15 +134,15 @@ class RowsView(StoreView):
 def _records(user: int, format: str, data: bytes) -> list[Record]:
     """A user queues for a reader with one request at a time, so that others get their turns."""
     if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= FEW_LINES:
-        return confined.read_here(format, data)
+        return sandbox.read_in_process(format, data)
     with _lock:
-        turn = _turns.setdefault(user, threading.Semaphore())
-    with _waited_for(turn), _waited_for(_readers):
-        return confined.read_apart(format, data)
+        user_slot = _user_slots.setdefault(user, threading.Semaphore())
+    with _acquired(user_slot), _acquired(_readers):
+        return sandbox.read_in_sandbox(format, data)
 
 
 @contextmanager
-def _waited_for(semaphore: threading.Semaphore) -> Iterator[None]:
+def _acquired(semaphore: threading.Semaphore) -> Iterator[None]:
     if not semaphore.acquire(timeout=WAIT_S):
         raise TooManyRequests("Too many files are waiting to be read. Nothing happened.")
     try:

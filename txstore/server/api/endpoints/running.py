@@ -11,8 +11,8 @@ from monitoring.workload import running
 from txstore.protocol.ids import node_name
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.endpoints.fates import RunningId
-from txstore.server.api.endpoints.traces import Silent
+from txstore.server.api.endpoints.traces import UnreachableNodes
+from txstore.server.api.endpoints.txn_status import RunningId
 from txstore.server.api.fields import Count, TransactionId, about
 
 
@@ -36,9 +36,9 @@ class RunningWork(Struct):
     blocks: Annotated[Count, about("How many transactions wait behind it, directly or not.")]
 
     @classmethod
-    def of(cls, work: running.Work) -> Self:
-        locks = [fields.copied(each, ShardLocks) for each in work.locks]
-        return fields.copied(work, cls, age_ms=work.age_ms, locks=locks)
+    def of(cls, work: running.WaitNode) -> Self:
+        locks = [fields.copy_fields(each, ShardLocks) for each in work.locks]
+        return fields.copy_fields(work, cls, age_ms=work.age_ms, locks=locks)
 
 
 class Running(Struct):
@@ -46,12 +46,12 @@ class Running(Struct):
 
     results: list[RunningWork]
     left_out: Count
-    silent: Silent
+    silent: UnreachableNodes
 
 
 class RunningView(StoreView):
     @endpoint("running", "List the transactions and reads in progress")
     def get(self, request: Request) -> Running:
-        trees, answer = running.now()
+        trees, answer = running.wait_trees()
         results = [RunningWork.of(work) for tree in trees for work in tree]
         return Running(results, answer.left_out, [node_name(node) for node in answer.silent])

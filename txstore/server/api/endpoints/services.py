@@ -1,4 +1,4 @@
-"""Registers the instances of services, and lists the healthy ones (docs/services.md)."""
+"""Registers the instances of services, and lists the healthy ones (docs/how-to/services.md)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Instance(Struct):
     why: Annotated[str | None, about("What is wrong with it.")]
 
     @classmethod
-    def of(cls, health: registry.Health) -> Self:
+    def of(cls, health: registry.InstanceHealth) -> Self:
         return cls(health.name, health.address, not health.why, health.why or None)
 
 
@@ -65,7 +65,7 @@ class ServiceView(StoreView):
 
 
 class InstanceView(StoreView):
-    needs = dict.fromkeys(("PUT", "DELETE"), (WRITE, OPERATE))
+    required_permissions = dict.fromkeys(("PUT", "DELETE"), (WRITE, OPERATE))
 
     @endpoint("register_instance", "Register an instance of a service", examples=examples.SERVICES)
     def put(self, request: Request, service: ServiceName, name: InstanceName, body: Registration) -> Instance:

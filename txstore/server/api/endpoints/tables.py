@@ -34,9 +34,11 @@ class Table(Struct):
     checks: Annotated[list[str], about("The names of its CHECK constraints.")]
 
     @classmethod
-    def of(cls, table: requests.Table) -> Self:
-        columns = [fields.copied(one, Column, default=value_to_json(one.default, one.type)) for one in table.columns]
-        return fields.copied(table, cls, columns=columns)
+    def of(cls, table: requests.TableInfo) -> Self:
+        columns = [
+            fields.copy_fields(one, Column, default=value_to_json(one.default, one.type)) for one in table.columns
+        ]
+        return fields.copy_fields(table, cls, columns=columns)
 
 
 class Tables(Page[Table]):

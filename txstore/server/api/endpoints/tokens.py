@@ -10,7 +10,6 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Annotated, Self
 
-from django.conf import settings
 from django.contrib.auth.models import AbstractUser, User
 from django.db import transaction
 from django.db.models import QuerySet
@@ -25,9 +24,8 @@ from txstore.protocol.json_values import time_to_json
 from txstore.server.api import examples, fields, throttles
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Input, Page, PageQuery, Time, about, matching
+from txstore.server.config.api_settings import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
 
-DEFAULT_LIFETIME_S = int(settings.REST_KNOX["TOKEN_TTL"].total_seconds())
-MAX_LIFETIME_S = 366 * 86_400
 MAX_TOKENS = 1_000
 TokenId = Annotated[str, matching(f"[0-9a-f]{{{CONSTANTS.TOKEN_KEY_LENGTH}}}"), Meta(title="token")]
 
@@ -60,7 +58,7 @@ class Tokens(Page[Token]):
 
 
 class TokensView(StoreView):
-    needs, throttle_scope = {}, throttles.TOKENS
+    required_permissions, throttle_scope = {}, throttles.TOKENS
 
     @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
     def get(self, request: Request, query: PageQuery) -> Tokens:
@@ -81,7 +79,7 @@ class TokensView(StoreView):
 
 
 class TokenView(StoreView):
-    needs, throttle_scope = {}, throttles.TOKENS
+    required_permissions, throttle_scope = {}, throttles.TOKENS
 
     @endpoint("token", "Show a token without its secret")
     def get(self, request: Request, id: TokenId) -> Token:

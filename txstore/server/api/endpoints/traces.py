@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Literal, Self
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 from rest_framework.request import Request
 
 from txstore.protocol import requests
@@ -15,12 +15,12 @@ from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
 from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.endpoints.fates import Fate, IdOrKey, read_id
+from txstore.server.api.endpoints.txn_status import IdOrKey, TxnStatusReply, read_id
 from txstore.server.api.fields import Count, Page, PageQuery, Time, Timestamp, TransactionId, about, matching, timestamp
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 KnownSince = Annotated[Time | None, about("The nodes that answered remember everything since this time.")]
-Silent = Annotated[list[str], about("The nodes that did not answer.")]
+UnreachableNodes = Annotated[list[str], about("The nodes that did not answer.")]
 
 
 class TransactionQuery(PageQuery):
@@ -43,7 +43,8 @@ class Locks(Struct):
     keys: Count
 
 
-class Doubt(Struct):
+@fields.schema_name("Doubt")
+class InDoubtShard(Struct):
     """A shard has prepared the transaction and has not heard the outcome."""
 
     shard: str
@@ -54,13 +55,13 @@ class Doubt(Struct):
     waiting_count: Count
 
     @classmethod
-    def of(cls, doubt: requests.Doubt) -> Self:
-        locks = [fields.copied(each, Locks) for each in doubt.locks]
-        return fields.copied(doubt, cls, node=node_name(doubt.node), locks=locks)
+    def of(cls, participant: requests.InDoubtParticipant) -> Self:
+        locks = [fields.copy_fields(each, Locks) for each in participant.locks]
+        return fields.copy_fields(participant, cls, node=node_name(participant.node), locks=locks)
 
 
 class Decision(Struct):
-    home: str
+    commit_group: str = field(name="home")
     commit: bool
     commit_ts: Timestamp | None
     reason: str | None
@@ -70,12 +71,15 @@ class Decision(Struct):
     members: list[str]
 
     @classmethod
-    def of(cls, decision: requests.Decision) -> Self:
+    def of(cls, decision: requests.DecisionInfo) -> Self:
         held_by, voters = _names(decision.held_by), _names(decision.members)
-        return fields.copied(decision, cls, commit_ts=timestamp(decision.commit_ts), held_by=held_by, members=voters)
+        return fields.copy_fields(
+            decision, cls, commit_ts=timestamp(decision.commit_ts), held_by=held_by, members=voters
+        )
 
 
-class RememberedTransaction(Struct):
+@fields.schema_name("RememberedTransaction")
+class RecentTransaction(Struct):
     id: TransactionId
     gateway: str
     state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED]
@@ -90,12 +94,12 @@ class RememberedTransaction(Struct):
     code: str | None
     cause: str | None
     retried_as: str | None
-    in_doubt: list[Doubt]
+    in_doubt: list[InDoubtShard]
     decision: Decision | None
 
     @classmethod
-    def of(cls, txn: requests.Transaction) -> Self:
-        return fields.copied(
+    def of(cls, txn: requests.TxnSummary) -> Self:
+        return fields.copy_fields(
             txn,
             cls,
             gateway=node_name(txn.gateway),
@@ -105,18 +109,18 @@ class RememberedTransaction(Struct):
             statements=[StatementText(each.sql, each.params) for each in txn.statements],
             statements_left_out=txn.left_out,
             commit_ts=timestamp(txn.commit_ts),
-            in_doubt=[Doubt.of(doubt) for doubt in sorted(txn.doubts, key=lambda each: each.shard)],
+            in_doubt=[InDoubtShard.of(participant) for participant in sorted(txn.doubts, key=lambda each: each.shard)],
             decision=txn.decision and Decision.of(txn.decision),
         )
 
 
-class Transactions(Page[RememberedTransaction]):
+class Transactions(Page[RecentTransaction]):
     known_since: KnownSince
-    silent: Silent
+    silent: UnreachableNodes
 
     @classmethod
-    def of(cls, path: str, query: TransactionQuery, page: requests.Transactions) -> Self:
-        results = [RememberedTransaction.of(each) for each in page.transactions]
+    def of(cls, path: str, query: TransactionQuery, page: requests.TxnSummaryPage) -> Self:
+        results = [RecentTransaction.of(each) for each in page.transactions]
         return cls(results, query.next_path(path, page.next) if page.next else None, **_coverage(page))
 
 
@@ -131,33 +135,33 @@ class Step(Struct):
     detail: dict[str, Any]
 
     @classmethod
-    def of(cls, step: requests.Step) -> Self:
+    def of(cls, step: requests.TraceStep) -> Self:
         detail = {name: timestamp(value) if name == "commit_ts" else value for name, value in step.detail.items()}
         node = node_name(step.node) if step.node else None
-        return fields.copied(step, cls, at=_time(step.at_us), node=node, detail=detail)
+        return fields.copy_fields(step, cls, at=_time(step.at_us), node=node, detail=detail)
 
 
 class Trace(Struct):
-    """The steps of a transaction in the order of the nodes' clocks. `fate` is null if its home group did not answer."""
+    """The steps of a transaction, sorted by the nodes' clocks. `fate` is null if its commit group did not answer."""
 
     id: TransactionId
-    fate: Fate | None
-    transaction: RememberedTransaction | None
+    status: TxnStatusReply | None = field(name="fate")
+    transaction: RecentTransaction | None
     steps: list[Step]
     known_since: KnownSince
-    silent: Silent
+    silent: UnreachableNodes
 
 
 class TraceView(StoreView):
     @endpoint("trace", "Show the steps of a transaction", errors=(504,))
     def get(self, request: Request, id: IdOrKey) -> Trace:
         trace = store.on_behalf_of(request.user).trace(read_id(id))
-        fate, steps = trace.fate and Fate.of(trace.fate), [Step.of(step) for step in trace.steps]
-        transaction = trace.transaction and RememberedTransaction.of(trace.transaction)
-        return Trace(trace.id, fate, transaction, steps, **_coverage(trace))
+        status, steps = trace.status and TxnStatusReply.of(trace.status), [Step.of(step) for step in trace.steps]
+        transaction = trace.transaction and RecentTransaction.of(trace.transaction)
+        return Trace(trace.id, status, transaction, steps, **_coverage(trace))
 
 
-def _coverage(answer: requests.Trace | requests.Transactions) -> dict[str, Any]:
+def _coverage(answer: requests.Trace | requests.TxnSummaryPage) -> dict[str, Any]:
     return {"known_since": _time(max(answer.since_us.values(), default=0)), "silent": _names(answer.silent)}
 
 

@@ -14,18 +14,18 @@ from rest_framework.exceptions import PermissionDenied
 from rest_framework.request import Request
 
 from txstore.client import Cluster
-from txstore.client.locks.table import conditions_of
+from txstore.client.lock_table import conditions_of
 from txstore.errors import BadRequest, Forbidden
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json, time_to_json
 from txstore.protocol.requests import ACTIVE, COMMITTED
-from txstore.protocol.workload import Search
+from txstore.protocol.workload import TxnSearch
 from txstore.server import store
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
 from txstore.server.api.fields import Count, Input, Time, Timestamp, TransactionId, about, matching, timestamp
-from txstore.server.api.permissions import refusal
+from txstore.server.api.permissions import denial_message
 from txstore.server.api.validation import check_text
 from txstore.server.databases.models import NAME_PATTERN
 from txstore.server.databases.transaction import transact
@@ -186,11 +186,11 @@ class Begun(fields.Created):
 
 
 class TransactionsView(StoreView):
-    needs = {"GET": READ, "POST": READ}
+    required_permissions = {"GET": READ, "POST": READ}
 
     @endpoint("transactions", "List the transactions that the nodes remember")
     def get(self, request: Request, query: TransactionQuery) -> Transactions:
-        search = Search(query.statement, query.table, query.key)
+        search = TxnSearch(query.statement, query.table, query.key)
         page = store.on_behalf_of(request.user).transactions(query.filter, query.limit, query.after, search=search)
         return Transactions.of(request.path, query, page)
 
@@ -206,38 +206,38 @@ class TransactionsView(StoreView):
 
 def _run(request: Request, body: OneShot, key: str) -> Reply:
     """Runs a one-shot transaction. It is read-only if the user may not write."""
-    wanted, databases, may_write = body.request(key), body.databases(), request.user.has_perm(WRITE)
+    store_request, databases, may_write = body.request(key), body.databases(), request.user.has_perm(WRITE)
     if not may_write:
-        wanted.read_only = True
+        store_request.read_only = True
     try:
         if any(databases):
             with in_callers_trace(request.META):
-                done = transact(request.user, wanted, databases)
+                done = transact(request.user, store_request, databases)
             return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
-        cluster, wanted.conditions = store.on_behalf_of(request.user), conditions_of(body.fence)
-        return Reply.of(cluster.submit(wanted) if may_write else _read(cluster, wanted))
+        cluster, store_request.conditions = store.on_behalf_of(request.user), conditions_of(body.fence)
+        return Reply.of(cluster.submit(store_request) if may_write else _read(cluster, store_request))
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":
             raise
-        raise Forbidden(refusal(request, WRITE)) from error
+        raise Forbidden(denial_message(request, WRITE)) from error
 
 
-def _read(cluster: Cluster, wanted: requests.Request) -> requests.Reply:
+def _read(cluster: Cluster, store_request: requests.Request) -> requests.Reply:
     """Ignores the key of a read, because it would make the read take locks. A write keeps its key: it may have
     committed while the user still had the right."""
     try:
-        return cluster.submit(msgspec.structs.replace(wanted, key=""))
+        return cluster.submit(msgspec.structs.replace(store_request, key=""))
     except BadRequest as error:
-        if not wanted.key or error.info.sqlstate != "25006":
+        if not store_request.key or error.info.sqlstate != "25006":
             raise
-    return cluster.submit(wanted)
+    return cluster.submit(store_request)
 
 
 def _begin(request: Request, body: Begin, key: str) -> Begun:
     if key:
         raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")
     if not request.user.has_perm(WRITE):
-        raise PermissionDenied(refusal(request, WRITE))
+        raise PermissionDenied(denial_message(request, WRITE))
     begun = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
     expires_at = datetime.now(UTC) + timedelta(milliseconds=min(begun.idle_ms, begun.lives_ms))
     return Begun(begun.id, ACTIVE, time_to_json(expires_at), idle_ms=begun.idle_ms, lives_ms=begun.lives_ms)
@@ -250,8 +250,8 @@ def _check_value(value: Any, which: int | str, statement: int) -> None:
     elif isinstance(value, str):
         check_text(value, f"Parameter {which!r}", statement)
     elif value is not None and not isinstance(value, float) and not _is_sendable(value):
-        words = f"Parameter {which!r} nests too deep, or holds a number or a text that no column can."
-        raise BadRequest(words, sqlstate="22P02", statement=statement)
+        message = f"Parameter {which!r} nests too deep, or holds a number or a text that no column can."
+        raise BadRequest(message, sqlstate="22P02", statement=statement)
 
 
 def _is_sendable(value: Any) -> bool:

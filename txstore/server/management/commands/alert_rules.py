@@ -8,8 +8,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import DatabaseError
 
-from monitoring.checks import health
-from monitoring.checks.rules import CHECKS, check_named
+from monitoring.checks.rules import CHECKS, build_check
+from monitoring.checks.schedule import schedules
 from monitoring.export import prometheus
 
 
@@ -19,8 +19,8 @@ class Command(BaseCommand):
 
     def handle(self, **_: Any) -> str:
         try:
-            rows = health.schedules()
-            checks = [check_named(name, json.loads(rows[name].kwargs)) for name in CHECKS if name in rows]
+            rows = schedules()
+            checks = [build_check(name, json.loads(rows[name].kwargs)) for name in CHECKS if name in rows]
         except (DatabaseError, ValueError, TypeError) as error:
             raise CommandError(f"The thresholds cannot be read from Django's database: {error}.") from error
         return prometheus.rules(checks)

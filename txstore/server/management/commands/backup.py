@@ -1,4 +1,4 @@
-"""`manage.py backup` saves one snapshot of the running store (docs/backups.md)."""
+"""`manage.py backup` saves one snapshot of the running store (docs/how-to/backups.md)."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from txstore.errors import StoreError
 from txstore.server import store
 from txstore.server.backups.archive import BackupError
-from txstore.server.backups.saving import back_up
-from txstore.server.management.transfers import (
+from txstore.server.backups.dump import back_up
+from txstore.server.management.bulk import (
     INTERRUPTED,
     add_backup_arguments,
     folder_of,
+    jobs_with_progress,
     positive,
-    shown_jobs,
     summary,
 )
 
@@ -33,7 +33,7 @@ class Command(BaseCommand):
     def handle(self, *, folder: Path | None, jobs: int, keep: int, **_: Any) -> None:
         begun = time.monotonic()
         try:
-            with shown_jobs(jobs) as shown:
+            with jobs_with_progress(jobs) as shown:
                 backup, manifest = back_up(store.cluster(), folder_of(folder), shown, keep)
         except (BackupError, StoreError, OSError) as error:
             raise CommandError(f"The backup has failed: {error}") from error

@@ -1,4 +1,4 @@
-"""`manage.py baselines` measures the learned baselines on the history of this home (docs/history.md)."""
+"""`manage.py baselines` measures the learned baselines on the recorded history (docs/explanation/history.md)."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from django.db import DatabaseError
 from django.utils import timezone
 from rich.console import Console
 
-from monitoring.history import measure, series, store
+from monitoring.history import backtest, series, store
+from monitoring.history.backtest import DOUBLED_MINUTES, Score
 from monitoring.history.baseline import DAY
-from monitoring.history.measure import DOUBLED_MINUTES, Score
 
 
 class Command(BaseCommand):
@@ -24,15 +24,17 @@ class Command(BaseCommand):
         try:
             minutes = store.minutes(range(now - 14 * DAY, now))
         except DatabaseError as error:
-            raise CommandError(f"The history cannot be read: {error}. Has this home been started?") from error
+            raise CommandError(f"The history cannot be read: {error}. Has this data directory been started?") from error
         if len(minutes) < 3 * DAY:
             raise CommandError(f"This needs three days of history, and there are {len(minutes) / DAY:.1f}.")
         learning_days = 7 if len(minutes) >= 8 * DAY else 2
         judged = range(min(minutes) + learning_days * DAY, max(minutes) + 1)
         scores = defaultdict[str, Score](Score)
         for name in series.names_in(minutes.values()):
-            if (chart := series.chart_of(name)).floor:
+            if (chart := series.chart_of(name)).min_change:
                 values = series.column(name, minutes)
-                scores[chart.title] += measure.score(values, judged, chart.floor, trials=judged[::DOUBLED_MINUTES])
+                scores[chart.title] += backtest.score(
+                    values, judged, chart.min_change, trials=judged[::DOUBLED_MINUTES]
+                )
         self.stdout.write(f"The first {learning_days} days are for learning. Real incidents count as alarms, too.")
-        Console(file=self.stdout, width=110).print(measure.table(scores))
+        Console(file=self.stdout, width=110).print(backtest.table(scores))

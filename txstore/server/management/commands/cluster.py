@@ -1,4 +1,5 @@
-"""`manage.py cluster VERB` runs a command for operators. Each verb is a module of txstore/server/operations/verbs."""
+"""`manage.py cluster SUBCOMMAND` runs a command for operators. Each subcommand is a module of
+txstore/server/operations/subcommands."""
 
 from __future__ import annotations
 
@@ -19,21 +20,21 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parsers = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
+        parsers = parser.add_subparsers(dest="subcommand", required=True, metavar="SUBCOMMAND")
         for name in sorted(module.name for module in iter_modules(subcommands.__path__)):
-            verb = _module(name)
-            words = " ".join((verb.__doc__ or "").split())
-            part = parsers.add_parser(name.replace("_", "-"), help=words, description=words)
-            if hasattr(verb, "add_arguments"):
-                verb.add_arguments(part)
+            subcommand = _module(name)
+            message = " ".join((subcommand.__doc__ or "").split())
+            part = parsers.add_parser(name.replace("_", "-"), help=message, description=message)
+            if hasattr(subcommand, "add_arguments"):
+                subcommand.add_arguments(part)
 
-    def handle(self, *, verb: str, **arguments: Any) -> None:
+    def handle(self, *, subcommand: str, **arguments: Any) -> None:
         self.stdout.ending = ""  # rich ends its lines itself
         try:
-            _module(verb.replace("-", "_")).run(Console(file=self.stdout), **arguments)
+            _module(subcommand.replace("-", "_")).run(Console(file=self.stdout), **arguments)
         except StoreError as error:
             raise CommandError(str(error)) from error
 
 
-def _module(verb: str) -> ModuleType:
-    return import_module(f"{subcommands.__name__}.{verb}")
+def _module(subcommand: str) -> ModuleType:
+    return import_module(f"{subcommands.__name__}.{subcommand}")

@@ -15,9 +15,9 @@ from rich.console import Console
 
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.server.config.home import UP, Home, HomeError
+from txstore.server.config.data_dir import UP, DataDir, DataDirError
+from txstore.server.demo.runner import DemoOptions, DemoRunner
 from txstore.server.demo.screen import Screen
-from txstore.server.demo.tour import Options, Tour
 
 READY_S = 30.0
 INTERRUPTED = 130
@@ -38,40 +38,42 @@ class Command(BaseCommand):
         parser.add_argument("--yes", action="store_true", help="do not ask before a node is killed")
 
     def handle(self, *, accounts: int, seconds: int, clients: int, no_kill: bool, yes: bool, **_: Any) -> None:
-        home = Home.from_env()
+        data_dir = DataDir.from_env()
         screen = Screen(Console(file=sys.stdout))
         try:
-            with _alone(home), _connected(home, clients) as cluster:
-                kills = not no_kill and (yes or _agrees())
-                holds = self._play(Tour(home, cluster, screen, Options(accounts, seconds, clients, kills)))
+            with _demo_lock(data_dir), _connected(data_dir, clients) as cluster:
+                kills = not no_kill and (yes or _confirm())
+                holds = self._run_demo(
+                    DemoRunner(data_dir, cluster, screen, DemoOptions(accounts, seconds, clients, kills))
+                )
         except KeyboardInterrupt:
             raise CommandError("Stopped. The next run reuses the accounts.", returncode=INTERRUPTED) from None
         if not holds:
             raise CommandError("The proof does not hold.", returncode=1)
-        screen.say("The proof holds.")
+        screen.print_line("The proof holds.")
 
-    def _play(self, tour: Tour) -> bool:
+    def _run_demo(self, demo: DemoRunner) -> bool:
         try:
-            tour.load()
+            demo.load()
         except StoreError as error:
             raise CommandError(f"The bank could not be loaded: {error}", returncode=2) from error
-        told = tour.move()
+        outcomes = demo.run_transfers()
         try:
-            return tour.prove(told)
+            return demo.verify(outcomes)
         except (StoreError, RuntimeError) as error:
             raise CommandError(f"The proof could not be made: {error}", returncode=1) from error
 
 
-def _integer(least: int, most: int) -> Callable[[str], int]:
+def _integer(low: int, high: int) -> Callable[[str], int]:
     def read(text: str) -> int:
-        if not text.isascii() or not text.isdecimal() or not least <= int(text) <= most:
-            raise ArgumentTypeError(f"a whole number from {least} to {most}, not {text!r}")
+        if not text.isascii() or not text.isdecimal() or not low <= int(text) <= high:
+            raise ArgumentTypeError(f"a whole number from {low} to {high}, not {text!r}")
         return int(text)
 
     return read
 
 
-def _agrees() -> bool:
+def _confirm() -> bool:
     try:
         answer = input(f"In the middle one node is killed with kill -9; `{UP}` starts it again. Kill it? [Y/n] ")
     except EOFError:
@@ -81,37 +83,37 @@ def _agrees() -> bool:
 
 
 @contextmanager
-def _alone(home: Home) -> Iterator[None]:
-    """Locks the demo. Raises CommandError if there is no home, or if another demo runs on it."""
-    if not home.exists():
-        raise CommandError(f"There is no cluster at {home.path}: start one with `{UP}`.", returncode=2)
-    with (home.path / "demo.lock").open("a") as lock:
+def _demo_lock(data_dir: DataDir) -> Iterator[None]:
+    """Locks the demo. Raises CommandError if there is no data directory, or if another demo runs on it."""
+    if not data_dir.exists():
+        raise CommandError(f"There is no cluster at {data_dir.path}: start one with `{UP}`.", returncode=2)
+    with (data_dir.path / "demo.lock").open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise CommandError(f"Another demo runs on {home.path}.", returncode=2) from error
+            raise CommandError(f"Another demo runs on {data_dir.path}.", returncode=2) from error
         yield
 
 
 @contextmanager
-def _connected(home: Home, clients: int) -> Iterator[Cluster]:
+def _connected(data_dir: DataDir, clients: int) -> Iterator[Cluster]:
     """Yields a client once every group has a leader. Raises CommandError if that takes too long."""
     try:
-        addresses, secret = home.node_addresses(), home.cluster_secret()
-        home.shape()
-    except (OSError, HomeError) as error:
-        raise CommandError(f"{home.path} is not the home of a cluster: {error}", returncode=2) from error
+        addresses, secret = data_dir.node_addresses(), data_dir.cluster_secret()
+        data_dir.topology()
+    except (OSError, DataDirError) as error:
+        raise CommandError(f"{data_dir.path} is not the data directory of a cluster: {error}", returncode=2) from error
     with Cluster.connect(",".join(addresses), secret=secret, max_connections=clients + 8) as cluster:
         deadline = time.monotonic() + READY_S
-        while why := _unready(cluster):
+        while why := _why_not_ready(cluster):
             if "no node answers" in why or time.monotonic() > deadline:
-                words = f"No cluster answers for {home.path}: {why}. Start it with `{UP}`."
-                raise CommandError(words, returncode=2)
+                message = f"No cluster answers for {data_dir.path}: {why}. Start it with `{UP}`."
+                raise CommandError(message, returncode=2)
             time.sleep(0.2)
         yield cluster
 
 
-def _unready(cluster: Cluster) -> str:
+def _why_not_ready(cluster: Cluster) -> str:
     try:
         status = cluster.status(timeout=3.0)
     except StoreError as error:

@@ -1,4 +1,4 @@
-"""`manage.py load` inserts the rows of a file into a table (docs/loading.md)."""
+"""`manage.py load` inserts the rows of a file into a table (docs/how-to/loading.md)."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from uuid import UUID, uuid4
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from txstore.client.bulk.batches import BATCH_ROWS
 from txstore.client.bulk.layout import FORMATS
+from txstore.client.loading import BATCH_ROWS
 from txstore.errors import StoreError
 from txstore.server import store
-from txstore.server.management.transfers import INTERRUPTED, TIMEOUT_S, display, summary
+from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
 
 
 class Command(BaseCommand):
@@ -37,13 +37,13 @@ class Command(BaseCommand):
         except (StoreError, OSError) as error:
             raise CommandError(f"{error}. {self._advice(key)}") from error
         except KeyboardInterrupt:
-            words = f"Stopped; the first {self._committed} rows are committed, and the next batch may be."
-            raise CommandError(f"{words} {self._advice(key)}", returncode=INTERRUPTED) from None
+            message = f"Stopped; the first {self._committed} rows are committed, and the next batch may be."
+            raise CommandError(f"{message} {self._advice(key)}", returncode=INTERRUPTED) from None
         self.stdout.write(summary("Loaded", self._committed - skip, f"into {table}", begun))
 
     def _load(self, table: str, source: IO[bytes], key: UUID, options: dict[str, Any]) -> None:
         size = os.fstat(source.fileno()).st_size if source.seekable() else 0
-        with display(table) as show:
+        with progress_bar(table) as show:
 
             def progress(rows: int) -> None:
                 self._committed = rows

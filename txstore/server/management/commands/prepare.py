@@ -18,12 +18,12 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
-        database.refuse_newer()
+        database.check_not_newer()
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
         users = get_user_model().objects
         if (admin := users.filter(username="admin").first()) is None:
-            users.create_superuser("admin", password=settings.HOME.admin_password())
-        elif scram.verifier_of(admin) is None and admin.check_password(settings.HOME.admin_password()):
-            scram.keep(admin)
+            users.create_superuser("admin", password=settings.DATA_DIR.admin_password())
+        elif scram.verifier_of(admin) is None and admin.check_password(settings.DATA_DIR.admin_password()):
+            scram.save_verifier(admin)
         database.close_connections()

@@ -1,4 +1,4 @@
-"""`manage.py reset` deletes the home after asking for confirmation."""
+"""`manage.py reset` deletes the data directory after asking for confirmation."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from txstore.server.config.home import Home, HomeError
+from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.server.launcher import up
 
 
 class Command(BaseCommand):
-    help = "Delete the home with all its data, after asking."
+    help = "Delete the data directory with all its data, after asking."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--yes", action="store_true", help="do not ask")
 
     def handle(self, *, yes: bool, **_: Any) -> None:
-        home = Home.from_env()
-        if not home.exists():
-            self.stdout.write(f"There is no home at {home.path}.")
+        data_dir = DataDir.from_env()
+        if not data_dir.exists():
+            self.stdout.write(f"There is no data directory at {data_dir.path}.")
             return
         try:
-            up.refuse_running(home)
-        except HomeError as error:
+            up.check_not_running(data_dir)
+        except DataDirError as error:
             raise CommandError(str(error), returncode=2) from error
-        if not yes and not self._agrees(home):
+        if not yes and not self._confirm(data_dir):
             raise CommandError("Nothing was deleted.")
-        shutil.rmtree(home.path)
-        self.stdout.write(f"Deleted {home.path}.")
+        shutil.rmtree(data_dir.path)
+        self.stdout.write(f"Deleted {data_dir.path}.")
 
-    def _agrees(self, home: Home) -> bool:
+    def _confirm(self, data_dir: DataDir) -> bool:
         try:
-            return input(f"Delete {home.path} with all its data? Type yes: ").strip() == "yes"
+            return input(f"Delete {data_dir.path} with all its data? Type yes: ").strip() == "yes"
         except EOFError:
             return False

@@ -1,4 +1,4 @@
-"""`manage.py restore` restores a backup, or proves in a temporary cluster that it can be (docs/backups.md)."""
+"""`manage.py restore` restores a backup, or proves in a temporary cluster that it can be (docs/how-to/backups.md)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.errors import StoreError
 from txstore.server import store
-from txstore.server.backups import archive, restoring
+from txstore.server.backups import archive, restore
 from txstore.server.backups.archive import BackupError
-from txstore.server.management.transfers import INTERRUPTED, add_backup_arguments, folder_of, shown_jobs, summary
+from txstore.server.management.bulk import INTERRUPTED, add_backup_arguments, folder_of, jobs_with_progress, summary
 
 
 class Command(BaseCommand):
@@ -27,13 +27,13 @@ class Command(BaseCommand):
     def handle(self, *, folder: Path | None, jobs: int, drill: bool, **_: Any) -> None:
         begun = time.monotonic()
         try:
-            backup = archive.located(folder_of(folder), must_be_clear=not drill)
-            with shown_jobs(jobs) as shown:
-                done = restoring.drill(backup, shown) if drill else restoring.restore(store.cluster(), backup, shown)
+            backup = archive.find_backup(folder_of(folder), must_be_unambiguous=not drill)
+            with jobs_with_progress(jobs) as shown:
+                done = restore.drill(backup, shown) if drill else restore.restore(store.cluster(), backup, shown)
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
             raise CommandError(f"The {'drill' if drill else 'restore'} has failed: {error}.") from error
         except KeyboardInterrupt:
-            words = "Stopped." if drill else "Stopped; the cluster may have a part of the backup."
-            raise CommandError(words, returncode=INTERRUPTED) from None
+            message = "Stopped." if drill else "Stopped; the cluster may have a part of the backup."
+            raise CommandError(message, returncode=INTERRUPTED) from None
         where = f"of {len(done.tables)} tables from {backup}{' in a temporary cluster' if drill else ''}"
         self.stdout.write(summary("Restored and compared", done.row_count, where, begun))

@@ -11,14 +11,14 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from monitoring.checks.verdicts import FAIL, OK
-from monitoring.selfcheck.run import WORKLOADS, Finding, Wishes, worst_of
-from monitoring.selfcheck.verdict import Kept, run_and_keep
-from monitoring.tasks import tell_by_worker
+from monitoring.checks.states import FAIL, OK
+from monitoring.selfcheck.results import SavedRun, run_and_save
+from monitoring.selfcheck.run import WORKLOADS, SelfCheckOptions, WorkloadResult, worst_state
+from monitoring.tasks import notify_via_worker
 from txstore.celery import app
 from txstore.errors import StoreError
 from txstore.server import store
-from txstore.server.config.home import UP
+from txstore.server.config.data_dir import UP
 
 COLOURS = {OK: "green", FAIL: "red"}
 INTERRUPTED = 130
@@ -33,56 +33,56 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        wishes = Wishes()
-        parser.add_argument("--seconds", type=float, default=wishes.seconds, help="how long the load runs (10)")
-        parser.add_argument("--clients", type=int, default=wishes.clients, help="threads of each workload (3)")
+        options = SelfCheckOptions()
+        parser.add_argument("--seconds", type=float, default=options.seconds, help="how long the load runs (10)")
+        parser.add_argument("--clients", type=int, default=options.clients, help="threads of each workload (3)")
         parser.add_argument("--workloads", default=",".join(WORKLOADS), help=f"some of {','.join(WORKLOADS)}")
 
     def handle(self, *, seconds: float, clients: int, workloads: str, **_: Any) -> None:
         self.stdout.ending = ""  # rich ends its lines itself
         console = Console(file=self.stdout)
         try:
-            wishes = Wishes(seconds, clients, workloads.split(","))
+            options = SelfCheckOptions(seconds, clients, workloads.split(","))
             store.cluster().status(wide=False, timeout=5.0)
-            kept = self._run(wishes, console)
+            kept = self._run(options, console)
         except ValueError as error:
             raise CommandError(f"{error}. Nothing was done.", returncode=2) from error
         except StoreError as error:
-            words = f"No cluster answers: {error}. Nothing was done; start it with `{UP}`."
-            raise CommandError(words, returncode=2) from error
+            message = f"No cluster answers: {error}. Nothing was done; start it with `{UP}`."
+            raise CommandError(message, returncode=2) from error
         except KeyboardInterrupt:
             raise CommandError("Stopped; nothing was judged.", returncode=INTERRUPTED) from None
         app.set_current()  # sends tasks to the worker's broker
-        if not tell_by_worker(kept.flips):
+        if not notify_via_worker(kept.events):
             self.stderr.write("The broker does not answer: state changes will be reported when the next worker starts.")
-        self._tell(kept.findings, console)
+        self._print_results(kept.results, console)
 
-    def _run(self, wishes: Wishes, console: Console) -> Kept:
+    def _run(self, options: SelfCheckOptions, console: Console) -> SavedRun:
         columns = TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn()
         with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
-            bar = progress.add_task("making tables", total=wishes.seconds)
+            bar = progress.add_task("making tables", total=options.seconds)
 
-            def tell(done_s: float, begun: int) -> None:
-                is_over = done_s >= wishes.seconds
-                words = "reading and judging" if is_over else f"{begun:,} transactions"
-                progress.update(bar, completed=min(done_s, wishes.seconds), description=words)
+            def on_progress(done_s: float, begun: int) -> None:
+                is_over = done_s >= options.seconds
+                message = "reading and judging" if is_over else f"{begun:,} transactions"
+                progress.update(bar, completed=min(done_s, options.seconds), description=message)
 
-            return run_and_keep(store.cluster, wishes, f"command {uuid4()}", tell)
+            return run_and_save(store.cluster, options, f"command {uuid4()}", on_progress)
 
-    def _tell(self, findings: list[Finding], console: Console) -> None:
+    def _print_results(self, findings: list[WorkloadResult], console: Console) -> None:
         table = Table("workload", "state", "verdict", "happened", "did not", "unknown")
         for each in findings:
             counts = map(str, (each.happened, each.did_not_happen, each.unknown))
             colour = COLOURS.get(each.state, "yellow")
-            table.add_row(each.workload, f"[{colour}]{each.state}", escape(each.words), *counts)
+            table.add_row(each.workload, f"[{colour}]{each.state}", escape(each.message), *counts)
         console.print(table)
         for each in findings:
             for anomaly in each.anomalies:
                 console.print(f"\n{each.workload}: {anomaly}", markup=False, highlight=False, soft_wrap=True)
-        state = worst_of(findings)
+        state = worst_state(findings)
         if state != OK:
-            words = (
+            message = (
                 "The clients' history is not strictly serializable." if state == FAIL else "The check was inconclusive."
             )
-            raise CommandError(words, returncode=1 if state == FAIL else 2)
+            raise CommandError(message, returncode=1 if state == FAIL else 2)
         console.print("The clients' history is strictly serializable.")

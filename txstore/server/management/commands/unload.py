@@ -1,4 +1,4 @@
-"""`manage.py unload` writes tables to files, all as of one snapshot (docs/loading.md)."""
+"""`manage.py unload` writes tables to files, all as of one snapshot (docs/how-to/loading.md)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from txstore.client.bulk.layout import FORMATS
 from txstore.errors import StoreError
 from txstore.server import store
-from txstore.server.management.transfers import INTERRUPTED, TIMEOUT_S, display, summary
+from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
 
 
 class Command(BaseCommand):
@@ -30,11 +30,11 @@ class Command(BaseCommand):
         for table, file in zip(pairs[::2], pairs[1::2], strict=True):
             target, begun = sys.stdout.buffer if file == "-" else file, time.monotonic()
             try:
-                with display(table) as show:
+                with progress_bar(table) as show:
                     rows, as_of = store.cluster().unload(table, target, format, show, TIMEOUT_S, as_of, shard)
             except (StoreError, OSError) as error:
                 raise CommandError(f"{table} was not unloaded: {error}") from error
             except KeyboardInterrupt:
                 raise CommandError(f"Stopped; {table} was not unloaded.", returncode=INTERRUPTED) from None
-            words = summary("Unloaded", rows, f"of {table} as of {as_of}", begun)
-            (self.stderr if "-" in pairs else self.stdout).write(words, style_func=str)
+            message = summary("Unloaded", rows, f"of {table} as of {as_of}", begun)
+            (self.stderr if "-" in pairs else self.stdout).write(message, style_func=str)

@@ -11,9 +11,9 @@ from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from txstore.server.config.home import Home, HomeError, private_files
+from txstore.server.config.data_dir import DataDir, DataDirError, private_files
 from txstore.server.launcher import database, up
-from txstore.server.launcher.steps import Steps
+from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
 
 
@@ -29,42 +29,44 @@ class Command(BaseCommand):
         if with_parent:
             die_with_parent(os.getppid(), SIGTERM)
         with private_files():
-            self._up(Home.from_env(), with_celery=not without_celery)
+            self._up(DataDir.from_env(), with_celery=not without_celery)
 
-    def _up(self, home: Home, with_celery: bool) -> None:
+    def _up(self, data_dir: DataDir, with_celery: bool) -> None:
         try:
-            home.refuse_foreign()
-            up.refuse_running(home)
-            options = up.options_from(os.environ, home)
-            up.refuse_ports(options)
-            database.refuse_unreachable()
-            held = up.lock(home)
-        except HomeError as error:
+            data_dir.require_own_or_empty()
+            up.check_not_running(data_dir)
+            options = up.options_from(os.environ, data_dir)
+            up.check_ports(options)
+            database.check_reachable()
+            held = up.lock(data_dir)
+        except DataDirError as error:
             raise CommandError(str(error), returncode=2) from error
         with held:
             self.stdout.ending = ""
-            steps = Steps(self.stdout)
-            steps.say(f"Starting txstore on {home.path}")
-            home.create(options.shape, options.addresses(), options.metrics_port)
-            settings.SECRET_KEY = home.django_secret_key()  # a new home had none when the settings were loaded
+            steps = ProgressDisplay(self.stdout)
+            steps.print_line(f"Starting txstore on {data_dir.path}")
+            data_dir.create(options.topology, options.addresses(), options.metrics_port)
+            settings.SECRET_KEY = (
+                data_dir.django_secret_key()
+            )  # a new data directory had none when the settings were loaded
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()
-            self._run(home, options, up.programs(home, options, with_celery), steps)
+            self._run(data_dir, options, up.programs(data_dir, options, with_celery), steps)
 
-    def _run(self, home: Home, options: up.Options, programs: list[Program], steps: Steps) -> None:
-        environment = up.environment_for(home, options, os.environ)
-        os.chdir(home.path)  # Celery imports from the current folder first, and the user may be anywhere
+    def _run(self, data_dir: DataDir, options: up.UpOptions, programs: list[Program], steps: ProgressDisplay) -> None:
+        environment = up.environment_for(data_dir, options, os.environ)
+        os.chdir(data_dir.path)  # Celery imports from the current folder first, and the user may be anywhere
 
-        def missing() -> str:
-            return up.missing(options.web_port, timeout_s=2.0) or up.missing_sql(options.sql_port)
+        def not_ready_reason() -> str:
+            return up.not_ready_reason(options.web_port, timeout_s=2.0) or up.sql_not_ready_reason(options.sql_port)
 
-        greeter = up.Welcome(home, options, missing, steps)
+        greeter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
 
-        def each_turn() -> float:
+        def on_poll() -> float:
             with suppress(OSError):  # if the disk is full, the next turn tries again
-                home.remember_removed()  # a node's folder may be deleted as soon as the node has exited
-            return greeter.each_turn()
+                data_dir.record_removals()  # a node's folder may be deleted as soon as the node has exited
+            return greeter.on_poll()
 
-        Supervisor(programs, environment, steps.say).run(each_turn)
-        steps.say("txstore has ended.")
+        Supervisor(programs, environment, steps.print_line).run(on_poll)
+        steps.print_line("txstore has ended.")

@@ -1,4 +1,5 @@
-"""Each module here is a verb of `manage.py cluster`. For example, `rotate_token` is the verb `rotate-token`.
+"""Each module here is a subcommand of `manage.py cluster`. For example, `rotate_token` is the subcommand
+`rotate-token`.
 
 The module's docstring is the help text, and the optional `add_arguments(parser)` declares the arguments. `run(console,
 **arguments)` does the work, and raises CommandError or a StoreError if it fails.

@@ -19,11 +19,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, node: int, no_wait: bool, timeout: float, **_: Any) -> None:
-    audit.add_node(node, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
+    audit.add_node(node, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
     name = node_name(node)
     if no_wait:
         console.print(f"{name} was added.")
         return
     progress.wait(console, lambda status: members.joining_progress(status, node), timeout)
-    words = "is a member and serves. It takes over missing replicas and those of leaving nodes."
-    console.print(f"{name} {words}", soft_wrap=True)
+    message = "is a member and serves. It takes over missing replicas and those of leaving nodes."
+    console.print(f"{name} {message}", soft_wrap=True)

@@ -12,7 +12,7 @@ from rich.table import Table
 from txstore.protocol.ids import node_name
 from txstore.server import store
 from txstore.server.operations import members
-from txstore.server.operations.members import GONE, Status
+from txstore.server.operations.members import GONE, ClusterStatus
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -24,15 +24,15 @@ def run(console: Console, timeout: float, **_: Any) -> None:
     console.print(_nodes(status), _groups(status))
 
 
-def _nodes(status: Status) -> Table:
+def _nodes(status: ClusterStatus) -> Table:
     table = Table("node", "is", "address", "answers", "groups", title="Nodes", title_justify="left")
     for each in members.members(status):
         answers = "-" if each.state == GONE else "[green]yes" if each.up else "[red]no"
-        table.add_row(each.name, each.words, escape(each.address) or "-", answers, str(len(each.groups) or "-"))
+        table.add_row(each.name, each.state_text, escape(each.address) or "-", answers, str(len(each.groups) or "-"))
     return table
 
 
-def _groups(status: Status) -> Table:
+def _groups(status: ClusterStatus) -> Table:
     table = Table("group", "leader", "voters", "learners", title="Groups", title_justify="left")
     for group in status["groups"]:
         leader = node_name(group["leader"]) if group["leader"] else "[red]none"

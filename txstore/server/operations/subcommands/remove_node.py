@@ -9,7 +9,7 @@ from typing import Any
 from rich.console import Console
 
 from txstore.protocol.ids import node_name
-from txstore.protocol.requests import Nodes
+from txstore.protocol.requests import NodeRemovals
 from txstore.server.operations import audit, members, progress
 from txstore.server.operations.subcommands import node_number
 
@@ -23,14 +23,16 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, node: int, fewer_replicas: bool, no_wait: bool, timeout: float, **_: Any) -> None:
-    nodes = audit.remove_node(node, fewer_replicas, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
+    nodes = audit.remove_node(
+        node, fewer_replicas, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S)
+    )
     report_leaving(console, nodes, node, no_wait, timeout)
 
 
-def report_leaving(console: Console, nodes: Nodes, node: int, no_wait: bool, timeout: float) -> None:
+def report_leaving(console: Console, nodes: NodeRemovals, node: int, no_wait: bool, timeout: float) -> None:
     """Reports the progress of a leaving node, also for `replace-node`."""
-    console.print(f"{node_name(node)} {audit.parting(nodes, node)}.", soft_wrap=True)
+    console.print(f"{node_name(node)} {audit.describe_removal(nodes, node)}.", soft_wrap=True)
     if not no_wait and node not in nodes.gone:
         progress.wait(console, lambda status: members.leaving_progress(status, node), timeout)
-        words = "is gone. Its process, if it runs, ends by itself; its data can be deleted."
-        console.print(f"{node_name(node)} {words}", soft_wrap=True)
+        message = "is gone. Its process, if it runs, ends by itself; its data can be deleted."
+        console.print(f"{node_name(node)} {message}", soft_wrap=True)

@@ -20,5 +20,5 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, node: int, successor: int, no_wait: bool, timeout: float, **_: Any) -> None:
-    nodes = audit.replace_node(node, successor, getpass.getuser(), "command", min(timeout, progress.ORDER_S))
+    nodes = audit.replace_node(node, successor, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S))
     report_leaving(console, nodes, node, no_wait, timeout)

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from rich.console import Console
 
-from txstore.server.config.home import write_atomically
+from txstore.server.config.data_dir import write_atomically
 
 # Programs renew their connections within some seconds. A REST request that began before that may take a minute.
 OVERLAP_S = 65.0
@@ -29,20 +29,20 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(console: Console, role: str, overlap: float, keep_former: bool, end_former: bool, **_: Any) -> None:
     """Rewrites the file. The programs notice the change by themselves."""
-    file = settings.HOME.credential_file(role)
+    file = settings.DATA_DIR.credential_file(role)
     if not file.exists():
         raise CommandError(f"There is no credential yet at {file}: start the cluster with `make up`.")
     if file.stat().st_uid != os.geteuid():
         raise CommandError(f"{file} belongs to the user who runs the cluster: run this command as that user.")
-    present = file.read_text().strip().splitlines()[0]
+    current = file.read_text().strip().splitlines()[0]
     if not end_former:
-        former, present = present, secrets.token_urlsafe(32)
-        write_atomically(file, f"{present}\n{former}")
+        former, current = current, secrets.token_urlsafe(32)
+        write_atomically(file, f"{current}\n{former}")
         console.print(f"The new credential is in {file}", soft_wrap=True)
         if keep_former:
             console.print(f"The old credential is accepted until `rotate-secret {role} --end-former`.", soft_wrap=True)
             return
         console.print(f"The old credential is accepted for {overlap:g} s more.")
         time.sleep(overlap)
-    write_atomically(file, present)
+    write_atomically(file, current)
     console.print("The old credential is not accepted any more.")

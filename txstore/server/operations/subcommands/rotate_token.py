@@ -1,4 +1,4 @@
-"""Write a new API token into the home's file api-token. The old one is refused from that moment on."""
+"""Write a new API token into the data directory's file api-token. The old one is refused from that moment on."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from rich.console import Console
 
-from txstore.server.config.home import UP, write_atomically
+from txstore.server.config.data_dir import UP, write_atomically
 
 
 def run(console: Console, **_: Any) -> None:
     """Rewrites the file, which the web server checks for each request."""
-    file = settings.HOME.api_token_file
+    file = settings.DATA_DIR.api_token_file
     if not file.exists():
         raise CommandError(f"There is no token yet at {file}: start the cluster with `{UP}`.")
     write_atomically(file, secrets.token_urlsafe(32))

@@ -21,8 +21,7 @@ def run(console: Console, timeout: float, **_: Any) -> None:
     console.print(f"Cluster {status['cluster_id'] or 'not founded yet'}, as n{status['node']} knows it")
     console.print(_nodes(status), _groups(status))
     versions = [f"{node['name']} {node.get('version') or 'unknown'}" for node in status["nodes"]]
-    unfinished = "" if status.get("upgraded") else "; the upgrade is not finished"
-    console.print(f"Versions: {', '.join(versions)}{unfinished}")
+    console.print(f"Versions: {', '.join(versions)}")
     doubt = status["in_doubt"]
     oldest = f", the oldest for {doubt['oldest_ms']} ms" if doubt["count"] else ""
     console.print(f"In doubt: {doubt['count']}{oldest}")

@@ -1,1 +1,1 @@
-"""Runs what the nodes cannot: the commands and views that concern a session."""
+"""Runs utility statements, which the nodes do not know: transaction control, SET, cursors and COPY."""

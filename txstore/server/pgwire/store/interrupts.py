@@ -11,11 +11,11 @@ from contextlib import suppress
 from math import inf
 from typing import TypeVar
 
-from txstore.client.aio import Cluster
+from txstore.client.aio import AsyncCluster
 from txstore.client.exchange import attempt_ids
 from txstore.errors import DID_NOT_HAPPEN, StoreError
 from txstore.server.pgwire.errors import STATEMENT_TIMEOUT, cancelled
-from txstore.server.pgwire.settings import Settings
+from txstore.server.pgwire.settings import SessionSettings
 
 CANCEL_EVERY_S = 0.1
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Interrupts:
-    def __init__(self, client: Callable[[], Cluster], settings: Settings) -> None:
+    def __init__(self, client: Callable[[], AsyncCluster], settings: SessionSettings) -> None:
         self.has_timed_out = False
         self._client, self._settings = client, settings
         self._loop = asyncio.get_running_loop()
@@ -39,7 +39,7 @@ class Interrupts:
             self._interrupt()
             self._interrupt = None
 
-    def forget(self) -> None:
+    def clear_pending(self) -> None:
         """Call it when a statement begins, because an earlier request to cancel was not meant for it."""
         self._is_pending = False
 
@@ -66,18 +66,18 @@ class Interrupts:
         self._is_abandoned = True
         self.interrupt()
 
-    def refuse_if_abandoned(self) -> None:
+    def check_not_abandoned(self) -> None:
         if self._is_abandoned:
             raise cancelled()
 
-    def refuse_if_interrupted(self) -> None:
+    def check_for_interrupts(self) -> None:
         self.has_timed_out = self._loop.time() >= self._deadline
         if self._is_pending or self._is_abandoned or self.has_timed_out:
             self._is_pending = False
             raise self._error()
 
     async def interruptible(self, work: Callable[[], Awaitable[T]]) -> T:
-        self.refuse_if_interrupted()
+        self.check_for_interrupts()
         timer = self._start_timer()
         try:
             async with asyncio.timeout(None) as limit:
@@ -101,7 +101,7 @@ class Interrupts:
 
     async def fenced_if_interrupted(self, work: Callable[[], Awaitable[T]]) -> T:
         """A write may commit at any moment, so the store must decide whether cancelling it came in time."""
-        self.refuse_if_interrupted()
+        self.check_for_interrupts()
         ids, cancelling = list[str](), list[asyncio.Task[None]]()
         attempt_ids.set(ids)
         self._interrupt = lambda: cancelling.append(asyncio.create_task(self._cancel(ids)))

@@ -1,7 +1,8 @@
 """Notices that the object ids have changed during a snapshot (docs/architecture/15-postgresql-protocol.md).
 
-Several sessions of a user read the catalogs in one mirror. If they need different definitions of a table, the mirror
-creates it again under a new id. A tool such as pg_dump would then silently find nothing under the old one.
+Several sessions of a user read the catalogs in one database of the embedded PostgreSQL. If they need different
+definitions of a table, it is created again under a new id. A tool such as pg_dump would then silently
+find nothing under the old one.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from collections.abc import Sequence
 
 from txstore.errors import StoreError
 from txstore.protocol.requests import Column, Statement
-from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.errors import sql_error
 
 _CHECKSUM = "SELECT sum(oid::bigint) FROM pg_class WHERE relname !~ '^(txstore|pg)_'"
 _ID = re.compile(r"\b[0-9]{5,10}\b")  # the ids of users' objects begin at 16384
 
 
 def checksum(statement: Statement) -> Statement:
-    """Returns the query for the checksum of the ids in the statement's mirror."""
+    """Returns the query for the checksum of the ids in the statement's database."""
     return Statement(_CHECKSUM, as_text=True, session=statement.session)
 
 
@@ -30,4 +31,4 @@ def are_used(statement: Statement, columns: Sequence[Column]) -> bool:
 
 def changed() -> StoreError:
     message = "the object ids in the catalogs have changed during this read-only transaction"
-    return refusal("40001", message, "Run the transaction again.")
+    return sql_error("40001", message, "Run the transaction again.")

@@ -13,8 +13,8 @@ import msgspec
 from txstore.errors import NotSupported
 from txstore.protocol.requests import FIRST_TYPE_ID
 from txstore.server.pgwire.commands import split
-from txstore.server.pgwire.store.transactions import Transactions
-from txstore.server.pgwire.users import Kept, User
+from txstore.server.pgwire.store.transactions import TransactionManager
+from txstore.server.pgwire.users import MeteredDict, UserState
 from txstore.server.pgwire.wire import types
 from txstore.server.pgwire.wire.types import UserType
 
@@ -28,11 +28,11 @@ MAX_PARTS = 2_000  # each statement builds their converters on the event loop
 FROM pg_type AS t WHERE oid = ANY ($1::text::oid[])""")
 
 
-class UserTypes:
-    """The coroutines raise StoreError."""
+class UserTypeCache:
+    """Caches the type definitions of one session. The coroutines raise StoreError."""
 
-    def __init__(self, user: User, transactions: Transactions) -> None:
-        self._transactions, self._known = transactions, Kept[UserType](user)
+    def __init__(self, user: UserState, transactions: TransactionManager) -> None:
+        self._transactions, self._known = transactions, MeteredDict[UserType](user)
 
     def clear(self) -> None:
         self._known.clear()

@@ -21,10 +21,10 @@ from uuid import UUID
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID
-from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import messages, types
 from txstore.server.pgwire.wire.encodings import Encoding
-from txstore.server.pgwire.wire.messages import Fields
+from txstore.server.pgwire.wire.messages import MessageReader
 from txstore.server.pgwire.wire.types import UserType
 
 MALFORMED = "22P03"
@@ -43,17 +43,17 @@ _RANGE = re.compile(r"[\[(][^\])]*+.")
 _FIELD = re.compile(r'((?:"[^"]*+")++|[^,)]*+)[,)]')
 _DOUBLED = re.compile(r'(["\\])\1')
 _TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
-_MOST_DIMENSIONS, _MOST_ZEROS, _MOST_GROWTH, _MOST_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
+_MAX_DIMENSIONS, _MAX_ZEROS, _MAX_GROWTH, _MAX_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
 
 
-class Codec(NamedTuple):
+class BinaryCodec(NamedTuple):
     pack: Callable[[str], bytes]
     unpack: Callable[[bytes], str]
 
 
-def _number(layout: str, parse: Callable[[str], Any]) -> Codec:
+def _number_codec(layout: str, parse: Callable[[str], Any]) -> BinaryCodec:
     form = struct.Struct(f">{layout}")
-    return Codec(lambda text: form.pack(parse(text)), lambda data: str(form.unpack(data)[0]))
+    return BinaryCodec(lambda text: form.pack(parse(text)), lambda data: str(form.unpack(data)[0]))
 
 
 def _since_epoch(text: str) -> timedelta:
@@ -66,11 +66,11 @@ def _since_epoch(text: str) -> timedelta:
     return moment.replace(tzinfo=None) - _EPOCH - (moment.utcoffset() or timedelta()) + cycles * _CYCLE
 
 
-def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
+def _datetime_codec(layout: str, unit: timedelta, suffix: str = "") -> BinaryCodec:
     form = struct.Struct(f">{layout}")
     end = 1 << 8 * form.size - 1
     infinite = {"infinity": end - 1, "-infinity": -end}
-    words = {value: word for word, value in infinite.items()}
+    keywords = {value: word for word, value in infinite.items()}
 
     def pack(text: str) -> bytes:
         if text in infinite:
@@ -79,9 +79,9 @@ def _moment(layout: str, unit: timedelta, suffix: str = "") -> Codec:
 
     def unpack(data: bytes) -> str:
         (count,) = form.unpack(data)
-        return words.get(count) or f"{_EPOCH + count * unit}{suffix}"
+        return keywords.get(count) or f"{_EPOCH + count * unit}{suffix}"
 
-    return Codec(pack, unpack)
+    return BinaryCodec(pack, unpack)
 
 
 def _micros(hours: str, minutes: str, seconds: str) -> int:
@@ -126,8 +126,8 @@ def _pack_numeric(text: str) -> bytes:
     if text in _SPECIAL_NUMERICS:
         return struct.pack(">HhHH", 0, 0, _SPECIAL_NUMERICS[text], 0)
     whole, _, fraction = text.removeprefix("-").partition(".")
-    figures = "0" * (-len(whole) % 4) + whole + fraction + "0" * (-len(fraction) % 4)
-    digits = [int(figures[at : at + 4]) for at in range(0, len(figures), 4)]
+    decimal_digits = "0" * (-len(whole) % 4) + whole + fraction + "0" * (-len(fraction) % 4)
+    digits = [int(decimal_digits[at : at + 4]) for at in range(0, len(decimal_digits), 4)]
     used = [at for at, digit in enumerate(digits) if digit]
     digits, weight = (digits[used[0] : used[-1] + 1], (len(whole) - 1) // 4 - used[0]) if used else ([], 0)
     return struct.pack(f">HhHH{len(digits)}H", len(digits), weight, 0x4000 * (text[0] == "-"), len(fraction), *digits)
@@ -141,12 +141,12 @@ def _unpack_numeric(data: bytes) -> str:
         return special
     if sign not in (0, 0x4000) or max(digits, default=0) > 9999:
         raise ValueError("the sign or a digit is invalid")
-    figures, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
+    decimal_digits, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
     if scale or exponent < 0:  # the last figure must be the last one that is shown
-        if (zeros := exponent + scale if digits else 0) > _MOST_ZEROS:
-            raise NotSupported(f"a binary NUMERIC that ends in over {_MOST_ZEROS} zeros: send it as text")
-        figures, exponent = figures + "0" * zeros if zeros >= 0 else figures[:zeros], -scale
-    return f"{'-' if sign else ''}{figures or 0}e{exponent}"
+        if (zeros := exponent + scale if digits else 0) > _MAX_ZEROS:
+            raise NotSupported(f"a binary NUMERIC that ends in over {_MAX_ZEROS} zeros: send it as text")
+        decimal_digits, exponent = decimal_digits + "0" * zeros if zeros >= 0 else decimal_digits[:zeros], -scale
+    return f"{'-' if sign else ''}{decimal_digits or 0}e{exponent}"
 
 
 def _pack_address(is_network: bool, text: str) -> bytes:
@@ -163,14 +163,12 @@ def _unpack_jsonb(encoding: Encoding, data: bytes) -> str:
 
 
 def _too_long() -> TooLarge:
-    return TooLarge(
-        f"a binary value has a text of over {_MOST_CHARACTERS} characters, or {_MOST_GROWTH} times its size"
-    )
+    return TooLarge(f"a binary value has a text of over {_MAX_CHARACTERS} characters, or {_MAX_GROWTH} times its size")
 
 
-def _listed(texts: Iterable[str], data: bytes) -> str:
+def _join_limited(texts: Iterable[str], data: bytes) -> str:
     """Joins the parts of the value `data`. Each level of nesting doubles their quotes, so it limits their length."""
-    found, room = [], min(_MOST_GROWTH * len(data), _MOST_CHARACTERS)
+    found, room = [], min(_MAX_GROWTH * len(data), _MAX_CHARACTERS)
     for text in texts:
         if (room := room - len(text)) < 0:
             raise _too_long()
@@ -179,12 +177,12 @@ def _listed(texts: Iterable[str], data: bytes) -> str:
 
 
 def _quoted(text: str) -> str:
-    if len(text) > _MOST_CHARACTERS:
+    if len(text) > _MAX_CHARACTERS:
         raise _too_long()
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _pack_range(element: Codec, text: str) -> bytes:
+def _pack_range(element: BinaryCodec, text: str) -> bytes:
     if text == "empty":
         return bytes([_EMPTY])
     lower, upper = (each.strip('"') for each in text[1:-1].split(","))
@@ -192,8 +190,8 @@ def _pack_range(element: Codec, text: str) -> bytes:
     return bytes([flags | _NO_UPPER * (not upper)]) + messages.cells([element.pack(x) for x in (lower, upper) if x])
 
 
-def _unpack_range(element: Codec, data: bytes) -> str:
-    fields = Fields(data, MALFORMED)
+def _unpack_range(element: BinaryCodec, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
     flags = fields.take(1)[0]
     if flags & _EMPTY:
         return "empty"
@@ -202,21 +200,21 @@ def _unpack_range(element: Codec, data: bytes) -> str:
     return f"{'[' if flags & _HAS_LOWER else '('}{','.join(bounds)}{']' if flags & _HAS_UPPER else ')'}"
 
 
-def _pack_multirange(element: Codec, text: str) -> bytes:
+def _pack_multirange(element: BinaryCodec, text: str) -> bytes:
     ranges = [element.pack(each[0]) for each in _RANGE.finditer(text)]
     return len(ranges).to_bytes(4, "big") + messages.cells(ranges)
 
 
-def _unpack_multirange(element: Codec, data: bytes) -> str:
-    fields = Fields(data, MALFORMED)
+def _unpack_multirange(element: BinaryCodec, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
     ranges = [element.unpack(fields.cell() or b"") for _ in range(fields.integer())]
     fields.end()
     return "{" + ",".join(ranges) + "}"
 
 
-def _pack_array(oid: int, element: Codec, text: str) -> bytes:
+def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
     start, values, depth = text.index("{"), list[bytes | None](), 0
-    counts = [0] * (_MOST_DIMENSIONS + 2)  # of the lists or values that begin at each depth
+    counts = [0] * (_MAX_DIMENSIONS + 2)  # of the lists or values that begin at each depth
     for token in (each[0] for each in _ARRAY_TOKEN.finditer(text, start)):  # findall would keep the GIL
         counts[depth] += token != "}"
         depth += (token == "{") - (token == "}")
@@ -224,7 +222,7 @@ def _pack_array(oid: int, element: Codec, text: str) -> bytes:
             values.append(element.pack(_ESCAPED.sub(r"\1", token[1:-1])))
         elif token not in ("{", "}"):
             values.append(None if token == "NULL" else element.pack(token))
-    sizes = [counts[at + 1] // counts[at] for at in range(_MOST_DIMENSIONS) if counts[at + 1]]
+    sizes = [counts[at + 1] // counts[at] for at in range(_MAX_DIMENSIONS) if counts[at + 1]]
     firsts = [int(each) for each in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
     shape = b"".join([struct.pack(">ii", *each) for each in zip(sizes, firsts, strict=True)])
     return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
@@ -235,16 +233,16 @@ def _differ(given: int, oid: int) -> bool:
     return given != oid and max(given, oid) < FIRST_TYPE_ID
 
 
-def _unpack_array(oid: int, element: Codec, data: bytes) -> str:
-    fields = Fields(data, MALFORMED)
+def _unpack_array(oid: int, element: BinaryCodec, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
     dimensions, _, given = fields.integer(), fields.integer(), fields.integer()
-    if not 0 <= dimensions <= _MOST_DIMENSIONS or _differ(given, oid):
+    if not 0 <= dimensions <= _MAX_DIMENSIONS or _differ(given, oid):
         raise ValueError("the dimensions or the type of the elements are wrong")
     shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
 
     def read(depth: int) -> str:
         if depth < dimensions:
-            return "{" + _listed((read(depth + 1) for _ in range(shape[depth][0])), data) + "}"
+            return "{" + _join_limited((read(depth + 1) for _ in range(shape[depth][0])), data) + "}"
         cell = fields.cell()
         return "NULL" if cell is None else _quoted(element.unpack(cell))
 
@@ -255,7 +253,7 @@ def _unpack_array(oid: int, element: Codec, data: bytes) -> str:
     return "".join([f"[{first}:{first + size - 1}]" for size, first in shape]) + f"={text}"
 
 
-def _pack_record(fields: Sequence[tuple[int, Codec]], text: str) -> bytes:
+def _pack_record(fields: Sequence[tuple[int, BinaryCodec]], text: str) -> bytes:
     parts, values = [len(fields).to_bytes(4, "big")], _FIELD.finditer(text, 1) if fields else ()
     for (oid, codec), found in zip(fields, values, strict=True):
         value = _DOUBLED.sub(r"\1", found[1][1:-1]) if found[1].startswith('"') else found[1] or None
@@ -263,63 +261,63 @@ def _pack_record(fields: Sequence[tuple[int, Codec]], text: str) -> bytes:
     return b"".join(parts)
 
 
-def _unpack_record(fields: Sequence[tuple[int, Codec]], data: bytes) -> str:
-    given = Fields(data, MALFORMED)
+def _unpack_record(fields: Sequence[tuple[int, BinaryCodec]], data: bytes) -> str:
+    given = MessageReader(data, MALFORMED)
     if given.integer() != len(fields):
         raise ValueError("the number of fields is wrong")
 
-    def read(oid: int, codec: Codec) -> str:
+    def read(oid: int, codec: BinaryCodec) -> str:
         if _differ(given.integer(), oid):
             raise ValueError("the type of a field is wrong")
         cell = given.cell()
         return "" if cell is None else _quoted(codec.unpack(cell))
 
-    text = _listed((read(*each) for each in fields), data)
+    text = _join_limited((read(*each) for each in fields), data)
     given.end()
     return f"({text})"
 
 
 _CODECS = {
-    16: Codec(lambda text: bytes([text == "t"]), lambda data: "t" if struct.unpack("?", data)[0] else "f"),
-    17: Codec(lambda text: bytes.fromhex(text[2:]), lambda data: f"\\x{data.hex()}"),
-    20: _number("q", int),
-    21: _number("h", int),
-    23: _number("i", int),
-    **dict.fromkeys((26, 28), _number("I", int)),
+    16: BinaryCodec(lambda text: bytes([text == "t"]), lambda data: "t" if struct.unpack("?", data)[0] else "f"),
+    17: BinaryCodec(lambda text: bytes.fromhex(text[2:]), lambda data: f"\\x{data.hex()}"),
+    20: _number_codec("q", int),
+    21: _number_codec("h", int),
+    23: _number_codec("i", int),
+    **dict.fromkeys((26, 28), _number_codec("I", int)),
     **{
-        oid: Codec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
+        oid: BinaryCodec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
         for oid in (650, 869)
     },
-    700: _number("f", float),
-    701: _number("d", float),
-    829: Codec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":")),
-    1082: _moment("i", _DAY),
-    1083: Codec(lambda text: struct.pack(">q", _micros(*text.split(":"))), _unpack_time),
-    1114: _moment("q", _MICROSECOND),
-    1184: _moment("q", _MICROSECOND, "+00"),
-    1186: Codec(_pack_interval, _unpack_interval),
-    1266: Codec(_pack_zoned_time, _unpack_zoned_time),
-    1700: Codec(_pack_numeric, _unpack_numeric),
-    2950: Codec(lambda text: UUID(text).bytes, lambda data: str(UUID(bytes=data))),
+    700: _number_codec("f", float),
+    701: _number_codec("d", float),
+    829: BinaryCodec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":")),
+    1082: _datetime_codec("i", _DAY),
+    1083: BinaryCodec(lambda text: struct.pack(">q", _micros(*text.split(":"))), _unpack_time),
+    1114: _datetime_codec("q", _MICROSECOND),
+    1184: _datetime_codec("q", _MICROSECOND, "+00"),
+    1186: BinaryCodec(_pack_interval, _unpack_interval),
+    1266: BinaryCodec(_pack_zoned_time, _unpack_zoned_time),
+    1700: BinaryCodec(_pack_numeric, _unpack_numeric),
+    2950: BinaryCodec(lambda text: UUID(text).bytes, lambda data: str(UUID(bytes=data))),
 }
 
 
-def _array(oid: int, element: Codec) -> Codec:
-    return Codec(partial(_pack_array, oid, element), partial(_unpack_array, oid, element))
+def _array(oid: int, element: BinaryCodec) -> BinaryCodec:
+    return BinaryCodec(partial(_pack_array, oid, element), partial(_unpack_array, oid, element))
 
 
 @cache
-def _built_in(oid: int, encoding: Encoding) -> Codec:
+def _built_in(oid: int, encoding: Encoding) -> BinaryCodec:
     if oid in _TEXTS:
-        return Codec(encoding.encode, encoding.decode)
+        return BinaryCodec(encoding.encode, encoding.decode)
     if oid == _JSONB:
-        return Codec(lambda text: b"\1" + encoding.encode(text), partial(_unpack_jsonb, encoding))
+        return BinaryCodec(lambda text: b"\1" + encoding.encode(text), partial(_unpack_jsonb, encoding))
     if oid in _RANGES:
         element = _built_in(_RANGES[oid], encoding)
-        return Codec(partial(_pack_range, element), partial(_unpack_range, element))
+        return BinaryCodec(partial(_pack_range, element), partial(_unpack_range, element))
     if oid in _MULTIRANGES:
         element = _built_in(_MULTIRANGES[oid], encoding)
-        return Codec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
+        return BinaryCodec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
     if oid in types.ELEMENTS:
         return _array(types.ELEMENTS[oid], _built_in(types.ELEMENTS[oid], encoding))
     if oid not in _CODECS:
@@ -327,12 +325,12 @@ def _built_in(oid: int, encoding: Encoding) -> Codec:
     return _CODECS[oid]
 
 
-class Codecs:
+class BinaryCodecs:
     """Converts the values of one statement, which may have these `user_types`. The methods raise BadRequest."""
 
     def __init__(self, encoding: Encoding, user_types: Mapping[int, UserType]) -> None:
         self.encoding, self._user_types = encoding, user_types
-        self._made: dict[tuple[int, int], Codec] = {}
+        self._cache: dict[tuple[int, int], BinaryCodec] = {}
 
     def packer(self, oid: int) -> Callable[[str], bytes]:
         """Returns the function that converts PostgreSQL's text of a value."""
@@ -352,19 +350,19 @@ class Codecs:
         try:
             return self._codec(oid).unpack(data)
         except (ValueError, IndexError, OverflowError, struct.error) as error:
-            raise refusal(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None
+            raise sql_error(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None
 
-    def _codec(self, oid: int, depth: int = 0) -> Codec:
+    def _codec(self, oid: int, depth: int = 0) -> BinaryCodec:
         if oid not in self._user_types or depth >= types.MAX_DEPTH:
             return _built_in(oid, self.encoding)
-        if (oid, depth) not in self._made:
-            self._made[oid, depth] = self._of_user(self._user_types[oid], depth)
-        return self._made[oid, depth]
+        if (oid, depth) not in self._cache:
+            self._cache[oid, depth] = self._of_user(self._user_types[oid], depth)
+        return self._cache[oid, depth]
 
-    def _of_user(self, type: UserType, depth: int) -> Codec:
+    def _of_user(self, type: UserType, depth: int) -> BinaryCodec:
         parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
         if type.kind == types.COMPOSITE:
-            return Codec(partial(_pack_record, parts), partial(_unpack_record, parts))
+            return BinaryCodec(partial(_pack_record, parts), partial(_unpack_record, parts))
         if type.kind == types.ARRAY:
             return _array(*parts[0])
         return parts[0][1] if type.kind == types.DOMAIN else _built_in(types.TEXT, self.encoding)

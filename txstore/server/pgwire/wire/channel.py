@@ -10,53 +10,53 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from txstore.server.pgwire.errors import Fatal
-from txstore.server.pgwire.turns import Turns
+from nodes.fairness import TimeSlicer
+from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.wire.messages import CLOSE, FLUSH, SYNC
 
 READ_AHEAD_BYTES = WRITE_AT_BYTES = 64 << 10
 MESSAGE_BYTES = 50  # the memory of a message besides its content
 _AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
 
-Position = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
+OutputPosition = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
 
 
-class Closed(Exception):
+class ClientDisconnected(Exception):
     """The client has gone."""
 
 
-class Channel(asyncio.Protocol):
+class FrontendChannel(asyncio.Protocol):
     """Calls `on_opened` with itself, `on_drained` whenever it has room again, and `on_closed` at the end. Reading and
-    flushing raise Closed."""
+    flushing raise ClientDisconnected."""
 
-    def __init__(self, on_opened: Callable[[Channel], None]) -> None:
+    def __init__(self, on_opened: Callable[[FrontendChannel], None]) -> None:
         self.on_closed: Callable[[], None] = lambda: None
         self.on_drained: Callable[[], None] = lambda: None
         self.is_closed = self.is_encrypted = False
         self.address = ""
-        self.turns = Turns()  # after the log-in, those of its user
+        self.time_slicer = TimeSlicer()  # after the log-in, those of its user
         self._on_opened = on_opened
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent: list[bytes] = []
-        self._unsent_bytes = self._wanted = self._read_since_farewell = self._writes = 0
+        self._unsent_bytes = self._wanted = self._reads_since_termination = self._writes = 0
         self._is_full = self._is_paused = False
-        self._farewell = b""
+        self._fatal_message = b""
         self._waiter: asyncio.Future[None] | None = None
 
     # -- reading
 
-    async def startup(self, most_bytes: int) -> bytes:
+    async def startup(self, max_bytes: int) -> bytes:
         """Returns the body of a message that has no type."""
-        return await self._body(0, most_bytes)
+        return await self._body(0, max_bytes)
 
-    async def message(self, most_bytes: int) -> tuple[bytes, bytes]:
+    async def message(self, max_bytes: int) -> tuple[bytes, bytes]:
         """Returns the type and the body of the next message."""
         kind = await self.next_type()
-        self._read_since_farewell += bool(self._farewell)
-        if kind not in _AFTER_COMMIT or self._read_since_farewell > len(_AFTER_COMMIT):
-            self.end_if_asked()
-        return kind, await self._body(1, most_bytes)
+        self._reads_since_termination += bool(self._fatal_message)
+        if kind not in _AFTER_COMMIT or self._reads_since_termination > len(_AFTER_COMMIT):
+            self.check_termination()
+        return kind, await self._body(1, max_bytes)
 
     async def next_type(self) -> bytes:
         """Returns the type of the next message, and leaves the message unread."""
@@ -77,11 +77,11 @@ class Channel(asyncio.Protocol):
         await self._fill(5)
         return int.from_bytes(self._received[1:5], "big")
 
-    async def _body(self, start: int, most_bytes: int) -> bytes:
+    async def _body(self, start: int, max_bytes: int) -> bytes:
         await self._fill(start + 4)
         length = int.from_bytes(self._received[start : start + 4], "big")
-        if not 4 <= length <= most_bytes:
-            raise Fatal(f"invalid message length {length}: at most {most_bytes} bytes are allowed")
+        if not 4 <= length <= max_bytes:
+            raise FatalError(f"invalid message length {length}: at most {max_bytes} bytes are allowed")
         await self._fill(start + length)
         body = bytes(memoryview(self._received)[start + 4 : start + length])
         del self._received[: start + length]
@@ -96,9 +96,9 @@ class Channel(asyncio.Protocol):
             await self._wait()
 
     async def _wait(self) -> None:
-        self.end_if_asked()
+        self.check_termination()
         if self.is_closed:
-            raise Closed
+            raise ClientDisconnected
         self._waiter = self._loop.create_future()
         await self._waiter
 
@@ -109,14 +109,14 @@ class Channel(asyncio.Protocol):
         self._unsent_bytes += len(message)
 
     @property
-    def position(self) -> Position:
+    def position(self) -> OutputPosition:
         return self._writes, len(self._unsent)
 
     @property
     def unsent_memory(self) -> int:
         return self._unsent_bytes + MESSAGE_BYTES * len(self._unsent)
 
-    def take_back(self, position: Position) -> bool:
+    def discard_after(self, position: OutputPosition) -> bool:
         """Drops the messages after `position`. Returns False if the client may already have some."""
         writes, count = position
         if writes == self._writes:
@@ -125,23 +125,23 @@ class Channel(asyncio.Protocol):
         return writes == self._writes
 
     @property
-    def has_room(self) -> bool:
+    def is_writable(self) -> bool:
         return not self._is_full and not self._transport.is_closing()
 
     def send_now(self, message: bytes) -> None:
-        """Sends a message that the client has not asked for. Check `has_room` first."""
+        """Sends a message that the client has not asked for. Check `is_writable` first."""
         self.send(message)
         self._write()
 
-    async def take_turns(self) -> None:
+    async def yield_control(self) -> None:
         """Flushes if much is unsent, and lets other users run if this one has had its turn."""
         if self._unsent_bytes > WRITE_AT_BYTES:
             await self.flush()
-        await self.turns.take()
+        await self.time_slicer.take()
 
     async def flush(self) -> None:
         if self.is_closed:
-            raise Closed
+            raise ClientDisconnected
         self._write()
         while self._is_full:
             await self._wait()
@@ -157,27 +157,27 @@ class Channel(asyncio.Protocol):
             self._write()
             self._transport.abort()
 
-    def ask_to_end(self, farewell: bytes) -> None:
+    def request_termination(self, fatal_message: bytes) -> None:
         """Ends the connection with this message when it next waits, or reads more than the end of a commit."""
-        self._farewell = farewell
+        self._fatal_message = fatal_message
         self._wake()
 
-    def end_if_asked(self) -> None:
-        """Raises Closed after `ask_to_end`."""
-        if self._farewell:
-            self.send(self._farewell)
+    def check_termination(self) -> None:
+        """Raises ClientDisconnected after `request_termination`."""
+        if self._fatal_message:
+            self.send(self._fatal_message)
             self.close()
-            raise Closed
+            raise ClientDisconnected
 
     async def encrypt(self, context: ssl.SSLContext) -> None:
         """Accepts a request for TLS. Bytes that came before the handshake could be those of a man in the middle."""
         if self._received:
-            raise Fatal("received unencrypted data after the request for TLS")
+            raise FatalError("received unencrypted data after the request for TLS")
         self._transport.write(b"S")
         try:
             self._transport = await self._loop.start_tls(self._transport, self, context, server_side=True)
         except OSError as error:
-            raise Closed from error
+            raise ClientDisconnected from error
         self.is_encrypted = True
 
     # -- events of the loop

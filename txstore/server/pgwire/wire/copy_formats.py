@@ -13,14 +13,14 @@ from itertools import islice
 from typing import AnyStr
 
 from txstore.errors import BadRequest
-from txstore.server.pgwire.errors import refusal
-from txstore.server.pgwire.store.rows import Row
+from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import messages
-from txstore.server.pgwire.wire.binary import Codecs
+from txstore.server.pgwire.wire.binary import BinaryCodecs
 from txstore.server.pgwire.wire.encodings import UTF8, Encoding
+from txstore.server.pgwire.wire.messages import Row
 
 MALFORMED = "22P04"
-MOST_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
+MAX_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
 END = b"\\."  # old clients end the data with this line
 
 _SIGNATURE = b"PGCOPY\n\xff\r\n\0"
@@ -30,7 +30,7 @@ _ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|(.))", re.S)
 
 
 @dataclass
-class Options:
+class CopyOptions:
     """An empty delimiter, and a `null` of None, stand for the format's default."""
 
     encoding: Encoding
@@ -42,7 +42,7 @@ class Options:
     freezes: bool = False
 
 
-class Format(ABC):
+class CopyFormat(ABC):
     """`start` and `finish` enclose the written rows. `is_finished` says that the data has marked its own end."""
 
     start = finish = b""
@@ -59,14 +59,14 @@ class Format(ABC):
         del data[:count]
         if self.is_finished:
             if data.strip(b"\r\n"):
-                raise refusal(MALFORMED, "received data after the marker that ends it")
+                raise sql_error(MALFORMED, "received data after the marker that ends it")
             data.clear()
 
 
-class _Lines(Format):
+class _LineFormat(CopyFormat):
     """`line` matches one line, with its content as the first group."""
 
-    def __init__(self, options: Options, delimiter: str, null: str, line: bytes) -> None:
+    def __init__(self, options: CopyOptions, delimiter: str, null: str, line: bytes) -> None:
         self._delimiter, self._null = options.delimiter or delimiter, null if options.null is None else options.null
         self._line, self._skips = re.compile(line, re.S), options.has_header
         self._encoding = options.encoding
@@ -83,15 +83,17 @@ class _Lines(Format):
             self._skips = False
         self._consume(data, at)
         if is_last and data:
-            raise refusal(MALFORMED, "a line has a stray carriage return, or a quote or a backslash that nothing ends")
+            raise sql_error(
+                MALFORMED, "a line has a stray carriage return, or a quote or a backslash that nothing ends"
+            )
         return rows
 
     @abstractmethod
     def _fields(self, line: bytes) -> Row: ...
 
 
-class Text(_Lines):
-    def __init__(self, options: Options) -> None:
+class TextFormat(_LineFormat):
+    def __init__(self, options: CopyOptions) -> None:
         super().__init__(options, "\t", "\\N", rb"((?:[^\\\r\n]++|\\.)*+)\r?\n")
         escapes = {self._delimiter: self._delimiter, "\\": "\\", **_LETTERS}
         self._escapes = str.maketrans({each: f"\\{letter}" for each, letter in escapes.items()})
@@ -103,14 +105,14 @@ class Text(_Lines):
 
     def _fields(self, line: bytes) -> Row:
         if b"\\" not in line:
-            texts = UTF8.decode(line).split(self._delimiter, MOST_FIELDS)
+            texts = UTF8.decode(line).split(self._delimiter, MAX_FIELDS)
             return [None if each == self._null else each for each in texts]
-        null, fields = self._null.encode(), _found(self._field, line + self._delimiter.encode())
+        null, fields = self._null.encode(), _split_fields(self._field, line + self._delimiter.encode())
         return [None if each == null else UTF8.decode(_ESCAPE.sub(_unescaped, each)) for each in fields]
 
 
-def _found(field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
-    return [each[1] for each in islice(field.finditer(line), MOST_FIELDS)]
+def _split_fields(field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
+    return [each[1] for each in islice(field.finditer(line), MAX_FIELDS)]
 
 
 def _unescaped(found: re.Match[bytes]) -> bytes:
@@ -119,8 +121,8 @@ def _unescaped(found: re.Match[bytes]) -> bytes:
     return bytes([int(found[1], 8) & 0xFF if found[1] else int(found[2], 16)])
 
 
-class Csv(_Lines):
-    def __init__(self, options: Options) -> None:
+class CsvFormat(_LineFormat):
+    def __init__(self, options: CopyOptions) -> None:
         self._quote, quote = options.quote, re.escape(options.quote)
         super().__init__(options, ",", "", rf"((?:[^{quote}\r\n]++|{quote}[^{quote}]*+{quote})*+)\r?\n".encode())
         delimiter = re.escape(self._delimiter)
@@ -138,17 +140,17 @@ class Csv(_Lines):
         return self._quote + value.replace(self._quote, self._quote * 2) + self._quote
 
     def _fields(self, line: bytes) -> Row:
-        fields = _found(self._field, UTF8.decode(line) + self._delimiter)
+        fields = _split_fields(self._field, UTF8.decode(line) + self._delimiter)
         return [None if each == self._null else self._quoted.sub(self._unquoted, each) for each in fields]
 
     def _unquoted(self, found: re.Match[str]) -> str:
         return found[1].replace(self._quote * 2, self._quote)
 
 
-class Binary(Format):
+class BinaryFormat(CopyFormat):
     start, finish = _SIGNATURE + bytes(8), b"\xff\xff"
 
-    def __init__(self, oids: Sequence[int], codecs: Codecs) -> None:
+    def __init__(self, oids: Sequence[int], codecs: BinaryCodecs) -> None:
         self._oids, self._codecs, self._packers = oids, codecs, [codecs.packer(each) for each in oids]
         self._has_begun = False
 
@@ -159,10 +161,10 @@ class Binary(Format):
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         if not self._has_begun:
             if not data.startswith(self.start):
-                raise refusal(MALFORMED, "COPY file signature not recognized")
+                raise sql_error(MALFORMED, "COPY file signature not recognized")
             del data[: len(self.start)]
             self._has_begun = True
-        rows, fields, at = [], messages.Fields(bytes(data), MALFORMED), 0
+        rows, fields, at = [], messages.MessageReader(bytes(data), MALFORMED), 0
         while not self.is_finished and at < len(data):
             try:
                 count = fields.count()
@@ -176,6 +178,6 @@ class Binary(Format):
                 pairs = zip(self._oids, cells, strict=True)
                 rows.append([None if cell is None else self._codecs.unpacked(oid, cell) for oid, cell in pairs])
             elif not self.is_finished:
-                raise refusal(MALFORMED, f"row field count is {count}, expected {len(self._oids)}")
+                raise sql_error(MALFORMED, f"row field count is {count}, expected {len(self._oids)}")
         self._consume(data, at)
         return rows

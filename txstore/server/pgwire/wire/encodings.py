@@ -9,7 +9,7 @@ import re
 from typing import NamedTuple
 
 from txstore.errors import NotSupported
-from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.errors import sql_error
 
 
 class Encoding(NamedTuple):
@@ -27,16 +27,16 @@ class Encoding(NamedTuple):
         try:
             return data.decode(self.codec)
         except UnicodeDecodeError as error:
-            words = f'invalid byte sequence for encoding "{self.name}": 0x{data[error.start]:02x}'
-            raise refusal("22021" if self.is_unicode else "22P05", words) from None
+            message = f'invalid byte sequence for encoding "{self.name}": 0x{data[error.start]:02x}'
+            raise sql_error("22021" if self.is_unicode else "22P05", message) from None
 
     def encode(self, text: str) -> bytes:
         try:
             return text.encode(self.codec)
         except UnicodeEncodeError as error:
             sequence = " ".join([f"0x{each:02x}" for each in text[error.start].encode(errors="replace")])
-            words = f'character with byte sequence {sequence} in encoding "UTF8" has no equivalent in encoding'
-            raise refusal("22P05", f'{words} "{self.name}"', "SET client_encoding = 'UTF8'.") from None
+            message = f'character with byte sequence {sequence} in encoding "UTF8" has no equivalent in encoding'
+            raise sql_error("22P05", f'{message} "{self.name}"', "SET client_encoding = 'UTF8'.") from None
 
 
 _LATIN = (1, 2, 3, 4, 9, 10, 13, 14, 15, 16)  # the parts of ISO 8859 that are LATIN1 to LATIN10

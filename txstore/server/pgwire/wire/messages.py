@@ -9,11 +9,12 @@ import struct
 from collections.abc import Sequence
 
 from txstore.protocol.requests import Column
-from txstore.server.pgwire.errors import refusal
+from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import types
 from txstore.server.pgwire.wire.encodings import UTF8, Encoding
 
 Cells = Sequence[bytes | None]
+Row = list[str | None]
 
 # These are the types of the messages that a client sends.
 QUERY, PARSE, BIND, DESCRIBE, EXECUTE = b"Q", b"P", b"B", b"D", b"E"
@@ -22,7 +23,7 @@ CLOSE, FLUSH, SYNC, TERMINATE = b"C", b"H", b"S", b"X"
 _NULL = b"\xff\xff\xff\xff"
 
 
-class Fields:
+class MessageReader:
     """Reads the fields of a message or of a binary value. Raises BadRequest with `sqlstate` if they are malformed."""
 
     __slots__ = ("at", "_body", "_encoding", "_sqlstate")
@@ -32,7 +33,7 @@ class Fields:
 
     def take(self, count: int) -> bytes:
         if not 0 <= count <= len(self._body) - self.at:
-            raise refusal(self._sqlstate, "insufficient data left in message")
+            raise sql_error(self._sqlstate, "insufficient data left in message")
         self.at += count
         return self._body[self.at - count : self.at]
 
@@ -56,7 +57,7 @@ class Fields:
 
     def end(self) -> None:
         if self.at < len(self._body):
-            raise refusal(self._sqlstate, "invalid message format")
+            raise sql_error(self._sqlstate, "invalid message format")
 
 
 def framed(kind: bytes, body: bytes = b"") -> bytes:
@@ -68,19 +69,21 @@ def strings(*texts: str, encoding: Encoding = UTF8) -> bytes:
     return b"".join([text.replace("\0", "").encode(encoding.codec, "replace") + b"\0" for text in texts])
 
 
-PARSED, BOUND, CLOSED, NO_DATA, SUSPENDED, EMPTY, COPY_DONE = (framed(bytes([kind])) for kind in b"123nsIc")
+PARSE_COMPLETE, BIND_COMPLETE, CLOSE_COMPLETE, NO_DATA, PORTAL_SUSPENDED, EMPTY_QUERY, COPY_DONE = (
+    framed(bytes([kind])) for kind in b"123nsIc"
+)
 
 
 def authentication(step: int, data: bytes = b"") -> bytes:
     return framed(b"R", step.to_bytes(4, "big") + data)
 
 
-def error(fields: dict[str, str], kind: bytes = b"E", encoding: Encoding = UTF8) -> bytes:
+def error_response(fields: dict[str, str], kind: bytes = b"E", encoding: Encoding = UTF8) -> bytes:
     return framed(kind, strings(*[letter + text for letter, text in fields.items() if text], "", encoding=encoding))
 
 
-def notice(severity: str, sqlstate: str, message: str) -> bytes:
-    return error({"S": severity, "V": severity, "C": sqlstate, "M": message}, b"N")
+def notice_response(severity: str, sqlstate: str, message: str) -> bytes:
+    return error_response({"S": severity, "V": severity, "C": sqlstate, "M": message}, b"N")
 
 
 def notification(sender: int, channel: str, payload: str) -> bytes:
@@ -94,11 +97,11 @@ def notification_in(encoding: Encoding, message: bytes) -> bytes:
     return framed(b"A", message[5:9] + message[9:].decode().encode(encoding.codec, "replace"))
 
 
-def parameters(oids: Sequence[int]) -> bytes:
+def parameter_description(oids: Sequence[int]) -> bytes:
     return framed(b"t", struct.pack(f">H{len(oids)}I", len(oids), *oids))
 
 
-def columns(described: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
+def row_description(described: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
     """Returns RowDescription, or NoData for a statement that returns no rows."""
     if described is None:
         return NO_DATA
@@ -115,10 +118,10 @@ def cells(values: Cells) -> bytes:
     return b"".join([_NULL if each is None else len(each).to_bytes(4, "big") + each for each in values])
 
 
-def row(values: Cells) -> bytes:
+def data_row(values: Cells) -> bytes:
     return framed(b"D", len(values).to_bytes(2, "big") + cells(values))
 
 
-def copy_begins(kind: bytes, is_binary: bool, width: int) -> bytes:
+def copy_response(kind: bytes, is_binary: bool, width: int) -> bytes:
     """`kind` is G if the client sends the rows, and H if the server does."""
     return framed(kind, struct.pack(f">BH{width}H", is_binary, width, *[is_binary] * width))

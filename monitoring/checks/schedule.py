@@ -1,0 +1,46 @@
+"""Reads the schedule of the checks from the tables of django-celery-beat."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime, timedelta
+
+from django_celery_beat.models import PeriodicTask
+
+from monitoring.checks.rules import SELF_CHECK
+
+CHECK_TASK, SELFCHECK_TASK = "monitoring.run_check", "monitoring.selfcheck"
+STALE_RUNS, STALE_MIN = 4, timedelta(seconds=30)
+
+
+def schedules() -> dict[str, PeriodicTask]:
+    """Returns the periodic task of each enabled check."""
+    found: dict[str, PeriodicTask] = {}
+    wanted = PeriodicTask.objects.filter(task__in=[CHECK_TASK, SELFCHECK_TASK], enabled=True)
+    for row in wanted.select_related("interval", "crontab"):
+        for name in [SELF_CHECK] if row.task == SELFCHECK_TASK else _names(row.args):
+            found[name] = row
+    return found
+
+
+def _names(args: str) -> list[str]:
+    """Returns the check names in a task's arguments, and ignores malformed ones."""
+    try:
+        listed = json.loads(args)
+    except ValueError:
+        return []
+    return [name for name in listed if isinstance(name, str)] if isinstance(listed, list) else []
+
+
+def stale_at(at: datetime, row: PeriodicTask) -> datetime | None:
+    """Returns when a result from `at` becomes stale, or None for solar and one-off schedules."""
+    if row.interval:
+        due = at + STALE_RUNS * row.interval.schedule.run_every
+    elif row.crontab:
+        due = at
+        for _ in range(STALE_RUNS):
+            before, until_next, _ = row.crontab.schedule.remaining_delta(due)
+            due = before + until_next
+    else:
+        return None
+    return max(due, at + STALE_MIN)

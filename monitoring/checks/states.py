@@ -1,0 +1,116 @@
+"""Defines health states and their hysteresis, with pure functions.
+
+A check gives one *sample* per *subject* (a node, a group or the cluster). A single sample may be noise, so a state
+moves only as far as the last samples agree: it worsens to the best of them, or improves to the worst. A *certain*
+sample, such as a restart or a proven anomaly, worsens the state at once and never improves it.
+
+*Invariants*: fewer than `consecutive` samples in a row never change a state, unless one is certain. `consecutive` equal
+ordinary samples always determine it. Each change of state gives one event. A subject's first sample gives none, unless
+it is certain and bad, which counts as a change from UNKNOWN.
+
+`rules.py` produces the samples, and `record.py` stores the states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+OK, UNKNOWN, WARN, FAIL = "ok", "unknown", "warn", "fail"
+STATES = (OK, UNKNOWN, WARN, FAIL)  # from best to worst
+SEVERITY = {state: index for index, state in enumerate(STATES)}
+
+
+@dataclass(frozen=True)
+class CheckSample:
+    """Holds what one run of a check found for one subject. `value` is the measured number, if any."""
+
+    subject: str
+    state: str
+    message: str
+    value: float | None = None
+    certain: bool = False
+
+
+@dataclass(frozen=True)
+class SubjectState:
+    """Holds a subject's state and its start, the last sample, and the states of recent samples, oldest first."""
+
+    state: str
+    since: datetime
+    message: str
+    value: float | None
+    recent: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Transition:
+    """Describes an event of one subject. `cause` is the message of the sample that triggered it."""
+
+    subject: str
+    before: str
+    after: str
+    cause: str
+
+
+def apply_sample(
+    subject_state: SubjectState | None, sample: CheckSample, now: datetime, consecutive: int
+) -> tuple[SubjectState, Transition | None]:
+    """Applies one sample. `consecutive` is the number of samples that must agree, at least 1."""
+    if subject_state is None:
+        return _first(sample, now, consecutive)
+    recent = (*subject_state.recent, sample.state)[-consecutive:]
+    if sample.certain:
+        state = worst([subject_state.state, sample.state])
+    else:
+        state = debounce(subject_state.state, recent, consecutive)
+    after = replace(subject_state, message=sample.message, value=sample.value, recent=recent)
+    if state == subject_state.state:
+        return after, None
+    return replace(after, state=state, since=now), Transition(
+        sample.subject, subject_state.state, state, sample.message
+    )
+
+
+def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[SubjectState, Transition | None]:
+    """A bad first sample gives UNKNOWN until later ones confirm it, unless it is certain."""
+    is_event = sample.certain and SEVERITY[sample.state] > SEVERITY[UNKNOWN]
+    state = sample.state if is_event or sample.state == OK or consecutive == 1 else UNKNOWN
+    change = Transition(sample.subject, UNKNOWN, state, sample.message) if is_event else None
+    return SubjectState(state, now, sample.message, sample.value, (sample.state,)), change
+
+
+def debounce(state: str, recent: Sequence[str], consecutive: int) -> str:
+    """Moves the state as far as the last `consecutive` samples agree, once there are that many."""
+    if len(recent) < consecutive:
+        return state
+    best, worst = min(recent, key=SEVERITY.__getitem__), max(recent, key=SEVERITY.__getitem__)
+    return max(best, min(state, worst, key=SEVERITY.__getitem__), key=SEVERITY.__getitem__)
+
+
+def apply_samples(
+    subject_states: Mapping[str, SubjectState], samples: Iterable[CheckSample], now: datetime, consecutive: int
+) -> tuple[dict[str, SubjectState], list[Transition]]:
+    """Applies one sample to each subject of a check, and drops the subjects that have none."""
+    after, changes = {}, []
+    for sample in samples:
+        after[sample.subject], change = apply_sample(subject_states.get(sample.subject), sample, now, consecutive)
+        if change is not None:
+            changes.append(change)
+    return after, changes
+
+
+def level(value: float, warn: float, fail: float) -> str:
+    """Returns the state of a value for which larger is worse."""
+    return FAIL if value >= fail else WARN if value >= warn else OK
+
+
+def worst(states: Iterable[str]) -> str:
+    """Returns the worst state, or UNKNOWN if there is none."""
+    return max(states, key=SEVERITY.__getitem__, default=UNKNOWN)
+
+
+def is_bad(state: str) -> bool:
+    """Returns whether a state raises an alert."""
+    return state in (WARN, FAIL)

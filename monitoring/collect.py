@@ -1,0 +1,130 @@
+"""Gathers the facts that the checks evaluate.
+
+Checks that start together share one request: facts younger than FRESH_S are reused, and callers wait for a running
+request. A slow cluster therefore does not get one request per check.
+
+*Invariant*: gathering never fails, because a missing answer is a fact too.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any, Generic, TypeVar
+
+from django.conf import settings
+from django.utils.module_loading import import_string
+
+from monitoring import scrapes
+from monitoring.checks.canary import Canary
+from monitoring.checks.metric_rules import MetricFacts
+from monitoring.checks.rules import BackupStatus, CanaryResult, ProbeResult, StatusPoll
+from monitoring.checks.states import FAIL
+from txstore.atomic.checks import DatabaseHealth
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.protocol.samples import Sample
+
+STATUS_TIMEOUT_S = 3.0
+FRESH_S = 0.5
+
+_last: dict[str, Any] | None = None
+_answered_at = time.monotonic()
+_pair: tuple[int, int] | None = None
+Result = TypeVar("Result")
+
+
+class CachedCall(Generic[Result]):
+    """Calls `make` in one thread at a time. The other threads wait for its result."""
+
+    def __init__(self, make: Callable[[], Result]) -> None:
+        self._make, self._lock = make, threading.Lock()
+        self._latest: tuple[float, Result] | None = None
+
+    def get(self, fresh_s: float) -> Result:
+        """Returns a result that was finished at most `fresh_s` seconds ago."""
+        with self._lock:
+            if self._latest is None or time.monotonic() - self._latest[0] > fresh_s:
+                result = self._make()
+                self._latest = (time.monotonic(), result)
+            return self._latest[1]
+
+
+def cluster() -> Cluster:
+    """Returns this process's client from the function in STORE_CLIENT. Raises Unavailable without a cluster."""
+    client: Cluster = import_string(settings.STORE_CLIENT)()
+    return client
+
+
+def status() -> StatusPoll:
+    """Returns the cluster's status, at most FRESH_S older than the call."""
+    return _status.get(FRESH_S)
+
+
+def node_samples() -> list[Sample]:
+    """Returns the samples of all nodes that answer, at most FRESH_S older than the call."""
+    return _node_samples.get(FRESH_S)
+
+
+def _fetch_samples() -> list[Sample]:
+    try:
+        return [] if status().status is None else cluster().metrics(timeout=STATUS_TIMEOUT_S)
+    except StoreError:
+        return []
+
+
+def _fetch_status() -> StatusPoll:
+    global _last, _answered_at
+    asked_at = time.monotonic()
+    try:
+        status = cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
+    except StoreError as error:
+        return StatusPoll(None, str(error), time.monotonic() - _answered_at, _last)
+    _last, _answered_at = status, asked_at
+    return StatusPoll(status, last=status)
+
+
+_status, _node_samples = CachedCall(_fetch_status), CachedCall(_fetch_samples)
+
+
+def metrics() -> MetricFacts:
+    """Returns the current metrics, which can be compared with the stored scrapes."""
+    return MetricFacts(status(), cache(partial(scrapes.window, samples=node_samples())))
+
+
+def canary() -> CanaryResult:
+    """Runs one canary transaction now."""
+    global _pair
+    try:
+        prober = Canary(cluster(), _pair)
+        result = prober.run()
+        _pair = prober.pair
+    except StoreError as error:
+        return CanaryResult(FAIL, _without_winner(error))
+    return result
+
+
+def _without_winner(error: StoreError) -> str:
+    """Removes the id of another user's transaction, because all staff can see a check's message."""
+    winner = error.info.conflict.transaction if error.info.conflict else ""
+    return str(error).replace(winner, "of a user") if winner else str(error)
+
+
+def databases() -> list[DatabaseHealth]:
+    """The function that DATABASE_CONDITIONS names asks each registered database for its condition."""
+    found: list[DatabaseHealth] = import_string(settings.DATABASE_CONDITIONS)()
+    return found
+
+
+def backups() -> BackupStatus | None:
+    """The function that BACKUP_CONDITION names looks into the folder of the scheduled backups, if there is one."""
+    found: BackupStatus | None = import_string(settings.BACKUP_CONDITION)()
+    return found
+
+
+def servers() -> list[ProbeResult]:
+    """The function that SERVER_PROBES names runs a query at each web server and SQL server."""
+    found: list[ProbeResult] = import_string(settings.SERVER_PROBES)()
+    return found

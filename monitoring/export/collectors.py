@@ -1,0 +1,112 @@
+"""Collects the samples of the whole cluster: those that the nodes measure, and those that need a view of all nodes.
+
+The busiest statements and tables are labelled by fingerprint and name, never by text. They are gauges of the last
+complete minute, because counters would break whenever a statement enters or leaves the ranking.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta
+from statistics import median_low
+from typing import Any
+
+from django.db import DatabaseError, InterfaceError
+from django.utils import timezone
+
+from monitoring import collect
+from monitoring.alerts.catalog import SEVERITIES
+from monitoring.checks.rules import CLUSTER, StatusPoll
+from monitoring.checks.states import SEVERITY
+from monitoring.health import overall
+from monitoring.models import FIRING, MINUTE, Alert, Heartbeat
+from monitoring.workload import usage
+from monitoring.workload.usage import start_of
+from txstore.protocol.ids import node_name
+from txstore.protocol.samples import Sample, sample
+
+TOP_N = 20
+COPY_DELAY = timedelta(seconds=25)
+STATEMENT_METRICS = {
+    "txstore_statement_calls_per_second": "calls",
+    "txstore_statement_rows_per_second": "rows",
+    "txstore_statement_aborts_per_second": "aborts",
+    "txstore_statement_busy_ratio": "total_s",
+    "txstore_statement_lock_wait_ratio": "lock_wait_s",
+}
+
+
+def cluster_samples() -> list[Sample]:
+    """Returns every sample except those of HTTP. A node that does not answer has only `txstore_node_up`."""
+    return [*collect.node_samples(), *web_samples()]
+
+
+def web_samples() -> list[Sample]:
+    """Returns the samples that no single node has. Those from Django's database are missing while it is down."""
+    poll = collect.status()
+    found = list(status_samples(poll))
+    with suppress(DatabaseError, InterfaceError):
+        found += _health_samples(poll)
+        found += workload_samples(timezone.now())
+    return found
+
+
+def status_samples(poll: StatusPoll) -> Iterator[Sample]:
+    """Yields the samples that follow from the status of the cluster."""
+    yield sample("txstore_cluster_up", poll.status is not None)
+    if poll.status is None:
+        for node in poll.last["nodes"] if poll.last else ():
+            yield sample("txstore_node_up", 0, node=node["name"])
+        return
+    nodes = poll.status["nodes"]
+    clocks = {node["name"]: node["clock_ahead_ms"] for node in nodes if node["up"]}
+    for node in nodes:
+        yield sample("txstore_node_up", node["up"], node=node["name"])
+    for name, ahead_ms in clocks.items():
+        yield sample("txstore_clock_offset_seconds", (ahead_ms - median_low(clocks.values())) / 1_000, node=name)
+    for group in poll.status["groups"]:
+        yield from _group_samples(group)
+
+
+def _group_samples(group: dict[str, Any]) -> Iterator[Sample]:
+    name = group["group"]
+    voters = [replica for replica in group["replicas"] if replica["node"] not in group["learners"]]
+    yield sample("txstore_group_has_leader", group["leader"] is not None, group=name)
+    yield sample("txstore_group_voters", len(group["members"]), group=name)
+    yield sample("txstore_group_voters_up", sum(not replica["stopped"] for replica in voters), group=name)
+    if group.get("compared_ago_ms") is not None:
+        yield sample("txstore_group_compared_seconds", group["compared_ago_ms"] / 1_000, group=name)
+    for replica in voters:
+        yield sample("txstore_replica_lag_entries", replica["lag"], group=name, node=node_name(replica["node"]))
+
+
+def _health_samples(poll: StatusPoll) -> Iterator[Sample]:
+    verdict = overall.verdict(poll)
+    yield sample("txstore_health_state", SEVERITY[verdict.state])
+    for check, check_health in verdict.checks.items():
+        for each in check_health.findings if check_health.is_enabled else check_health.reasons():
+            yield sample("txstore_health_check_state", SEVERITY[each.state], check=check, subject=each.subject)
+            if check == "databases" and each.subject != CLUSTER:
+                yield sample("txstore_database_oldest_prepared_seconds", each.value or 0, database=each.subject)
+            if check == "canary" and each.value is not None:
+                yield sample("txstore_canary_duration_seconds", each.value / 1_000)
+    for program, at in Heartbeat.objects.values_list("program", "at"):
+        silent_s = overall.ages.age_s(program, at, (timezone.now() - at).total_seconds())
+        yield sample("txstore_celery_silent_seconds", silent_s, program=program)
+    firing = list(Alert.objects.own().filter(state=FIRING).values_list("severity", flat=True))
+    for state, severity in SEVERITIES.items():
+        yield sample("txstore_alerts_firing", firing.count(state), severity=severity)
+
+
+def workload_samples(now: datetime) -> Iterator[Sample]:
+    """Yields the samples of the TOP_N statements with the highest total time, and of the TOP_N busiest tables."""
+    until = start_of(now - COPY_DELAY, MINUTE)
+    minute = usage.Interval(until - timedelta(seconds=MINUTE), until, MINUTE)
+    for row in {each["fingerprint"]: each for each in usage.statements(minute, limit=TOP_N)}.values():
+        for name, figure in STATEMENT_METRICS.items():
+            yield sample(name, row[figure] / MINUTE, fingerprint=row["fingerprint"])
+    for table in usage.tables(minute, sizes=[])[:TOP_N]:
+        for kind in ("read", "write"):
+            rate = table["total"][f"{kind}s"] / MINUTE
+            yield sample("txstore_table_accesses_per_second", rate, table=table["name"], kind=kind)

@@ -1,0 +1,1 @@
+"""Runs the health checks, records their results, and derives one verdict from them."""

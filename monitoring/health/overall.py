@@ -1,0 +1,196 @@
+"""Gathers the facts for the health verdict, and converts the verdict to this dictionary for the API:
+
+    {"state": "warn", "since": datetime, "serves": true,
+     "reasons": [{"check": "node_answers", "subject": "n2", "state": "warn", "since": datetime,
+                  "words": "n2 restarted (boot 2)", "advice": "Read the log …"}],
+     "checks": [
+        {"check": "node_answers", "title": "Node answers", "enabled": true, "every_s": 5.0, "state": "warn",
+         "at": datetime, "took_ms": 4, "words": "n2 restarted (boot 2)", "stale": false,
+         "subjects": [{"subject": "n1", "state": "ok", "since": datetime, "words": "n1 answers", "value": 1.0}]}]}
+
+*Invariant*: a check that has missed four runs (and has not run for STALE_MIN) has no recent result. One that is
+switched off has none after STALE_MIN, but a self-check's result stays valid until the next one.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime
+from typing import Any
+
+from django.utils import timezone
+from django_celery_beat.models import PeriodicTask
+
+from monitoring import collect
+from monitoring.checks.rules import (
+    CHECKS,
+    CLUSTER,
+    PROGRAMS,
+    SELF_CHECK,
+    TITLES,
+    WATCHDOG,
+    StatusPoll,
+    SubjectStates,
+    heartbeat_sample,
+)
+from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
+from monitoring.checks.states import FAIL, OK, SEVERITY, CheckSample
+from monitoring.health import record
+from monitoring.health.diagnosis import CheckRecord, Finding, HealthVerdict, LiveSample, diagnose
+from monitoring.models import CheckResult, HealthEvent, Heartbeat
+
+LIVE_CHECKS = ("node_answers", "group_leader")  # these can be evaluated from a status alone, without thresholds
+
+
+class AgeTracker:
+    """Measures ages although the wall clock may jump. It is thread-safe, and `now` is a monotonic clock in seconds.
+
+    The wall clock gives an age only when a value is first seen. After that, the monotonic clock takes over. A value
+    that has changed since the previous call cannot be older than that call."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._began_at = now()
+        self._lock = threading.Lock()
+        self._known: dict[Hashable, tuple[Hashable, float, float]] = {}  # key -> value, since when, last call
+
+    def age_s(self, key: Hashable, value: Hashable, wall_s: float = 0.0) -> float:
+        """Returns how long `key` has had this value. `wall_s` is that age according to the wall clock."""
+        with self._lock:
+            now = self._now()
+            changed_at = now - max(0.0, wall_s)
+            before, since, checked_at = self._known.get(key, (None, changed_at, changed_at))
+            if before != value:
+                since = max(changed_at, checked_at)
+            self._known[key] = (value, since, now)
+            return now - since
+
+    def uptime_s(self) -> float:
+        """Returns the seconds since this object was created."""
+        return self._now() - self._began_at
+
+
+ages = AgeTracker()
+
+
+def verdict(poll: StatusPoll | None = None) -> HealthVerdict:
+    """Evaluates the recorded results together with the cluster's current status, or with `poll`."""
+    return _diagnose(poll or collect.status(), timezone.now(), schedules(), _last_results())
+
+
+def health() -> dict[str, Any]:
+    """Returns the verdict with its reasons, and the state of each check and subject."""
+    poll, rows, last = collect.status(), schedules(), _last_results()
+    found = _diagnose(poll, timezone.now(), rows, last)
+    return {
+        "state": found.state,
+        "since": found.since,
+        "serves": found.serves,
+        "reasons": [_as_json(reason) | {"check": reason.check, "advice": reason.advice} for reason in found.reasons],
+        "checks": [_check_as_json(name, found, rows.get(name), last.get(name)) for name in TITLES],
+    }
+
+
+def _diagnose(
+    poll: StatusPoll, now: datetime, rows: Mapping[str, PeriodicTask], last: Mapping[str, CheckResult]
+) -> HealthVerdict:
+    subject_states = record.load_all_states()
+    records = [
+        _check_record(name, rows.get(name), last.get(name), subject_states.get(name, {}), now)
+        for name in TITLES
+        if name != WATCHDOG
+    ]
+    live = {each.check: list(_live_samples(each, poll)) for each in records if each.check in LIVE_CHECKS}
+    live[WATCHDOG] = list(_heartbeat_samples(subject_states.get(WATCHDOG, {}), now))
+    outage = LiveSample(CheckSample(CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
+    return diagnose(records, live, outage, now)
+
+
+def _last_results() -> dict[str, CheckResult]:
+    return record.last_results([name for name in TITLES if name != WATCHDOG])
+
+
+def _check_record(
+    name: str, row: PeriodicTask | None, last: CheckResult | None, subject_states: SubjectStates, now: datetime
+) -> CheckRecord:
+    age_s = limit_s = None
+    if last:
+        age_s = ages.age_s(name, last.pk, (now - last.at).total_seconds())
+        limit = stale_at(last.at, row) if row else None if name == SELF_CHECK else last.at + STALE_MIN
+        limit_s = (limit - last.at).total_seconds() if limit else None
+    known = CheckRecord(name, row is not None, age_s, limit_s, 0.0, subject_states)
+    is_late = known.is_enabled and known.is_stale
+    late_s = ages.age_s((name, "is late"), is_late)
+    return replace(known, late_s=late_s) if is_late else known
+
+
+def _live_samples(known: CheckRecord, poll: StatusPoll) -> Iterator[LiveSample]:
+    """Yields the current samples of a check's subjects from the status."""
+    duration_s: dict[str, float] = {}
+    if poll.status is not None:
+        clock_ms = poll.status["clock_ms"]
+        duration_s = {node["name"]: (clock_ms - node["since_ms"]) / 1_000 for node in poll.status["nodes"]}
+    for sample in CHECKS[known.check]().evaluate(poll, known.subject_states):
+        wall_s = duration_s.get(sample.subject, poll.silent_s)
+        yield LiveSample(sample, max(wall_s, ages.age_s((known.check, sample.subject), sample.state, wall_s)))
+
+
+def _heartbeat_samples(known: SubjectStates, now: datetime) -> Iterator[LiveSample]:
+    heartbeats = dict(Heartbeat.objects.values_list("program", "at"))
+    for program in PROGRAMS:
+        at = heartbeats.get(program)
+        silent_s = ages.age_s(program, at, (now - at).total_seconds()) if at else None
+        sample = heartbeat_sample(program, silent_s, ages.uptime_s())
+        is_known = program in known and known[program].state == sample.state
+        wall_s = (now - known[program].since).total_seconds() if is_known else 0.0
+        in_state_s = ages.age_s((WATCHDOG, program), sample.state, wall_s)
+        yield LiveSample(sample, in_state_s if sample.state == OK or silent_s is None else silent_s)
+
+
+def list_events(limit: int, after: int | None = None, check: str = "", subject: str = "") -> list[dict[str, Any]]:
+    """Returns up to `limit` events, newest first, optionally of one check or subject and with ids below `after`."""
+    rows = HealthEvent.objects.order_by("-id")
+    if after is not None:
+        rows = rows.filter(id__lt=after)
+    wanted = {"check_name": check, "subject": subject}
+    rows = rows.filter(**{name: value for name, value in wanted.items() if value})
+    return [
+        {
+            "id": row.pk,
+            "check": row.check_name,
+            "subject": row.subject,
+            "at": row.at,
+            "before": row.before,
+            "after": row.after,
+            "cause": row.cause,
+            "told_at": row.notified_at,
+        }
+        for row in rows[:limit]
+    ]
+
+
+def _check_as_json(
+    name: str, found: HealthVerdict, row: PeriodicTask | None, last: CheckResult | None
+) -> dict[str, Any]:
+    check_health = found.checks[name]
+    subjects = check_health.findings
+    message = max(subjects, key=lambda each: SEVERITY[each.state]).message if subjects else "it has not run yet"
+    return {
+        "check": name,
+        "title": TITLES[name],
+        "enabled": check_health.is_enabled,
+        "every_s": row.interval.schedule.run_every.total_seconds() if row and row.interval else None,
+        "state": check_health.state,
+        "at": last.at if last else None,
+        "took_ms": last.took_ms if last else None,
+        "words": message,
+        "stale": check_health.is_stale,
+        "subjects": [_as_json(subject) | {"value": subject.value} for subject in subjects],
+    }
+
+
+def _as_json(finding: Finding) -> dict[str, Any]:
+    return {"subject": finding.subject, "state": finding.state, "since": finding.since, "words": finding.message}

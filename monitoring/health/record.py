@@ -1,0 +1,169 @@
+"""Stores check results, current states and health events, and deletes old ones.
+
+*Invariants*:
+- A run is recorded atomically and once, however often its message is delivered.
+- States follow the order in which facts were gathered. A superseded run changes them only with a certain failure.
+- Pruning is idempotent, and never deletes the event of a self-check's anomaly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime, timedelta
+
+from django.db import transaction
+
+from monitoring.alerts import lifecycle
+from monitoring.checks import states
+from monitoring.checks.rules import SELF_CHECK
+from monitoring.checks.states import FAIL, OK, SEVERITY, CheckSample, Transition
+from monitoring.models import CheckResult, CheckState, HealthEvent
+
+RESULT_RETENTION = timedelta(days=1)
+HOURLY_RESULT_RETENTION = timedelta(days=30)
+EVENT_RETENTION = timedelta(days=365)
+DELETE_BATCH = 500
+
+
+@dataclass(frozen=True)
+class CheckRun:
+    """Describes one run of a check. `id` is the task's id, `at` is when it gathered its facts, and `after` is the id of
+    the last result before it began."""
+
+    id: str
+    check: str
+    at: datetime
+    took_ms: int
+    after: int = 0
+
+
+def last_results(checks: list[str]) -> dict[str, CheckResult]:
+    """Returns the newest result of each check that has one, by id, because the clock may have been set back.
+    The ORM would take 15 ms, and anybody may ask `/readyz`."""
+    newest = ", ".join(["(SELECT max(id) FROM monitoring_checkresult WHERE check_name = %s)"] * len(checks))
+    found = CheckResult.objects.raw(f"SELECT * FROM monitoring_checkresult WHERE id IN ({newest})", checks)
+    return {each.check_name: each for each in found}
+
+
+def last_id(check: str) -> int:
+    """Returns the value for `CheckRun.after`."""
+    last = last_results([check]).get(check)
+    return last.pk if last else 0
+
+
+def load_states(check: str, *, for_update: bool = False) -> dict[str, states.SubjectState]:
+    """Returns the state of each subject of a check."""
+    rows = CheckState.objects.filter(check_name=check).order_by("subject")  # a fixed lock order prevents deadlocks
+    if for_update:
+        rows = rows.select_for_update()
+    return {row.subject: _from_row(row) for row in rows}
+
+
+def load_all_states() -> dict[str, dict[str, states.SubjectState]]:
+    """Returns the states by check and subject."""
+    found: dict[str, dict[str, states.SubjectState]] = {}
+    for row in CheckState.objects.all():
+        found.setdefault(row.check_name, {})[row.subject] = _from_row(row)
+    return found
+
+
+def _from_row(row: CheckState) -> states.SubjectState:
+    return states.SubjectState(row.state, row.since, row.message, row.value, tuple(row.recent.split()))
+
+
+def record(
+    run: CheckRun, samples: Sequence[CheckSample], consecutive: int, *, is_partial: bool = False
+) -> list[HealthEvent]:
+    """Stores a run's samples (at least one), updates the states, and returns the saved events. With `is_partial`,
+    subjects without a sample keep their state."""
+    with transaction.atomic():
+        if not _save_result(run, samples):
+            return []
+        before = load_states(run.check, for_update=True)  # locks the rows against concurrent runs
+        if _is_superseded(run):
+            samples, is_partial = [sample for sample in samples if sample.certain and sample.state == FAIL], True
+        after, changes = states.apply_samples(before, samples, run.at, consecutive)
+        after = before | after if is_partial else after
+        _save_states(run.check, before, after)
+        lifecycle.update(run.check, after, run.at)
+        return [_save_event(run, change) for change in changes]
+
+
+def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
+    """Returns False if this run was already stored."""
+    worst = max(samples, key=lambda sample: SEVERITY[sample.state])
+    found = {
+        "check_name": run.check,
+        "at": run.at,
+        "took_ms": run.took_ms,
+        "state": worst.state,
+        "message": worst.message,
+        "samples": [_as_json(sample) for sample in samples if sample.state != OK],
+    }
+    return CheckResult.objects.get_or_create(run=run.id, defaults=found)[1]
+
+
+def _as_json(sample: CheckSample) -> dict[str, object]:
+    return {"subject": sample.subject, "state": sample.state, "words": sample.message, "value": sample.value}
+
+
+def _is_superseded(run: CheckRun) -> bool:
+    """Returns whether a run with newer facts was recorded in the meantime."""
+    return CheckResult.objects.filter(check_name=run.check, id__gt=run.after, at__gt=run.at).exists()
+
+
+def _save_states(check: str, before: dict[str, states.SubjectState], after: dict[str, states.SubjectState]) -> None:
+    """Writes only the states that have changed."""
+    for subject, subject_state in after.items():
+        if before.get(subject) != subject_state:
+            fields = asdict(subject_state) | {"recent": " ".join(subject_state.recent)}
+            CheckState.objects.update_or_create(check_name=check, subject=subject, defaults=fields)
+    if gone := before.keys() - after.keys():
+        CheckState.objects.filter(check_name=check, subject__in=gone).delete()
+
+
+def _save_event(run: CheckRun, change: Transition) -> HealthEvent:
+    return HealthEvent.objects.create(
+        check_name=run.check,
+        subject=change.subject,
+        at=run.at,
+        before=change.before,
+        after=change.after,
+        cause=change.cause,
+    )
+
+
+def prune(now: datetime) -> int:
+    """Deletes expired rows, and reduces results older than a day to the worst of each check and hour. Returns the
+    number of deleted rows."""
+    old = CheckResult.objects.filter(at__lt=now - HOURLY_RESULT_RETENTION)
+    events = HealthEvent.objects.filter(at__lt=now - EVENT_RETENTION).exclude(check_name=SELF_CHECK, after=FAIL)
+    gone = old.delete()[0] + events.delete()[0]
+    aged = CheckResult.objects.filter(at__lt=_hour(now - RESULT_RETENTION)).order_by("check_name", "at", "id")
+    return gone + _delete(redundant_ids(aged.values_list("check_name", "at", "id", "state").iterator()))
+
+
+def redundant_ids(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
+    """Takes ordered (check, at, id, state), and returns all ids except the first worst one per check and hour."""
+    kept: dict[tuple[str, datetime], tuple[int, int]] = {}
+    gone = []
+    for check, at, id, state in rows:
+        hour, severity = (check, _hour(at)), SEVERITY[state]
+        if hour in kept and kept[hour][0] >= severity:
+            gone.append(id)
+            continue
+        if hour in kept:
+            gone.append(kept[hour][1])
+        kept[hour] = (severity, id)
+    return gone
+
+
+def _hour(at: datetime) -> datetime:
+    return at.replace(minute=0, second=0, microsecond=0)
+
+
+def _delete(ids: list[int]) -> int:
+    """Deletes in small batches, because SQLite allows only one writer at a time."""
+    parts = [ids[start : start + DELETE_BATCH] for start in range(0, len(ids), DELETE_BATCH)]
+    return sum(CheckResult.objects.filter(id__in=part).delete()[0] for part in parts)

@@ -1,0 +1,53 @@
+"""Gathers, evaluates and records one run of a check. The caller sends the notifications."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from django.utils import timezone
+
+from monitoring import collect
+from monitoring.checks.rules import CHECKS, SubjectStates, build_check, uniform_samples
+from monitoring.checks.states import UNKNOWN, CheckSample
+from monitoring.health import record
+from monitoring.invariants import checking
+from monitoring.models import HealthEvent
+
+SOURCES: dict[str, Any] = {
+    "status": collect.status,
+    "metrics": collect.metrics,
+    "canary": collect.canary,
+    "databases": collect.databases,
+    "invariants": checking.samples,
+    "backups": collect.backups,
+    "servers": collect.servers,
+}
+
+logger = logging.getLogger(__name__)
+
+
+def run_check(run_id: str, name: str, thresholds: Mapping[str, Any]) -> list[HealthEvent]:
+    """Returns the resulting events. Raises ValueError for an unknown check."""
+    after = record.last_id(name)
+    at, began = timezone.now(), time.monotonic()
+    samples, patience = _evaluate(name, thresholds, record.load_states(name))
+    took_ms = round((time.monotonic() - began) * 1000)
+    events = record.record(record.CheckRun(run_id, name, at, took_ms, after), samples, patience)
+    for event in events:
+        logger.warning("%s: %s", event, event.cause)
+    return events
+
+
+def _evaluate(name: str, thresholds: Mapping[str, Any], previous: SubjectStates) -> tuple[list[CheckSample], int]:
+    """Returns the samples and the check's patience. Invalid thresholds make all subjects unknown, with the error."""
+    try:
+        check = build_check(name, thresholds)
+    except ValueError as error:
+        if name not in CHECKS:
+            raise
+        logger.error("the check %s cannot run: %s", name, error)
+        return uniform_samples(previous, UNKNOWN, str(error)), CHECKS[name]().patience
+    return check.evaluate(SOURCES[check.source](), previous), check.patience

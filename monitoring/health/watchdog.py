@@ -1,0 +1,89 @@
+"""Lets the web server watch the worker and beat, which cannot report their own failure.
+
+Both record heartbeats. A thread of the web server polls the verdict, and records and reports changes of the check
+`watch`. So that process also knows when the cluster stopped answering, even if no page was open.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import uuid
+from datetime import timedelta
+
+from django.db import DatabaseError, InterfaceError, close_old_connections
+from django.utils import timezone
+
+from monitoring.alerts import dispatch, webhooks
+from monitoring.checks.rules import WATCHDOG
+from monitoring.checks.states import CheckSample
+from monitoring.health import overall, record
+from monitoring.models import Alert, HealthEvent, Heartbeat
+
+POLL_INTERVAL_S = 2.0
+HEARTBEAT_INTERVAL_S = 5.0
+RETRY_WINDOW = timedelta(days=1)
+
+logger = logging.getLogger(__name__)
+_written_at: dict[str, float] = {}
+
+
+def record_heartbeat(program: str) -> None:
+    """Writes at most once per HEARTBEAT_INTERVAL_S. A database error is only logged."""
+    if time.monotonic() - _written_at.get(program, -HEARTBEAT_INTERVAL_S) < HEARTBEAT_INTERVAL_S:
+        return
+    _written_at[program] = time.monotonic()
+    heartbeat = Heartbeat(program=program, at=timezone.now())
+    try:
+        Heartbeat.objects.bulk_create(
+            [heartbeat], update_conflicts=True, unique_fields=["program"], update_fields=["at"]
+        )
+    except (DatabaseError, InterfaceError) as error:
+        logger.warning("%s could not write its sign of life: %s", program, str(error).strip())
+    finally:
+        close_old_connections()
+
+
+def start() -> None:
+    """Starts a thread that polls until the process exits."""
+    threading.Thread(target=_run, name="watchdog", daemon=True).start()
+
+
+def _run() -> None:
+    while True:
+        try:
+            poll()
+            notify()
+        except (DatabaseError, InterfaceError) as error:
+            logger.warning("the worker and beat cannot be monitored: %s", str(error).strip())
+        except webhooks.DeliveryError as error:
+            logger.warning("%s", error)
+        except Exception:
+            logger.exception("the worker and beat cannot be monitored")
+        finally:
+            close_old_connections()
+        time.sleep(POLL_INTERVAL_S)
+
+
+def poll() -> None:
+    """Records the state of the worker, beat and late checks if it has changed."""
+    found = overall.verdict().checks[WATCHDOG].findings
+    before = {subject: subject_state.state for subject, subject_state in record.load_states(WATCHDOG).items()}
+    if before != {each.subject: each.state for each in found}:
+        samples = [CheckSample(each.subject, each.state, each.message) for each in found]
+        run = record.CheckRun(uuid.uuid4().hex, WATCHDOG, timezone.now(), 0, record.last_id(WATCHDOG))
+        for event in record.record(run, samples, consecutive=1):
+            logger.warning("%s: %s", event, event.cause)
+
+
+def notify() -> None:
+    """Sends the notifications that the worker may be unable to send, including those that failed before."""
+    if Alert.objects.own().open().filter(check_name=WATCHDOG).exists():
+        dispatch.run(timezone.now())
+    undelivered = HealthEvent.objects.filter(
+        check_name=WATCHDOG, notified_at=None, at__gt=timezone.now() - RETRY_WINDOW
+    ).order_by("id")
+    for event in undelivered:
+        if webhooks.should_notify(event.before, event.after):
+            webhooks.notify(event.pk)

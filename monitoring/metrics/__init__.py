@@ -1,1 +1,0 @@
-"""Collects the metrics of the nodes and the other programs, and compares them over time."""

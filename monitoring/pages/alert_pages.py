@@ -1,0 +1,61 @@
+"""Gathers what the pages of alerts show."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.utils import timezone
+
+from monitoring.alerts import dispatch
+from monitoring.alerts.catalog import links
+from monitoring.alerts.muting import Muter
+from monitoring.checks.rules import TITLES
+from monitoring.checks.states import FAIL, WARN
+from monitoring.health import overall
+from monitoring.history import anomalies
+from monitoring.models import FIRING, PENDING, RESOLVED, Alert, Receiver
+from monitoring.pages import dashboard
+
+CSS_CLASSES = {FAIL: "bad", WARN: "busy", PENDING: "none", RESOLVED: "good"}
+MAX_OPEN, MAX_RESOLVED = 200, 30
+BEFORE_S, AFTER_S = 30 * 60, 5 * 60  # around the beginning of an alert, in which unusual values are listed
+
+
+def list_context() -> dict[str, Any]:
+    """Returns the verdict, the alerts in sections with the worst first, the silences, and the receivers."""
+    muter, active = Muter(timezone.now()), Alert.objects.open().order_by("severity", "id")
+    sections = {
+        "Firing": active.own().filter(state=FIRING)[:MAX_OPEN],
+        "Pending": active.filter(state=PENDING)[:MAX_OPEN],
+        "Reported by Alertmanager": active.exclude(fingerprint="")[:MAX_OPEN],
+        "Recently resolved": Alert.objects.filter(state=RESOLVED).order_by("-changed_at")[:MAX_RESOLVED],
+    }
+    receivers = list(dispatch.configured())
+    return {
+        "verdict": dashboard.verdict(overall.verdict()),
+        "sections": {title: [describe(each, muter) for each in alerts] for title, alerts in sections.items()},
+        "silences": muter.silences,
+        "receivers": receivers,
+        "failing": Receiver.objects.filter(name__in=receivers, failures__gt=0),
+    }
+
+
+def detail_context(alert: Alert) -> dict[str, Any]:
+    """Returns an alert with what became unusual around its beginning."""
+    since_s = int(alert.since.timestamp())
+    unusual = anomalies.list_context(since_s - BEFORE_S, since_s + AFTER_S)
+    return describe(alert, Muter(timezone.now())) | {"unusual": unusual}
+
+
+def describe(alert: Alert, muter: Muter) -> dict[str, Any]:
+    """Returns an alert with its links, and with sentences on its muting and acknowledgement, which may be ""."""
+    is_open, until, acknowledged = alert.state != RESOLVED, alert.acknowledged_until, ""
+    if is_open and until and until > timezone.now():
+        acknowledged = f"acknowledged by {alert.acknowledged_by} until {until:%Y-%m-%d %H:%M} UTC"
+    return {
+        "alert": alert,
+        "kind": CSS_CLASSES[alert.status],
+        "muted": muter.of(alert) if is_open else "",
+        "acknowledged": acknowledged and f"{acknowledged}: {alert.acknowledged_reason}",
+        **(links(alert.check_name) if alert.check_name in TITLES else {}),
+    }

@@ -1,0 +1,144 @@
+"""Computes the numbers and positions of charts, with pure functions and without markup.
+
+Positions are percentages of the width. They are strings, so that templates print them unchanged.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import TraceStep
+
+RATE_SECONDS = 10
+SHOWN_SECONDS = 120
+TICKS = 4
+
+# A phase is what a lane does between two steps. Each has its own colour in the timeline.
+RUN, LOCK, LOG, WAIT, DECIDE = "run", "lock", "log", "wait", "decide"
+PHASES = {
+    RUN: "runs the statements",
+    LOCK: "waits for a lock",
+    LOG: "waits for its log",
+    WAIT: "waits for the decision",
+    DECIDE: "waits for the commit group",
+}
+_PHASE_FROM = {
+    "begun": RUN,
+    "sent": RUN,
+    "voted": RUN,
+    "decision asked": DECIDE,
+    "arrived": RUN,
+    "waits for a lock": LOCK,
+    "evaluated": LOG,
+    "prepared": WAIT,
+    "in doubt": WAIT,
+}
+
+
+def columns(per_second: list[list[int]]) -> list[list[int]]:
+    """Returns the lists [seconds, committed, read, aborted] for the last SHOWN_SECONDS, without gaps."""
+    if not per_second:
+        return [[], [], [], []]
+    known = {entry[0]: entry[1:] for entry in per_second}
+    last = per_second[-1][0]
+    seconds = list(range(max(per_second[0][0], last - SHOWN_SECONDS + 1), last + 1))
+    rows = [known.get(second, [0, 0, 0]) for second in seconds]
+    return [seconds, [row[0] for row in rows], [row[2] for row in rows], [row[1] for row in rows]]
+
+
+def rates(per_second: list[list[int]]) -> tuple[float, float, float]:
+    """Returns the average commits, reads and aborts per second over the last RATE_SECONDS."""
+    _, *counted = columns(per_second)
+    committed, read, aborted = (sum(counts[-RATE_SECONDS:]) / RATE_SECONDS for counts in counted)
+    return committed, read, aborted
+
+
+def format_duration(us: int) -> str:
+    """Formats a duration like `380 µs`, `4.2 ms`, `1.3 s` or `4 min`."""
+    if us < 1_000:
+        return f"{us} µs"
+    if us < 100_000:
+        return f"{us / 1_000:.1f} ms"
+    if us < 1_000_000:
+        return f"{us / 1_000:.0f} ms"
+    return format_age(us // 1_000) if us >= 60_000_000 else f"{us / 1_000_000:.1f} s"
+
+
+def format_age(ms: int) -> str:
+    """Formats an age like `0.4 s`, `14 s`, `3 min`, `5 h` or `2 days`."""
+    seconds = max(0, ms) / 1_000
+    if seconds < 2:
+        return f"{seconds:.1f} s"
+    for least, unit, length in ((172_800, "days", 86_400), (7_200, "h", 3_600), (120, "min", 60)):
+        if seconds >= least:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
+def format_bytes(size: int) -> str:
+    """Formats a size like `512 MiB` or `14.2 GiB`."""
+    return f"{size / (1 << 30):.1f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.0f} MiB"
+
+
+def node_label(node: int) -> str:
+    """Returns the name of the node that took a step, or "" for a program's step."""
+    return node_name(node) if node else ""
+
+
+def timeline(steps: list[TraceStep]) -> dict[str, Any]:
+    """Returns lanes with their points and spans on a common axis, or {} if there are no steps.
+
+    A lane is the gateway, a group on a node, or a program's database. Lanes are ordered by their first step. A decision
+    is drawn only where it was first applied, because nothing waits for the commit group's other replicas.
+    """
+    steps = _without_followers(steps)
+    if not steps:
+        return {}
+    first = min(step.at_us for step in steps)
+    total = max(1, max(step.at_us for step in steps) - first)
+    lanes: dict[tuple[int, str], list[TraceStep]] = {}
+    for step in sorted(steps, key=lambda step: step.at_us):
+        lanes.setdefault((step.node, step.group), []).append(step)
+    drawn = [_lane(node, group, found, first, total) for (node, group), found in lanes.items()]
+    used = {span["phase"] for lane in drawn for span in lane["spans"]}
+    return {
+        "lanes": drawn,
+        "ticks": [
+            {"left": _percent(n, TICKS - 1), "text": format_duration(total * n // (TICKS - 1))} for n in range(TICKS)
+        ],
+        "phases": [{"phase": phase, "message": message} for phase, message in PHASES.items() if phase in used],
+        "total": format_duration(total),
+    }
+
+
+def _without_followers(steps: list[TraceStep]) -> list[TraceStep]:
+    applied = [step for step in steps if step.step == "decision applied"]
+    first = min(applied, key=lambda step: step.at_us, default=None)
+    return [step for step in steps if step.step != "decision applied" or step is first]
+
+
+def _lane(node: int, group: str, steps: list[TraceStep], first: int, total: int) -> dict[str, Any]:
+    spans = []
+    for step, following in itertools.pairwise(steps):
+        phase = _PHASE_FROM.get(step.step)
+        if phase is not None:
+            left, width = step.at_us - first, following.at_us - step.at_us
+            message = f"{PHASES[phase]}: {format_duration(width)}"
+            spans.append(
+                {"phase": phase, "left": _percent(left, total), "width": _percent(width, total), "message": message}
+            )
+    points = [
+        {
+            "left": _percent(step.at_us - first, total),
+            "message": f"{step.step}, at {format_duration(step.at_us - first)}",
+        }
+        for step in steps
+    ]
+    name = group or "gateway"
+    return {"name": name, "node": node_label(node), "points": points, "spans": spans}
+
+
+def _percent(part: int, whole: int) -> str:
+    return f"{100 * part / whole:.2f}"

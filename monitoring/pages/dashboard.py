@@ -1,0 +1,248 @@
+"""Builds one plain dict per page from the client's answers.
+
+`cluster`, `transactions` and `transaction` query the cluster, and the other functions only format. If the cluster does
+not answer, its last known state is shown. The history stores the result of `cluster`, so its keys must not change.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import urlencode
+
+from django.utils import timezone
+
+from monitoring import collect, scrapes
+from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN
+from monitoring.health import overall
+from monitoring.health.diagnosis import HealthVerdict
+from monitoring.history import series
+from monitoring.pages import charts
+from monitoring.pages.redaction import redact
+from monitoring.pages.transactions import detail_context, list_context
+from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import FILTERS, NEWEST
+from txstore.protocol.workload import TxnSearch
+
+STATUS_TIMEOUT_S = 3.0
+CSS_CLASSES = {OK: "good", UNKNOWN: "none", WARN: "busy", FAIL: "bad"}
+LOAD_S = 60
+PAGE_SIZE = 25
+LAG_HIGHLIGHTED = 100
+CHANGES_SHOWN = 14
+
+CHANGE_MESSAGES = {
+    "started": "{node} started ({message})",
+    "leads": "{node} leads {group}",
+    "leads no more": "{node} no longer leads {group}",
+    "replica stopped": "the replica of {group} on {node} stopped: {message}",
+    "replica renewed": "the replica of {group} on {node} has an intact store again",
+    "reached": "{node} is connected",
+    "lost": "the connection to {node} is lost",
+    "disk low": "{node} runs low on disk space",
+    "disk ok": "{node} has disk space again",
+    "clock set": "the clock of {node} was set {message}",
+}
+BAD_CHANGES = frozenset({"replica stopped", "lost", "disk low", "clock set"})
+
+
+def cluster() -> dict[str, Any]:
+    poll = collect.status()
+    context = format_status(poll.last, poll.last["clock_ms"] if poll.last else 0)
+    load = load_of([node["name"] for node in context["nodes"] if node["up"]])
+    for node in context["nodes"]:
+        node["load"] = load.get(node["name"], [])
+    return context | {"verdict": verdict(overall.verdict(poll)), "is_old": poll.status is None}
+
+
+def load_of(nodes: list[str]) -> dict[str, list[tuple[str, str]]]:
+    """Returns titles and texts of each node's latency, CPU and memory. Only a recent gateway has a latency."""
+    values = series.values_of(scrapes.window(LOAD_S, collect.node_samples())) if nodes else {}
+    return {node: _load(node, values) for node in nodes}
+
+
+def _load(node: str, values: series.Values) -> list[tuple[str, str]]:
+    names = [f"{chart}:{node}" for chart in ("p50", "p99", "cpu", "memory")]
+    return [
+        (series.chart_of(name).title, series.format_value(name, values[name]) if name in values else "no data")
+        for name in names
+    ]
+
+
+def verdict(found: HealthVerdict) -> dict[str, Any]:
+    """Formats the health verdict, which appears at the top of the monitoring pages."""
+    now = timezone.now()
+
+    def since(at: datetime) -> dict[str, str]:
+        return {"since": format_time(_ms(at)), "age": charts.format_age(_ms(now) - _ms(at))}
+
+    reasons = [
+        since(reason.since)
+        | {"check": reason.check}
+        | {
+            "kind": CSS_CLASSES[reason.state],
+            "headline": reason.headline,
+            "advice": reason.advice,
+            "words": reason.message,
+        }
+        for reason in found.reasons
+    ]
+    return since(found.since) | {"state": found.state, "kind": CSS_CLASSES[found.state], "reasons": reasons}
+
+
+def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
+    """Returns one page of the list. An unknown filter shows the newest, and an invalid cursor gives an error.
+    Statements are included only with `may_read`."""
+    which = query.get("filter", NEWEST)
+    which = which if which in FILTERS else NEWEST
+    after = query.get("after", "")
+    terms = {name: query[name].strip() for name in TxnSearch.__struct_fields__ if may_read and query.get(name)}
+    frame = {"filter": which, "is_first": not after, "query": urlencode({"filter": which, **terms})}
+    frame |= {"terms": terms, "search": urlencode(terms)}
+    try:
+        page = collect.cluster().transactions(which, PAGE_SIZE, after, search=TxnSearch(**terms))
+    except BadRequest as error:
+        return frame | {"error": str(error), "is_refused": True, "rows": []}
+    except StoreError as error:
+        return frame | {"error": str(error), "rows": []}
+    return frame | list_context(page if may_read else redact(page), which, time.time_ns() // 1_000)
+
+
+def transaction(id: str) -> dict[str, Any]:
+    """Returns the page of one transaction. `found` is False if the id is malformed or from another cluster."""
+    try:
+        trace = collect.cluster().trace(id)
+    except (NotFound, BadRequest) as error:
+        return {"found": False, "id": id[:80], "error": str(error)}
+    except StoreError as error:
+        return {"found": True, "id": id, "error": str(error)}
+    return {"found": True, "id": id, **detail_context(trace)}
+
+
+def format_status(status: dict[str, Any] | None, now_ms: int) -> dict[str, Any]:
+    """Formats a status (docs/reference/status.md) for the cluster page. Without one, the page is empty."""
+    if status is None:
+        nothing: dict[str, Any] = {name: [] for name in ("nodes", "groups", "tiles", "changes", "waiting")}
+        return nothing | {"series": charts.columns([])}
+    nodes = [_node(node, status, now_ms) for node in status["nodes"]]
+    return {
+        "nodes": nodes,
+        "waiting": [f"{node_name(node)} ({address})" for node, address, _ in status["waiting"]],
+        "groups": [_group(group, status["nodes"]) for group in status["groups"]],
+        "tiles": _tiles(status),
+        "changes": [_change(change, now_ms) for change in status["changes"][:CHANGES_SHOWN]],
+        "series": charts.columns(status["per_second"]),
+        "at": format_time(now_ms),
+        "told_by": node_name(status["node"]),
+    }
+
+
+def _tiles(status: dict[str, Any]) -> list[dict[str, str]]:
+    committed, read, aborted = charts.rates(status["per_second"])
+    doubt = status["in_doubt"]
+    oldest = "nothing waits for an outcome"
+    if doubt["count"]:
+        oldest_ms = doubt["oldest_ms"]
+        oldest = f"prepared, the oldest for {charts.format_age(oldest_ms) if oldest_ms >= 1_000 else f'{oldest_ms} ms'}"
+    over = f"over {charts.RATE_SECONDS} s"
+    return [
+        _tile("Transactions a second", f"{committed:.1f}", f"committed, {over}", "committed"),
+        _tile("Reads a second", f"{read:.1f}", f"snapshots, {over}", "read"),
+        _tile("Aborts a second", f"{aborted:.1f}", f"attempts, {over}{_causes(status)}", "aborted"),
+        _tile("In doubt", str(doubt["count"]), oldest, "doubt"),
+    ]
+
+
+def _causes(status: dict[str, Any]) -> str:
+    """Lists the causes of all aborts since the nodes started, most frequent first."""
+    counts = sorted(status.get("aborts", {}).items(), key=lambda item: (-item[1], item[0]))
+    list_context = ", ".join(f"{count} {cause.replace('_', ' ')}" for cause, count in counts)
+    return f"; since the nodes started: {list_context}" if list_context else ""
+
+
+def _tile(name: str, value: str, message: str, kind: str) -> dict[str, str]:
+    return {"name": name, "value": value, "words": message, "kind": kind}
+
+
+def _node(node: dict[str, Any], status: dict[str, Any], now_ms: int) -> dict[str, Any]:
+    leads = [group["group"] for group in status["groups"] if group["leader"] == node["node"]]
+    free_bytes = node.get("free_bytes")
+    return {
+        **node,
+        "leads": leads,
+        "is_leaving": node["node"] in (leaving for leaving, _ in status["leaving"]),
+        "since": format_time(node["since_ms"]),
+        "age": charts.format_age(now_ms - node["since_ms"]),
+        "free": charts.format_bytes(free_bytes) if free_bytes is not None else "",
+        "clock": _clock(node.get("clock_ahead_ms"), node["node"] == status["node"]),
+    }
+
+
+def _clock(ahead_ms: int | None, is_asked: bool) -> str:
+    """Describes a node's clock relative to the answering node, or returns "" if it is unknown."""
+    if ahead_ms is None:
+        return ""
+    if is_asked:
+        return "reference for the others"
+    return f"{abs(ahead_ms)} ms {'ahead' if ahead_ms >= 0 else 'behind'}"
+
+
+def _group(group: dict[str, Any], nodes: list[dict[str, Any]]) -> dict[str, Any]:
+    replicas = {replica["node"]: replica for replica in group["replicas"]}
+    cells = [_replica(node, group, replicas.get(node["node"])) for node in nodes]
+    epoch = group["epoch"]
+    is_paxos = group["kind"] == "coordinator"
+    return {
+        "name": group["group"],
+        "kind": group["kind"],
+        "leader": node_name(group["leader"]) if group["leader"] else "",
+        "epoch": f"ballot {epoch >> 8}.{node_name(epoch & 255)}" if is_paxos else f"term {epoch}",
+        "cells": cells,
+        "is_bad": not group["leader"] or any(cell["kind"] == "bad" for cell in cells),
+    }
+
+
+def _replica(node: dict[str, Any], group: dict[str, Any], replica: dict[str, Any] | None) -> dict[str, Any]:
+    cell = {"node": node["name"], "title": "", "kind": "ok", "words": "in step"}
+    is_learner = node["node"] in group["learners"]
+    if not is_learner and node["node"] not in group["members"]:
+        return cell | {"kind": "none", "words": "no replica"}
+    if replica is None:
+        return cell | {"kind": "bad", "words": "not reached"}
+    cell["title"] = f"slot {replica['applied_slot']} of {replica['applied_slot'] + replica['lag']} applied"
+    if replica["stopped"]:
+        return cell | {"kind": "bad", "words": "stopped", "title": replica["stopped"]}
+    if group["leader"] == node["node"]:
+        return cell | {"kind": "leader", "words": "leader"}
+    if is_learner:
+        return cell | {"words": "learns"}
+    if replica["lag"]:
+        kind = "behind" if replica["lag"] >= LAG_HIGHLIGHTED else "ok"
+        return cell | {"kind": kind, "words": f"{replica['lag']} behind"}
+    return cell
+
+
+def _change(change: dict[str, Any], now_ms: int) -> dict[str, Any]:
+    message = CHANGE_MESSAGES.get(change["kind"], "{node}: " + str(change["kind"]))
+    seen_by = [node_name(node) for node in change["seen_by"] if node != change["node"]]
+    return {
+        "at": format_time(change["at_ms"]),
+        "age": charts.format_age(now_ms - change["at_ms"]),
+        "words": message.format(node=node_name(change["node"]), group=change["group"], message=change["words"]),
+        "seen_by": ", ".join(seen_by),
+        "is_bad": change["kind"] in BAD_CHANGES,
+    }
+
+
+def _ms(at: datetime) -> int:
+    return round(at.timestamp() * 1_000)
+
+
+def format_time(at_ms: int) -> str:
+    """Formats a UTC time as `12:03:05` for today, and as `2026-11-24 12:03:05` otherwise."""
+    at = datetime.fromtimestamp(at_ms / 1_000, UTC)
+    is_today = at.date() == datetime.now(UTC).date()
+    return at.strftime("%H:%M:%S" if is_today else "%Y-%m-%d %H:%M:%S")

@@ -1,0 +1,95 @@
+"""Formats the nodes' reports for the in-doubt page, with pure functions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any
+
+from monitoring.pages import charts
+from monitoring.pages.dashboard import format_time
+from monitoring.pages.transactions import short_id
+from txstore.protocol.ids import commit_group_of, from_text, node_name
+from txstore.protocol.requests import DecisionInfo, InDoubtParticipant, TableLockCount, TxnSummary, TxnSummaryPage
+
+NO_DECISION = "none is known: {commit_group} has not decided, or its replicas did not answer"
+NOT_IN_DOUBT = "it has heard the outcome, has not prepared, or its leader did not answer"
+
+
+def list_context(page: TxnSummaryPage) -> dict[str, Any]:
+    """Lists the transactions that are prepared at a shard that does not know their outcome, oldest first."""
+    return {
+        "rows": [_row(each) for each in page.transactions],
+        "next": page.next,
+        "silent": [node_name(node) for node in page.silent],
+    }
+
+
+def unfinished_context(rows: Sequence[Sequence[Any]], limit: int, now: datetime) -> dict[str, Any]:
+    """Formats the databases that have not committed their part of a distributed transaction. Each row is [id, part,
+    alias, prepared, decided], and a row beyond `limit` signals that there are more."""
+    return {
+        "rows": [
+            {
+                "id": f"{id},{part}",
+                "short": short_id(id),
+                "database": alias,
+                "prepared": format_time(_ms(prepared)),
+                "decided": format_time(_ms(decided)),
+                "age": charts.format_age(_ms(now) - _ms(decided)),
+            }
+            for id, part, alias, prepared, decided in rows[:limit]
+        ],
+        "has_more": len(rows) > limit,
+    }
+
+
+def _ms(at: datetime) -> int:
+    return round(at.timestamp() * 1_000)
+
+
+def _row(transaction: TxnSummary) -> dict[str, Any]:
+    commit_group = commit_group_of(from_text(transaction.id))
+    held = {doubt.shard: doubt for doubt in transaction.doubts}
+    return {
+        "id": transaction.id,
+        "short": short_id(transaction.id),
+        "facts": [
+            ("Gateway", node_name(transaction.gateway)),
+            ("In doubt for", charts.format_age(max(transaction.in_doubt.values(), default=0))),
+            ("Commit group", commit_group),
+            ("Participants", ", ".join(transaction.shards)),
+            ("Decision", _decision(transaction.decision, commit_group)),
+        ],
+        "shards": [_shard(doubt) for _, doubt in sorted(held.items())],
+        "others": [{"name": name, "message": NOT_IN_DOUBT} for name in transaction.shards if name not in held],
+    }
+
+
+def _shard(doubt: InDoubtParticipant) -> dict[str, Any]:
+    return {
+        "name": doubt.shard,
+        "node": node_name(doubt.node),
+        "vote": f"yes, {charts.format_age(doubt.for_ms)} ago",
+        "locks": "; ".join(map(_locks, doubt.locks)) or "none",
+        "waiting": [{"id": id, "short": short_id(id)} for id in doubt.waiting],
+        "more": max(0, doubt.waiting_count - len(doubt.waiting)),
+    }
+
+
+def _locks(locks: TableLockCount) -> str:
+    where = f"{locks.keys} key{'s' if locks.keys > 1 else ''}" if locks.keys else "the table"
+    return f"{locks.mode} on {where} of {locks.table}" if locks.keys else f"{locks.mode} on {where} {locks.table}"
+
+
+def _decision(decision: DecisionInfo | None, commit_group: str) -> str:
+    """Describes the decision, its place in the commit group's log, and the nodes that have applied it."""
+    if decision is None:
+        return NO_DECISION.format(commit_group=commit_group)
+    reason = f" ({decision.reason})" if decision.reason else ""
+    what = f"commit at {decision.commit_ts}" if decision.commit else f"abort{reason}"
+    where = (
+        f"in ballot {decision.ballot}, slot {decision.slot}" if decision.slot else "its ballot and slot are forgotten"
+    )
+    held, members = (", ".join(map(node_name, nodes)) for nodes in (decision.held_by, decision.members))
+    return f"{what}, by {decision.commit_group}, {where}; applied by {held}, of {members}"

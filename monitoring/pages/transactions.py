@@ -1,0 +1,234 @@
+"""Formats the nodes' traces for the transaction pages, with pure functions.
+
+Times come from each node's or program's own clock, so a step may seem to precede its cause.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import urlencode
+
+from monitoring.pages import charts
+from txstore.protocol.ids import node_name
+from txstore.protocol.requests import (
+    ABORTED,
+    ACTIVE,
+    COMMITTED,
+    EXPIRED,
+    FILTERS,
+    UNDECIDED,
+    Trace,
+    TraceStep,
+    TxnStatus,
+    TxnSummary,
+    TxnSummaryPage,
+)
+
+CSS_CLASSES = {COMMITTED: "good", ABORTED: "bad", ACTIVE: "busy", UNDECIDED: "busy", EXPIRED: "none"}
+FILTER_LABELS = {
+    "newest": ("Newest", "No node remembers a transaction: none was run since they started."),
+    "slow": ("Slowest", "No node remembers a transaction: none was run since they started."),
+    "aborted": ("Aborted", "No transaction was aborted, as far back as the nodes remember."),
+    "in_doubt": ("In doubt", "Nothing is in doubt: every shard knows the outcome of what it prepared."),
+}
+MAX_SQL_LENGTH = 90
+NOT_KNOWN = "not known yet"
+
+
+def list_context(page: TxnSummaryPage, which: str, now_us: int) -> dict[str, Any]:
+    """Returns a page's rows, the text for an empty list, and the nodes that did not answer."""
+    return {
+        "rows": [_row(one, now_us) for one in page.transactions],
+        "tabs": [{"filter": name, "title": FILTER_LABELS[name][0], "is_current": name == which} for name in FILTERS],
+        "nothing": FILTER_LABELS[which][1],
+        "next": urlencode({"filter": which, "after": page.next}) if page.next else "",
+        "silent": [node_name(node) for node in page.silent],
+        "since": _time(max(page.since_us.values(), default=0)),
+    }
+
+
+def _row(transaction: TxnSummary, now_us: int) -> dict[str, Any]:
+    sql = transaction.statements[0].sql if transaction.statements else ""
+    more = len(transaction.statements) + transaction.left_out - 1
+    waiting = [f"{shard} for {charts.format_age(ms)}" for shard, ms in sorted(transaction.in_doubt.items())]
+    return {
+        "id": transaction.id,
+        "short": short_id(transaction.id),
+        "state": "in doubt" if waiting else transaction.state,
+        "kind": "busy" if waiting else CSS_CLASSES.get(transaction.state, "none"),
+        "gateway": node_name(transaction.gateway),
+        "at": _time(transaction.begun_us),
+        "age": charts.format_age((now_us - transaction.begun_us) // 1_000),
+        "duration": charts.format_duration(transaction.duration_us) if transaction.ended_us else "",
+        "shards": ", ".join(transaction.shards or sorted(transaction.in_doubt)),
+        "sql": sql if len(sql) <= MAX_SQL_LENGTH else sql[: MAX_SQL_LENGTH - 1] + "…",
+        "more": f"and {more} more" if more > 0 else "",
+        "cause": transaction.cause,
+        "waiting": "prepared: " + ", ".join(waiting) if waiting else "",
+        "is_retried": bool(transaction.retried_as),
+        "attempt": transaction.attempt,
+    }
+
+
+def detail_context(trace: Trace) -> dict[str, Any]:
+    """Returns everything that the page of one transaction shows."""
+    transaction = trace.transaction
+    own = [step for step in trace.steps if step.node]
+    state, shards = _state(trace.status, transaction), _shards(own)
+    first = min((step.at_us for step in trace.steps), default=0)
+    return {
+        "short": short_id(trace.id),
+        "state": state,
+        "kind": CSS_CLASSES.get(state, "none"),
+        "facts": _facts(trace.status, transaction),
+        "decision": _decision(own, trace.status),
+        "shards": shards,
+        "databases": _databases([step for step in trace.steps if not step.node], state),
+        "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
+        "statements": [
+            {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params)}
+            for one in (transaction.statements if transaction else [])
+        ],
+        "left_out": transaction.left_out if transaction else 0,
+        "timeline": charts.timeline(trace.steps),
+        "steps": _steps(trace.steps, first),
+        "retried_as": transaction.retried_as if transaction else "",
+        "since": _time(max(trace.since_us.values(), default=0)),
+        "silent": [node_name(node) for node in trace.silent],
+    }
+
+
+def _state(status: TxnStatus | None, transaction: TxnSummary | None) -> str:
+    """Returns the commit group's decision, or else the state that the gateway remembers."""
+    if status is not None and status.state != UNDECIDED:
+        return status.state
+    return transaction.state if transaction is not None else UNDECIDED
+
+
+def _facts(status: TxnStatus | None, transaction: TxnSummary | None) -> list[tuple[str, str]]:
+    facts = []
+    if status is None:
+        facts.append(("Status", "its commit group did not answer"))
+    elif status.reason:
+        facts.append(("Reason", status.reason))
+    if transaction is not None:
+        facts += [
+            ("Gateway", node_name(transaction.gateway)),
+            ("Begun", _time(transaction.begun_us)),
+            ("Took", charts.format_duration(transaction.duration_us) if transaction.ended_us else "still under way"),
+            ("Attempt", str(transaction.attempt)),
+        ]
+        if transaction.cause and not (status is not None and status.reason == transaction.cause):
+            facts.append(("Cause", transaction.cause))
+    commit_ts = status.commit_ts if status is not None else 0
+    if commit_ts:
+        facts.append(("Commit timestamp", str(commit_ts)))
+    return facts
+
+
+def _decision(steps: list[TraceStep], status: TxnStatus | None) -> str:
+    """Describes the decision and its place in the log."""
+    for step in steps:
+        if step.step in ("decision applied", "committed", "aborted"):
+            detail = step.detail
+            epoch = f"ballot {detail['ballot']}" if "ballot" in detail else f"term {detail['term']}"
+            what = "commit" if detail.get("commit", step.step == "committed") else "abort"
+            return f"{what}, by {step.group} in {epoch}, slot {detail['slot']}"
+    if status is None or status.state not in (COMMITTED, ABORTED):
+        return "none is known"
+    if status.state == COMMITTED and not status.commit_ts:
+        return "commit; it changed nothing, so no log has a record of it"
+    if status.state == ABORTED and _was_never_proposed(steps):
+        return "abort, which needs no record: its commit group was never asked to commit it"
+    return f"{'commit' if status.state == COMMITTED else 'abort'}; no node remembers the ballot and slot any more"
+
+
+def _was_never_proposed(steps: list[TraceStep]) -> bool:
+    """Returns whether the gateway's steps show that it never asked the commit group to commit. A shard that is itself
+    the commit group gets that request together with the statements."""
+    own = {step.step: step.detail for step in steps if not step.group}
+    return "decision asked" not in own and str(own.get("begun", {}).get("home", "")).startswith("c")
+
+
+def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:
+    """Returns each shard's vote and the outcome that it applied."""
+    found: dict[str, dict[str, Any]] = {}
+    for step in steps:
+        if not step.group.startswith("s"):
+            continue
+        shard = found.setdefault(step.group, {"name": step.group, "node": node_name(step.node), "vote": "", "end": ""})
+        position = f"term {step.detail.get('term')}, slot {step.detail.get('slot')}"
+        if step.step in ("prepared", "committed"):
+            shard["vote"] = f"yes ({position})"
+        elif step.step == "released":
+            shard["vote"], shard["end"] = "yes, without an entry: it only read", "released"
+        elif step.step in ("turned down", "aborted") and not shard["vote"]:  # later steps only repeat the abort
+            shard["vote"] = f"no: {step.detail.get('cause') or step.detail.get('reason')}"
+        if step.step in ("ended", "committed", "aborted"):
+            is_commit = step.detail.get("commit", step.step == "committed")
+            shard["end"] = f"{'committed' if is_commit else 'aborted'} ({position})"
+    return [found[name] for name in sorted(found)]
+
+
+def _databases(annotations: list[TraceStep], state: str) -> list[dict[str, str]]:
+    """Returns the databases that took part, according to the programs' notes."""
+    found: dict[str, dict[str, str]] = {}
+    for step in annotations:
+        if step.step in ("prepared", "committed"):
+            found.setdefault(step.group, {}).setdefault(step.step, _time(step.at_us))
+    no_commit = "never: the transaction was aborted" if state == ABORTED else NOT_KNOWN
+    return [
+        {"name": name, "prepared": at.get("prepared", NOT_KNOWN), "committed": at.get("committed", no_commit)}
+        for name, at in sorted(found.items())
+    ]
+
+
+def _waits(shard: dict[str, Any]) -> bool:
+    """Returns whether the shard has voted yes and still holds its locks."""
+    return shard["vote"].startswith("yes") and not shard["end"]
+
+
+def _steps(steps: list[TraceStep], first: int) -> list[dict[str, Any]]:
+    """Formats the steps and merges repeats, because a shard in doubt asks several times a second."""
+    rows: list[dict[str, Any]] = []
+    last: dict[tuple[str, int], tuple[TraceStep, dict[str, Any]]] = {}
+    for step in steps:
+        before, row = last.get((step.group, step.node), (None, {}))
+        if before is not None and (before.step, before.detail) == (step.step, step.detail):
+            row["times"] += 1
+            row["until"] = charts.format_duration(step.at_us - first)
+            continue
+        rows.append(_step(step, first) | {"times": 1, "until": ""})
+        last[step.group, step.node] = (step, rows[-1])
+    return rows
+
+
+def _step(step: TraceStep, first: int) -> dict[str, Any]:
+    detail = {name: value for name, value in step.detail.items() if value not in ("", None)}
+    return {
+        "offset": charts.format_duration(step.at_us - first),
+        "at": _time(step.at_us),
+        "node": charts.node_label(step.node),
+        "group": step.group or "gateway",
+        "step": step.step,
+        "detail": [{"name": name.replace("_", " "), "text": _text(name, value)} for name, value in detail.items()],
+    }
+
+
+def _text(name: str, value: Any) -> dict[str, str]:
+    text = str(value)
+    if name in ("behind", "winner"):
+        return {"link": text, "message": short_id(text)}
+    if name in ("to_node", "gateway"):
+        return {"link": "", "message": node_name(value) if value else "nobody: no leader is known"}
+    return {"link": "", "message": "yes" if value is True else "no" if value is False else text}
+
+
+def short_id(id: str) -> str:
+    """Shortens an id to its time and counter, which distinguish it from its neighbours."""
+    return f"{id[:13]}…{id[27:34]}" if len(id) == 41 else id
+
+
+def _time(at_us: int) -> str:
+    return datetime.fromtimestamp(at_us / 1_000_000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3] if at_us else ""

@@ -1,0 +1,87 @@
+"""Serves the monitoring pages. Each view passes one plain dict to one template.
+
+Only staff can see them, and user data also needs the read permission. If the session has expired, a fragment tells htmx
+to redirect to the login, so that no login form appears inside a page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from django.contrib import admin
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import reverse
+from django.views.decorators.cache import never_cache
+from django.views.decorators.http import require_safe
+
+from monitoring.pages import dashboard
+
+View = Callable[..., HttpResponse]
+READ = "txstore.read"  # defined in txstore/server/models.py, which this app must not import
+
+
+def staff_page(view: Callable[..., HttpResponse]) -> View:
+    """Restricts a page to staff, and redirects others to the login."""
+    return require_safe(admin.site.admin_view(view))
+
+
+def staff_fragment(view: Callable[..., HttpResponse]) -> View:
+    """Restricts an htmx fragment to staff."""
+
+    @wraps(view)
+    def guarded(request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        if not admin.site.has_permission(request):
+            return HttpResponse(status=401, headers={"HX-Redirect": reverse("admin:login")})
+        return view(request, *args, **kwargs)
+
+    return require_safe(never_cache(guarded))
+
+
+def may_read(request: HttpRequest) -> bool:
+    """Returns whether the user may see table contents, which statements and causes can contain."""
+    return bool(request.user.has_perm(READ))
+
+
+def render_page(
+    request: HttpRequest, template: str, title: str, content: dict[str, Any], status: int = 200
+) -> HttpResponse:
+    """Renders a page in the admin's frame."""
+    request.current_app = admin.site.name
+    context = {**admin.site.each_context(request), "title": title, **content}
+    return render(request, f"{template}.html", context, status=status)
+
+
+@staff_page
+def cluster(request: HttpRequest) -> HttpResponse:
+    return render_page(request, "monitoring/cluster", "Cluster", {"cluster": dashboard.cluster()})
+
+
+@staff_fragment
+def cluster_live(request: HttpRequest) -> HttpResponse:
+    return render(request, "monitoring/_cluster.html", {"cluster": dashboard.cluster()})
+
+
+@staff_page
+def transactions(request: HttpRequest) -> HttpResponse:
+    wanted = request.GET.get("id", "").replace("/", "").strip()
+    if wanted:
+        return redirect("monitoring:transaction", id=wanted)
+    txns = dashboard.transactions(request.GET, may_read(request))
+    return render_page(request, "monitoring/transactions", "Transactions", {"txns": txns})
+
+
+@staff_fragment
+def transactions_live(request: HttpRequest) -> HttpResponse:
+    txns = dashboard.transactions(request.GET, may_read(request))
+    return render(request, "monitoring/_transactions.html", {"txns": txns})
+
+
+@staff_page
+def transaction(request: HttpRequest, id: str) -> HttpResponse:
+    if not may_read(request):
+        return render_page(request, "monitoring/transaction", "Transaction", {"txn": {"refused": True}}, 403)
+    txn = dashboard.transaction(id)
+    return render_page(request, "monitoring/transaction", "Transaction", {"txn": txn}, 200 if txn["found"] else 404)

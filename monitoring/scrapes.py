@@ -1,0 +1,70 @@
+"""Keeps the scrapes of the last minutes in Django's database, so that every process can compute rates.
+
+    recent.window(60)             # the newest scrape, compared with the one a minute before it
+    recent.window(60, samples)    # samples that were just collected, compared in the same way
+
+*Invariant*: the time between two scrapes comes from the uptime of a node, so a wall clock that jumps changes no rate.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+
+import msgspec
+from django.db import transaction
+from django.utils import timezone
+
+from monitoring.models import Scrape
+from monitoring.promql import Window
+from txstore.protocol.samples import Sample
+
+INTERVAL_S = 5
+RETENTION_S = 16 * 60
+
+_decode = msgspec.msgpack.Decoder(list[Sample]).decode
+
+
+def save(samples: Sequence[Sample]) -> Scrape:
+    """Stores samples that were just collected, and deletes the scrapes that are older than RETENTION_S."""
+    data, steady_s = zlib.compress(msgspec.msgpack.encode(samples)), _monotonic_s(samples)
+    with transaction.atomic():
+        Scrape.objects.filter(steady_s__lt=steady_s - RETENTION_S).delete()
+        return Scrape.objects.create(at=timezone.now(), steady_s=steady_s, data=data)
+
+
+def samples_of(scrape: Scrape) -> list[Sample]:
+    """Returns the samples of a stored scrape."""
+    return _decode(zlib.decompress(scrape.data))
+
+
+def window(seconds: float, samples: Sequence[Sample] | None = None) -> Window:
+    """Compares `samples`, or else the newest scrape, with the scrape about `seconds` before.
+
+    The window is shorter if the scrapes do not reach back so far, and has no rates if there is no earlier scrape."""
+    if samples is not None:
+        now_s = _monotonic_s(samples)
+    elif newest := Scrape.objects.last():
+        samples, now_s = samples_of(newest), newest.steady_s
+    else:
+        return Window([], [], 0.0)
+    earlier = Scrape.objects.filter(steady_s__lte=now_s - INTERVAL_S / 2)
+    before = earlier.filter(steady_s__lte=now_s - seconds + INTERVAL_S / 2).last() or earlier.first()
+    return Window(samples, samples_of(before), now_s - before.steady_s) if before else Window(samples, [], 0.0)
+
+
+def _monotonic_s(samples: Sequence[Sample]) -> float:
+    """Returns the time of new samples. The wall clock counts only if no node has run since the last scrape."""
+    last = Scrape.objects.last()
+    if last is None:
+        return 0.0
+    now, before = _uptimes(samples), _uptimes(samples_of(last))
+    by_wall_clock = max(0.0, (timezone.now() - last.at).total_seconds())
+    return last.steady_s + max(
+        (now[incarnation] - before[incarnation] for incarnation in now.keys() & before.keys()), default=by_wall_clock
+    )
+
+
+def _uptimes(samples: Sequence[Sample]) -> dict[object, float]:
+    starts = {labels: value for name, labels, value in samples if name == "txstore_node_starts_total"}
+    return {(labels, starts[labels]): value for name, labels, value in samples if name == "txstore_node_uptime_seconds"}

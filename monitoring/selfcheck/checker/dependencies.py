@@ -1,0 +1,448 @@
+"""Infers the dependencies between the transactions of a history, and collects its anomalies."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import networkx as nx
+
+from monitoring.selfcheck.checker.anomalies import (
+    DUPLICATE,
+    G1A,
+    G1B,
+    GARBAGE,
+    INCOMPATIBLE,
+    INTERNAL,
+    LOST_UPDATE,
+    Anomaly,
+    anomaly,
+)
+from monitoring.selfcheck.checker.graph import (
+    PREDICATE_RW,
+    PROCESS,
+    REALTIME,
+    RW,
+    WR,
+    WW,
+    DependencyGraph,
+    Edge,
+    find_cycles,
+)
+from monitoring.selfcheck.checker.history import (
+    APPEND,
+    DID_NOT_HAPPEN,
+    HAPPENED,
+    INSERT,
+    LIST,
+    SCAN,
+    UNKNOWN_VALUE,
+    VALUE,
+    WRITE,
+    HistoryTxn,
+    WriteIndex,
+    text,
+)
+
+
+class ExternalRead(NamedTuple):
+    """`value` is what `txn` read at `key`, without its own writes."""
+
+    txn: HistoryTxn
+    key: Hashable
+    value: Any
+
+
+@dataclass
+class Inferences:
+    """Collects the anomalies and dependencies that one kind of data reveals."""
+
+    anomalies: list[Anomaly] = field(default_factory=list)
+    edges: list[Edge] = field(default_factory=list)
+
+    def report(self, name: str, message: str, *transactions: HistoryTxn) -> None:
+        self.anomalies.append(anomaly(name, message, *transactions))
+
+
+class Analyzer(ABC):
+    """Extracts the reads of one kind of data, and checks each of them in isolation.
+
+    A read after the transaction's own writes may still reveal the earlier value. A repeated read must give the same
+    result. Every value that is read from others must have a writer that may have committed."""
+
+    write: str
+    read: str
+
+    def __init__(self, history: list[HistoryTxn]) -> None:
+        self.inferred = Inferences()
+        self.history = history
+        self.writers = WriteIndex(history, self.write)
+        self.reads = [read for txn in history if txn.outcome == HAPPENED for read in self._external_reads(txn)]
+
+    # -- what differs between kinds
+
+    @abstractmethod
+    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
+        """Returns the value before the reader's `own` writes, or UNKNOWN_VALUE if they hide it. Raises ValueError if
+        those writes are missing or misplaced."""
+
+    @abstractmethod
+    def after(self, value: Any, written: Any) -> Any:
+        """Returns the value after one more write."""
+
+    @abstractmethod
+    def parts(self, value: Any) -> list[Any]:
+        """Returns the writes that a value contains."""
+
+    # -- a transaction by itself
+
+    def _external_reads(self, txn: HistoryTxn) -> Iterator[ExternalRead]:
+        known: dict[Hashable, Any] = {}
+        own: dict[Hashable, list[Any]] = {}
+        for operation in txn.operations:
+            key, value = operation.key, operation.value
+            if operation.kind == self.write:
+                own.setdefault(key, []).append(value)
+                if key in known:
+                    known[key] = self.after(known[key], value)
+            elif operation.kind == self.read and value is not UNKNOWN_VALUE:
+                if key in known and known[key] != value:
+                    self._report_internal(txn, f"{text(value)} of {key}, which must have been {text(known[key])}")
+                elif key not in known:
+                    yield from self._first(txn, key, value, own.get(key, []))
+                known[key] = value
+
+    def _first(self, txn: HistoryTxn, key: Hashable, value: Any, own: list[Any]) -> Iterator[ExternalRead]:
+        try:
+            before = self.without_own_writes(value, own)
+        except ValueError:
+            self._report_internal(txn, f"{text(value)} of {key}, and had written {text(tuple(own))}")
+            return
+        if before is not UNKNOWN_VALUE and self._is_valid(txn, key, before):
+            yield ExternalRead(txn, key, before)
+
+    def _report_internal(self, txn: HistoryTxn, message: str) -> None:
+        self.inferred.report(INTERNAL, f"{txn} read {message}:", txn)
+
+    # -- the writers of a read
+
+    def _is_valid(self, txn: HistoryTxn, key: Hashable, value: Any) -> bool:
+        """Checks that each part of the value appears once and has a writer that may have committed."""
+        is_valid = True
+        parts = self.parts(value)
+        if len(set(parts)) < len(parts):
+            self.inferred.report(DUPLICATE, f"{txn} read {text(value)} of {key}:", txn)
+            is_valid = False
+        for part in parts:
+            writer = self.writers.of(key, part)
+            if writer is None:
+                self.inferred.report(GARBAGE, f"{txn} read {text(part)} of {key}, which nobody wrote:", txn)
+                is_valid = False
+            elif writer.outcome == DID_NOT_HAPPEN:
+                message = f"{txn} read {text(part)} of {key}, and {writer} did not happen:"
+                self.inferred.report(G1A, message, txn, writer)
+                is_valid = False
+            self.writers.seen.add((key, part))
+        return is_valid
+
+    def is_intermediate(self, read: ExternalRead, part: Any, writer: HistoryTxn) -> bool:
+        """Reports G1b if the read ends with a write that was not its writer's last. Such a read gives no edges."""
+        last = self.writers.written(writer, read.key)[-1]
+        if writer is read.txn or last == part:
+            return False
+        message = f"{read.txn} read {text(part)} of {read.key}, and {writer} then wrote {text(last)} to it:"
+        self.inferred.report(G1B, message, read.txn, writer)
+        return True
+
+    # -- lost updates
+
+    def report_lost_updates(self) -> None:
+        """Reports transactions that read the same version of a key and all replaced it."""
+        versions: dict[tuple[Hashable, Any], list[HistoryTxn]] = {}
+        for txn, key, value in self.reads:
+            if self.writers.written(txn, key):
+                versions.setdefault((key, value), []).append(txn)
+        for (key, value), replacing in versions.items():
+            if len(replacing) > 1:
+                all_of = " and ".join(map(str, replacing))
+                self.inferred.report(LOST_UPDATE, f"{all_of} read {text(value)} of {key} and wrote it:", *replacing)
+
+
+class ListAnalyzer(Analyzer):
+    """Each read of a list shows the order of the appends (Elle, section 4.2). All reads must be prefixes of one
+    sequence. Lists only grow, so a committed element that was never read comes after everything that was read."""
+
+    write, read = APPEND, LIST
+
+    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
+        index = len(value) - len(own)
+        if list(value[max(0, index) :]) != own:
+            raise ValueError
+        return value[:index]
+
+    def after(self, value: Any, written: Any) -> Any:
+        return (*value, written)
+
+    def parts(self, value: Any) -> list[Any]:
+        return list(value)
+
+    def run(self) -> Inferences:
+        self.longest: dict[Hashable, ExternalRead] = {}
+        for read in self.reads:
+            longest = self.longest.setdefault(read.key, read)
+            if len(read.value) > len(longest.value):
+                self.longest[read.key] = read
+        compatible = [read for read in self.reads if self._is_prefix(read)]
+        unread = self._unread()
+        for read in self.longest.values():
+            self.inferred.edges += self._write_edges(read)
+        for read in compatible:
+            self.inferred.edges += self._read_edges(read, unread)
+        self.report_lost_updates()
+        return self.inferred
+
+    def _is_prefix(self, read: ExternalRead) -> bool:
+        longest = self.longest[read.key]
+        if longest.value[: len(read.value)] == read.value:
+            return True
+        message = (
+            f"{read.key} was read as {text(read.value)} by {read.txn} and as {text(longest.value)} by {longest.txn}:"
+        )
+        self.inferred.report(INCOMPATIBLE, message, read.txn, longest.txn)
+        return False
+
+    def _unread(self) -> dict[Hashable, list[tuple[Any, HistoryTxn]]]:
+        """Returns the committed elements that no transaction read, by key."""
+        unread: dict[Hashable, list[tuple[Any, HistoryTxn]]] = {}
+        read = {(key, element) for key, longest in self.longest.items() for element in longest.value}
+        for key, element, writer in self.writers.happened():
+            if (key, element) not in read and (key, element) not in self.writers.seen:
+                unread.setdefault(key, []).append((element, writer))
+        return unread
+
+    def _write_edges(self, read: ExternalRead) -> Iterator[Edge]:
+        """Yields ww edges between the writers of consecutive elements."""
+        for one, other in pairwise(read.value):
+            before, later = self.writers.of(read.key, one), self.writers.of(read.key, other)
+            assert before is not None and later is not None, "garbage reads were filtered out"  # noqa: PT018
+            yield Edge(WW, before, later, "{0} appended {3} to {2}, and {1} then {4}", (read.key, one, other))
+
+    def _read_edges(self, read: ExternalRead, unread: dict[Hashable, list[tuple[Any, HistoryTxn]]]) -> Iterator[Edge]:
+        txn, key, value = read
+        if value:
+            writer = self.writers.of(key, value[-1])
+            assert writer is not None, "garbage reads were filtered out"
+            if self.is_intermediate(read, value[-1], writer):
+                return
+            yield Edge(WR, writer, txn, "{0} appended {3} to {2}, and {1} read it last", (key, value[-1]))
+        whole = self.longest[key].value
+        following = unread.get(key, [])
+        if len(value) < len(whole):
+            later = self.writers.of(key, whole[len(value)])
+            assert later is not None, "garbage reads were filtered out"
+            following = [(whole[len(value)], later)]
+        for element, later in following:
+            yield Edge(RW, txn, later, "{0} read {3} of {2}, and {1} then appended {4}", (key, value, element))
+
+
+INITIAL = None
+
+
+class VersionOrder(NamedTuple):
+    """`before` was replaced, sooner or later, by `later`."""
+
+    before: Any
+    later: Any
+    needs_realtime: bool = False
+
+
+class RegisterAnalyzer(Analyzer):
+    """The value of a register reveals its writer but not its predecessor (Elle, section 4.3).
+
+    Version A certainly precedes B if a transaction read A and wrote B, or if A is the initial version. It also precedes
+    B if a transaction that used A ended before one that used B began. A cycle that needs this is a real-time anomaly.
+    """
+
+    write, read = WRITE, VALUE
+
+    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
+        if own and value != own[-1]:
+            raise ValueError
+        return UNKNOWN_VALUE if own else value
+
+    def after(self, value: Any, written: Any) -> Any:
+        return written
+
+    def parts(self, value: Any) -> list[Any]:
+        return [] if value is INITIAL else [value]
+
+    def run(self) -> Inferences:
+        by_key: dict[Hashable, list[ExternalRead]] = {}
+        for read in self.reads:
+            by_key.setdefault(read.key, []).append(read)
+        final_writes: dict[Hashable, dict[Any, HistoryTxn]] = {}
+        for key, value, writer in self.writers.happened():
+            if self.writers.written(writer, key)[-1] == value:
+                final_writes.setdefault(key, {})[value] = writer
+        for key in dict.fromkeys([*by_key, *final_writes]):
+            self.inferred.edges += self._key_edges(key, by_key.get(key, []), final_writes.get(key, {}))
+        self.report_lost_updates()
+        return self.inferred
+
+    def _key_edges(
+        self, key: Hashable, reads: list[ExternalRead], final_writes: dict[Any, HistoryTxn]
+    ) -> Iterator[Edge]:
+        readers: dict[Any, list[HistoryTxn]] = {}
+        for read in reads:
+            readers.setdefault(read.value, []).append(read.txn)
+            writer = self.writers.of(key, read.value)
+            if writer is not None and not self.is_intermediate(read, read.value, writer):
+                yield Edge(WR, writer, read.txn, "{0} wrote {3} to {2}, and {1} read it", (key, read.value))
+        for before, later, needs_realtime in self._orders(key, reads, final_writes):
+            writer, versions = final_writes[later], (key, before, later)
+            if before in final_writes:
+                message = "{0} wrote {3} to {2} before {1} wrote {4}"
+                yield Edge(WW, final_writes[before], writer, message, versions, needs_realtime)
+            for reader in readers.get(before, []):
+                yield Edge(RW, reader, writer, "{0} read {3} of {2} before {1} wrote {4}", versions, needs_realtime)
+
+    # -- which version came before which
+
+    def _orders(
+        self, key: Hashable, reads: list[ExternalRead], final_writes: dict[Any, HistoryTxn]
+    ) -> list[VersionOrder]:
+        """Returns a minimal version order. The initial version precedes each one whose writer read no other."""
+        read = {each.txn: each.value for each in reads}
+        orders = [
+            VersionOrder(read[writer], value) for value, writer in final_writes.items() if read.get(writer) is not None
+        ]
+        replacing = {order.later for order in orders}
+        orders += [VersionOrder(INITIAL, value) for value in final_writes if value not in replacing]
+        written, observed = self._by_time(read, final_writes)
+        known = [*orders, *written]
+        if _has_cycle(known + observed):  # a stale read implies a wrong order, so it must not be used as evidence
+            for order in observed:
+                known += [order] if not _has_cycle([*known, order]) else []
+        else:
+            known += observed
+        return [order for order in known if order.later in final_writes]
+
+    def _by_time(
+        self, read: dict[HistoryTxn, Any], final_writes: dict[Any, HistoryTxn]
+    ) -> tuple[list[VersionOrder], list[VersionOrder]]:
+        """Returns the orders implied by later writes, and those implied by later reads."""
+        by = {writer: value for value, writer in final_writes.items()}
+        written, observed = [], []
+        for one, other in realtime_order(sorted({*read, *by}, key=lambda txn: txn.number)):
+            last = by.get(one, read.get(one))
+            if last is INITIAL:
+                continue
+            if other in by:
+                written.append(VersionOrder(last, by[other], True))
+            elif read[other] not in (INITIAL, last):
+                observed.append(VersionOrder(last, read[other], True))
+        return written, observed
+
+
+def _has_cycle(orders: list[VersionOrder]) -> bool:
+    """Returns whether the orders contradict each other."""
+    pairs = ((before, later) for before, later, _ in orders if before not in (INITIAL, later))
+    return not nx.is_directed_acyclic_graph(nx.from_edgelist(pairs, nx.DiGraph))
+
+
+class SetAnalyzer(Analyzer):
+    """A scan that finds a row follows its insert. One that misses it precedes it, which is Adya's predicate
+    anti-dependency. Rows are inserted once and never deleted."""
+
+    write, read = INSERT, SCAN
+
+    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
+        if not value.issuperset(own):
+            raise ValueError
+        return value.difference(own)
+
+    def after(self, value: Any, written: Any) -> Any:
+        return value | {written}
+
+    def parts(self, value: Any) -> list[Any]:
+        return sorted(value)
+
+    def run(self) -> Inferences:
+        rows: dict[Hashable, list[tuple[Any, HistoryTxn]]] = {}
+        for key, row, writer in self.writers.happened():
+            rows.setdefault(key, []).append((row, writer))
+        for read in self.reads:
+            self.inferred.edges += self._read_edges(read, rows.get(read.key, []))
+        return self.inferred
+
+    def _read_edges(self, read: ExternalRead, rows: list[tuple[Any, HistoryTxn]]) -> Iterator[Edge]:
+        for row, writer in rows:
+            if row in read.value:
+                yield Edge(WR, writer, read.txn, "{0} inserted {3} into {2}, and {1} found it", (read.key, row))
+            else:
+                message = "{0} did not find {3} in {2}, which {1} inserted"
+                yield Edge(PREDICATE_RW, read.txn, writer, message, (read.key, row))
+
+
+def realtime_order(history: Iterable[HistoryTxn]) -> Iterator[tuple[HistoryTxn, HistoryTxn]]:
+    """Yields the transitive reduction of "ended before the other began". Aborted transactions are left out. One with an
+    unknown outcome may commit at any later time, so it precedes nothing."""
+    candidates = [txn for txn in history if txn.outcome != DID_NOT_HAPPEN]
+    events = [(txn.begun, False, index) for index, txn in enumerate(candidates)]
+    events += [(txn.ended, True, index) for index, txn in enumerate(candidates) if txn.outcome == HAPPENED]
+    latest: dict[int, None] = {}  # ended transactions that no other ended one has followed
+    before: dict[int, list[int]] = {}
+    for _, is_end, index in sorted(events):
+        if not is_end:
+            before[index] = list(latest)
+            yield from ((candidates[earlier], candidates[index]) for earlier in latest)
+            continue
+        for earlier in before.pop(index):
+            latest.pop(earlier, None)
+        latest[index] = None
+
+
+def order_edges(history: list[HistoryTxn]) -> Iterator[Edge]:
+    """Yields the real-time edges, and the edges between consecutive transactions of each client."""
+    for one, other in realtime_order(history):
+        yield Edge(REALTIME, one, other, "{} was answered before {} was asked for", ())
+    last: dict[object, HistoryTxn] = {}
+    for txn in sorted(history, key=lambda txn: txn.begun):
+        before = last.get(txn.process)
+        if txn.outcome == DID_NOT_HAPPEN:
+            continue
+        if before is not None and before.ended <= txn.begun:
+            yield Edge(PROCESS, before, txn, "the same client requested {} and then {}", ())
+        if txn.outcome == HAPPENED:
+            last[txn.process] = txn
+
+
+@dataclass(frozen=True)
+class HistoryAnalysis:
+    """`outcomes` counts transactions by outcome, and `edges` counts dependencies by kind."""
+
+    anomalies: tuple[Anomaly, ...]
+    outcomes: dict[str, int]
+    edges: dict[str, int]
+
+    @property
+    def holds(self) -> bool:
+        return not self.anomalies
+
+    @property
+    def names(self) -> list[str]:
+        """Returns the distinct names of the anomalies."""
+        return sorted({anomaly.name for anomaly in self.anomalies})
+
+
+def check(history: Iterable[HistoryTxn]) -> HistoryAnalysis:
+    """Finds the anomalies that the results reveal. Raises ValueError if a value is written to one key twice."""
+    history = list(history)
+    inferred = [analyzer(history).run() for analyzer in (ListAnalyzer, RegisterAnalyzer, SetAnalyzer)]
+    graph = DependencyGraph([*(edge for each in inferred for edge in each.edges), *order_edges(history)])
+    anomalies = [*(anomaly for each in inferred for anomaly in each.anomalies), *find_cycles(graph)]
+    return HistoryAnalysis(tuple(anomalies), dict(Counter(txn.outcome for txn in history)), graph.counts)

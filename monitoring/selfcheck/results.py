@@ -1,0 +1,130 @@
+"""Runs a self-check, stores its results, and converts them to one health sample per workload.
+
+An anomaly is a certain FAIL, because it comes with a proof. A run that could not be made is WARN: it says nothing about
+the store, but no other check would report that nothing was tested.
+
+*Invariants*: a run stores one row per requested workload, whatever happens, and changes only the states of those
+workloads. Only a later clean run of the same workload ends a failure. A row with an anomaly is never deleted.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from django.db import transaction
+from django.utils import timezone
+
+from monitoring import collect
+from monitoring.checks.rules import SELF_CHECK, SubjectStates
+from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample
+from monitoring.health import record
+from monitoring.models import HealthEvent, SelfCheck
+from monitoring.selfcheck.run import WORKLOADS, Progress, SelfCheckOptions, WorkloadResult, no_progress, run
+from txstore.client import Cluster
+from txstore.errors import StoreError
+
+RETENTION = timedelta(days=365)
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class SavedRun:
+    """Holds a run's findings and the events that they caused."""
+
+    results: list[WorkloadResult]
+    events: list[HealthEvent]
+
+
+def run_selfcheck(run_id: str, options: Mapping[str, Any]) -> list[HealthEvent]:
+    """Returns the resulting events. Invalid options are recorded as a failed run of all workloads."""
+    try:
+        parsed = SelfCheckOptions(**options)
+    except (TypeError, ValueError) as error:
+        return _save_invalid_options(error, run_id)
+    return run_and_save(collect.cluster, parsed, run_id).events
+
+
+def run_and_save(
+    cluster: Callable[[], Cluster], options: SelfCheckOptions, run_id: str, progress: Progress = no_progress
+) -> SavedRun:
+    """Runs and stores a self-check. A missing or silent cluster, or any other failure, makes all workloads unknown. A
+    run that is already stored, because its task was delivered twice, is skipped and returns nothing."""
+    if SelfCheck.objects.filter(run=run_id).exists():
+        return SavedRun([], [])
+    after = record.last_id(SELF_CHECK)
+    at, begun = timezone.now(), time.monotonic()
+    results = _run_safely(cluster, options, progress)
+    for result in results:
+        if result.state == FAIL:
+            logger.error("self-check: %s: %s\n%s", result.workload, result.message, "\n".join(result.anomalies))
+    return SavedRun(results, save(results, at, round((time.monotonic() - begun) * 1000), run_id, after))
+
+
+def _save_invalid_options(error: Exception, run_id: str) -> list[HealthEvent]:
+    """Records that invalid options prevented the run, and returns the events."""
+    logger.error("the self-check cannot run: %s", error)
+    return save(_unknown_results(WORKLOADS, error), timezone.now(), 0, run_id)
+
+
+def _run_safely(cluster: Callable[[], Cluster], options: SelfCheckOptions, progress: Progress) -> list[WorkloadResult]:
+    try:
+        return run(cluster(), options, progress)
+    except StoreError as error:
+        return _unknown_results(options.workloads, error)
+    except Exception as error:  # a bug must not leave the previous verdict in place unnoticed
+        logger.exception("the self-check broke off")
+        return _unknown_results(options.workloads, f"{type(error).__name__}: {error}")
+
+
+def _unknown_results(workloads: Iterable[str], why: Exception | str) -> list[WorkloadResult]:
+    return [WorkloadResult(name, UNKNOWN, f"was not carried out: {why}") for name in workloads]
+
+
+def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str, after: int = 0) -> list[HealthEvent]:
+    """Stores the verdicts, updates the states and returns the events. `after` is as in `record.CheckRun`."""
+    with transaction.atomic():
+        for result in results:
+            found = {
+                "at": at,
+                "took_ms": took_ms,
+                "state": result.state,
+                "message": result.message,
+                "happened": result.happened,
+                "did_not_happen": result.did_not_happen,
+                "unknown": result.unknown,
+                "anomalies": "\n\n".join(result.anomalies),
+            }
+            SelfCheck.objects.get_or_create(run=run_id, workload=result.workload, defaults=found)
+        samples = health_samples(results, record.load_states(SELF_CHECK))
+        check_run = record.CheckRun(run_id, SELF_CHECK, at, took_ms, after)
+        events = record.record(check_run, samples, consecutive=1, is_partial=True)
+    for event in events:
+        logger.warning("%s: %s", event, event.cause)
+    return events
+
+
+def health_samples(results: Iterable[WorkloadResult], previous: SubjectStates) -> list[CheckSample]:
+    """Returns one sample per finding. `previous` has the workloads' previous states."""
+    return [_sample(each, each.workload in previous and previous[each.workload].state == FAIL) for each in results]
+
+
+def _sample(result: WorkloadResult, has_failed: bool) -> CheckSample:
+    name = result.workload
+    if result.state == FAIL:
+        message = f"{name} was not strictly serializable: {result.message}; the proof is among the self-checks"
+        return CheckSample(name, FAIL, message, len(result.anomalies), certain=True)
+    if result.state == OK:
+        before = "; the anomaly that was found before stays among the self-checks" if has_failed else ""
+        return CheckSample(name, OK, f"{name}: {result.message}, {result.happened} transactions happened{before}", 0)
+    before = "; the anomaly that was found before still stands" if has_failed else ""
+    return CheckSample(name, WARN, f"{name}: {result.message}; nothing was judged{before}", certain=True)
+
+
+def prune(now: datetime) -> int:
+    """Deletes old verdicts without an anomaly, and returns their number."""
+    return SelfCheck.objects.filter(at__lt=now - RETENTION).exclude(state=FAIL).delete()[0]

@@ -1,0 +1,144 @@
+"""Copies the nodes' statistics into Django's database, and ranks statements, tables and keys for a period.
+
+*Invariants*: each period counts once, however many workers copy it. A minute or an hour has at most MAX_ROWS rows.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from django.db import transaction
+from django.db.models import F, Max, QuerySet, Sum
+from django.db.models.functions import Greatest
+from django.utils import timezone
+from msgspec.structs import asdict
+
+from monitoring.models import (
+    HOUR,
+    MINUTE,
+    USAGE_RETENTION,
+    KeyUsage,
+    ShardUsage,
+    StatementUsage,
+    UsageCursor,
+    UsageRow,
+)
+from txstore.client import Cluster
+from txstore.protocol.workload import OTHER_STATEMENTS, StatisticsPeriod, TableSize
+
+MAX_ROWS = 500
+PARTS = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
+WEIGHTS = {
+    StatementUsage: lambda row: float("inf") if row.text == OTHER_STATEMENTS else row.total_s,
+    ShardUsage: lambda row: row.reads + row.writes,
+    KeyUsage: lambda row: row.calls,
+}
+BY_MINUTE = timedelta(hours=3)  # longer periods are read by the hour
+ORDERS = {
+    "total_s": "Total time", "calls": "Calls", "rows": "Rows", "mean_s": "Mean",
+    "longest_s": "Longest", "aborts": "Aborts", "lock_wait_s": "Lock waits",
+}  # fmt: skip
+STATEMENTS, TABLES, KEYS = 100, 50, 5
+
+
+def copy(cluster: Cluster, now: datetime) -> None:
+    """Adds the periods that are new since the last call. Raises a StoreError if no node answers."""
+    cursor, _ = UsageCursor.objects.get_or_create(pk=1)
+    periods = cluster.statistics({int(node): number for node, number in cursor.periods.items()}).periods
+    if not periods:
+        return
+    buckets = defaultdict[tuple[int, datetime], list[StatisticsPeriod]](list)
+    for period in periods:
+        cursor.periods[str(period.node)] = period.number
+        for span_s in USAGE_RETENTION:
+            buckets[span_s, start_of(now - timedelta(milliseconds=period.age_ms), span_s)].append(period)
+    with transaction.atomic():
+        if UsageCursor.objects.filter(version=cursor.version).update(
+            periods=cursor.periods, version=cursor.version + 1
+        ):
+            for (span_s, at), found in buckets.items():
+                for model, part in PARTS.items():
+                    _add(model, span_s, at, (asdict(each) for period in found for each in getattr(period, part)))
+
+
+def prune(now: datetime) -> None:
+    for model in PARTS:
+        for span_s, kept in USAGE_RETENTION.items():
+            model.objects.filter(span_s=span_s, at__lt=start_of(now - kept, span_s)).delete()
+
+
+def start_of(time: datetime, span_s: int) -> datetime:
+    return datetime.fromtimestamp(time.timestamp() // span_s * span_s, UTC)
+
+
+def _add(model: type[UsageRow], span_s: int, at: datetime, counted: Iterable[dict[str, Any]]) -> None:
+    """Writes the bucket anew. If it is full, the lightest rows go."""
+    stored = model.objects.filter(span_s=span_s, at=at)
+    rows = {tuple(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
+    for counts in counted:
+        names = {field: counts.pop(field) for field in model.KEY_FIELDS}
+        row = rows.setdefault(tuple(names.values()), model(span_s=span_s, at=at, **names))
+        for field, value in counts.items():
+            before = getattr(row, field)
+            setattr(row, field, max(before, value) if field == "longest_s" else before + value)
+    stored.delete()
+    model.objects.bulk_create(sorted(rows.values(), key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
+
+
+class Interval(NamedTuple):
+    """Whole minutes or hours, from `since` up to but not including `until`."""
+
+    since: datetime
+    until: datetime
+    span_s: int
+
+    @classmethod
+    def covering(cls, since: datetime, until: datetime) -> Interval:
+        span_s = MINUTE if until - since <= BY_MINUTE and timezone.now() - since <= USAGE_RETENTION[MINUTE] else HOUR
+        end = until + timedelta(seconds=span_s, microseconds=-1)
+        return cls(start_of(since, span_s), start_of(end, span_s), span_s)
+
+    def of(self, model: type[UsageRow]) -> QuerySet[Any]:
+        rows = model.objects.filter(span_s=self.span_s, at__gte=self.since, at__lt=self.until)
+        return rows.values(*model.KEY_FIELDS)
+
+
+def statements(interval: Interval, order: str = "total_s", limit: int = STATEMENTS) -> list[dict[str, Any]]:
+    """Returns `text`, its `fingerprint` and the figures in ORDERS, for the statements with the highest `order`."""
+    sums = {field: Sum(field) for field in ("total_s", "calls", "rows", "aborts", "lock_wait_s")}
+    rows = interval.of(StatementUsage).annotate(**sums, longest_s=Max("longest_s"))
+    rows = rows.annotate(mean_s=F("total_s") / Greatest("calls", 1)).order_by(f"-{order}", "text")[:limit]
+    return [row | {"fingerprint": blake2b(row["text"].encode(), digest_size=4).hexdigest()} for row in rows]
+
+
+def shard_loads(interval: Interval) -> QuerySet[Any]:
+    """Returns `table`, `shard`, `reads` and `writes`."""
+    return interval.of(ShardUsage).annotate(reads=Sum("reads"), writes=Sum("writes"))
+
+
+def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
+    """Returns the busiest and largest tables, each with `name`, `shards`, their `total`, and its hottest `keys`."""
+    shards = defaultdict[str, dict[str, Counter[str]]](lambda: defaultdict(Counter))
+    for size in sizes:
+        figures = Counter(rows=size.rows, bytes=size.bytes, history_bytes=size.history_bytes, measured=1)
+        shards[size.table][size.shard] = figures
+    for load in shard_loads(interval):
+        reads, writes = load["reads"], load["writes"]
+        shards[load["table"]][load["shard"]].update(reads=reads, writes=writes, load=reads + writes)
+    keys = defaultdict[str, list[dict[str, Any]]](list)
+    for key in interval.of(KeyUsage).annotate(calls=Sum("calls")).order_by("-calls", "key")[:1_000]:
+        keys[key["table"]].append(key)
+    found = [
+        {
+            "name": name,
+            "shards": sorted(by_shard.items(), key=lambda pair: int(pair[0][1:])),
+            "total": sum(by_shard.values(), Counter()),
+            "keys": keys[name][:KEYS],
+        }
+        for name, by_shard in shards.items()
+    ]
+    return sorted(found, key=lambda table: (-table["total"]["load"], -table["total"]["bytes"], table["name"]))[:TABLES]

@@ -1,0 +1,249 @@
+"""The initial nodes of a cluster run this protocol once, to agree on its identity (docs/architecture/1-shape.md).
+
+    initial node                          n1 (the lowest number)
+      │ Announce(incarnation) ─────────────>    collects the incarnations of all initial nodes
+      │ <──────── BootstrapRequest(identity)    sent once the identity is durable at n1
+      │ BootstrapAck ──────────────────────>    sent once it is durable here
+      │ <───────────────── BootstrapComplete    all have it, so elections may begin
+
+Every message is repeated until it is answered. A node that has the identity but missed BootstrapComplete announces
+itself to the others. A node that joins later does the same, and is answered once an operator has added it.
+
+*Invariants*: no election starts before the cluster identity is durable on all initial nodes. A node whose incarnation
+differs from the recorded one has lost or swapped its disk. It is an unknown member and does not vote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from nodes.core.membership import ClusterMembership, NodeDescriptor, descriptor_of
+from txstore.protocol.ids import node_name
+
+RESEND_TICKS = 4
+
+
+class ClusterIdentity(msgspec.Struct, array_like=True, frozen=True, tag=190):
+    """This record and message holds the cluster's permanent settings. `incarnations` is keyed by node number."""
+
+    cluster_id: bytes
+    incarnations: dict[int, bytes]
+    shards: int
+    replicas: int
+
+
+class Incarnation(msgspec.Struct, array_like=True, frozen=True, tag=191):
+    """Records the random identity of this data directory. It is the first record in the journal."""
+
+    incarnation: bytes
+
+
+class Bootstrapped(msgspec.Struct, array_like=True, frozen=True, tag=192):
+    """Records that all initial nodes have the cluster identity."""
+
+
+class BootCount(msgspec.Struct, array_like=True, frozen=True, tag=193):
+    """Records how often the node has started. It is durable before the node creates any transaction id."""
+
+    number: int
+
+
+class Announce(msgspec.Struct, array_like=True, tag=60):
+    """Announces a node and the address at which it accepts connections."""
+
+    incarnation: bytes
+    cluster_identity: ClusterIdentity | None
+    host: str = ""
+    port: int = 0
+
+
+class BootstrapRequest(msgspec.Struct, array_like=True, tag=61):
+    cluster_identity: ClusterIdentity
+
+
+class BootstrapAck(msgspec.Struct, array_like=True, tag=62):
+    incarnation: bytes
+
+
+class BootstrapComplete(msgspec.Struct, array_like=True, tag=63):
+    cluster_identity: ClusterIdentity
+    membership: ClusterMembership = ClusterMembership()
+
+
+class UnknownMember(msgspec.Struct, array_like=True, tag=64):
+    """Rejects a node that is not the member that the cluster knows under its name."""
+
+    reason: str
+
+
+Message = Announce | BootstrapRequest | BootstrapAck | BootstrapComplete | UnknownMember
+Record = ClusterIdentity | Incarnation | Bootstrapped | BootCount
+
+
+class Bootstrapper:
+    """Runs the bootstrap protocol on one node.
+
+    `save(record, callback)` must call `callback` once the record is durable. `on_complete` is called once, when
+    elections may begin, and `on_refused` if this node must not take part. `membership()` returns the nodes that joined
+    or left after the bootstrap. `contacts` are not initial nodes, but can admit this node too. `waiting` holds the
+    nodes that ask to join.
+    """
+
+    def __init__(
+        self,
+        me: int,
+        nodes: tuple[int, ...],
+        incarnation: bytes,
+        cluster_identity: ClusterIdentity | None,
+        is_complete: bool,
+        new_identity: Callable[[dict[int, bytes]], ClusterIdentity],
+        send: Callable[[int, Any], None],
+        save: Callable[[Any, Callable[[], None]], None],
+        on_complete: Callable[[ClusterIdentity], None],
+        on_refused: Callable[[str], None],
+        membership: Callable[[], ClusterMembership] = ClusterMembership,
+        address: tuple[str, int] = ("", 0),
+        contacts: tuple[int, ...] = (),
+    ) -> None:
+        self.me = me
+        self.nodes = nodes
+        self.known = nodes + contacts
+        self.waiting: dict[int, NodeDescriptor] = {}
+        self.cluster_identity = cluster_identity
+        self.is_complete = is_complete
+        self._incarnation = incarnation
+        self._is_durable = cluster_identity is not None
+        self._new_identity = new_identity
+        self._send = send
+        self._save = save
+        self._on_complete = on_complete
+        self._on_refused = on_refused
+        self._cluster_membership = membership
+        self._address = address
+        self._announced: dict[int, bytes] = {me: incarnation}
+        self._acknowledged = {me}
+
+    def tick(self, now: int) -> None:
+        if now % RESEND_TICKS == 0 and not self.is_complete:
+            self.announce()
+
+    def announce(self) -> None:
+        """Announces this node to all others."""
+        if self.me == min(self.nodes):
+            self._coordinate()
+        durable = self.cluster_identity if self._is_durable else None  # sending the cluster identity acknowledges it
+        for node in self.known:
+            if node != self.me:
+                self._send(node, Announce(self._incarnation, durable, *self._address))
+
+    def receive(self, sender: int, message: Any) -> None:
+        if isinstance(message, Announce):
+            (self._on_announce if sender in self.nodes else self._on_join_request)(sender, message)
+        elif sender not in self.known:
+            return
+        elif isinstance(message, BootstrapRequest):
+            self._on_bootstrap_request(sender, message)
+        elif isinstance(message, BootstrapAck):
+            self._on_acknowledged(sender, message.incarnation)
+        elif isinstance(message, BootstrapComplete) and not self.is_complete:
+            self._on_bootstrap_complete(message)
+        elif isinstance(message, UnknownMember):
+            self._on_refused(message.reason)
+
+    def _on_announce(self, sender: int, message: Announce) -> None:
+        if self.cluster_identity is not None and self.cluster_identity.incarnations.get(sender) != message.incarnation:
+            self._acknowledged.discard(sender)
+            self._send(sender, _unknown_member(sender))
+        elif self.is_complete and self.cluster_identity is not None:
+            self._send(sender, BootstrapComplete(self.cluster_identity, self._cluster_membership()))
+        else:
+            self._announced[sender] = message.incarnation
+            if message.cluster_identity is not None and message.cluster_identity == self.cluster_identity:
+                self._acknowledged.add(sender)
+
+    def _on_join_request(self, sender: int, message: Announce) -> None:
+        """Admits a node that is not an initial node, once an operator has added it."""
+        if self.cluster_identity is None or not self.is_complete:
+            return
+        membership, descriptor = (
+            self._cluster_membership(),
+            NodeDescriptor(sender, message.incarnation, message.host, message.port),
+        )
+        known = descriptor_of(membership, sender)
+        if known is not None and known.incarnation == message.incarnation:
+            self.waiting.pop(sender, None)
+            self._send(sender, BootstrapComplete(self.cluster_identity, membership))
+        elif known is not None:
+            self._send(sender, _unknown_member(sender))
+        elif sender in membership.removed:
+            self._send(sender, UnknownMember(f"{node_name(sender)} was removed from this cluster"))
+        else:
+            self.waiting[sender] = descriptor
+
+    def _on_acknowledged(self, sender: int, incarnation: bytes) -> None:
+        if self.cluster_identity is not None and self.cluster_identity.incarnations.get(sender) == incarnation:
+            self._acknowledged.add(sender)
+            self._coordinate()
+
+    def _coordinate(self) -> None:
+        if self.me != min(self.nodes) or self.is_complete:
+            return
+        if self.cluster_identity is None:
+            if len(self._announced) == len(self.nodes):
+                self._persist(self._new_identity(dict(sorted(self._announced.items()))), self._coordinate)
+        elif self._is_durable and len(self._acknowledged) == len(self.nodes):
+            self._complete()
+        elif self._is_durable:
+            for node in self.nodes:
+                if node not in self._acknowledged:
+                    self._send(node, BootstrapRequest(self.cluster_identity))
+
+    def _persist(self, cluster_identity: ClusterIdentity, callback: Callable[[], None]) -> None:
+        self.cluster_identity = cluster_identity
+
+        def durable() -> None:
+            self._is_durable = True
+            callback()
+
+        self._save(cluster_identity, durable)
+
+    def _on_bootstrap_request(self, sender: int, message: BootstrapRequest) -> None:
+        acknowledge = BootstrapAck(self._incarnation)
+        if self.cluster_identity is None and message.cluster_identity.incarnations.get(self.me) == self._incarnation:
+            self._persist(message.cluster_identity, lambda: self._send(sender, acknowledge))
+        elif self.cluster_identity == message.cluster_identity and self._is_durable:
+            self._send(sender, acknowledge)
+
+    def _on_bootstrap_complete(self, message: BootstrapComplete) -> None:
+        if self.cluster_identity == message.cluster_identity and self._is_durable:
+            self._complete()
+        elif self.cluster_identity is None and self._is_member(message):
+            self._persist(message.cluster_identity, self._complete)
+
+    def _is_member(self, message: BootstrapComplete) -> bool:
+        """Returns whether this node is an initial node or was admitted later."""
+        joined = descriptor_of(message.membership, self.me)
+        incarnation = joined.incarnation if joined is not None else message.cluster_identity.incarnations.get(self.me)
+        return incarnation == self._incarnation
+
+    def _complete(self) -> None:
+        if not self.is_complete:
+            assert self.cluster_identity is not None, "the bootstrap completed without a cluster identity"
+            self.is_complete = True
+            cluster_identity = self.cluster_identity
+
+            def durable() -> None:
+                for node in self.nodes:
+                    if node != self.me:
+                        self._send(node, BootstrapComplete(cluster_identity))
+                self._on_complete(cluster_identity)
+
+            self._save(Bootstrapped(), durable)
+
+
+def _unknown_member(node: int) -> UnknownMember:
+    name = node_name(node)
+    return UnknownMember(f"this cluster knows {name} with other data: was {name}; replace it")

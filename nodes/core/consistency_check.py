@@ -1,0 +1,46 @@
+"""The replicas of a shard compare digests of their rows with these messages (nodes/replicas/consistency_check.py).
+
+If a timestamp is closed as of a slot, all replicas that have applied the slot have the same rows at that timestamp.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Digest, Evaluator, TableRange
+
+
+class DigestRows(msgspec.Struct, array_like=True, tag="digest"):
+    """Each replica runs this `Work` to compute its digest."""
+
+    answer: ClassVar[Any] = Digest
+
+    tables: list[TableRange]
+    ts: int
+
+    def run(self, evaluator: Evaluator) -> Digest:
+        return evaluator.digest(self.tables, self.ts)
+
+
+class DigestRequest(msgspec.Struct, array_like=True, tag=93):
+    """The leader asks each voter, itself included, for a digest. `rows.ts` is closed as of `slot`."""
+
+    number: int
+    slot: int
+    rows: DigestRows
+
+
+class DigestResponse(msgspec.Struct, array_like=True, tag=94):
+    number: int
+    digest: Digest
+
+
+class DigestMismatch(msgspec.Struct, array_like=True, tag=95):
+    """The leader reports to a replica that its digest differs from the majority's."""
+
+    number: int
+
+
+Message = DigestRequest | DigestResponse | DigestMismatch

@@ -1,0 +1,66 @@
+"""Checks the limits on the time and size of what a transaction evaluates, writes and returns on one shard."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from nodes.sql.schema import Fragment, Image, ShardRows
+from txstore.errors import ErrorInfo
+from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
+
+INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
+MAX_INLINE_FRAGMENTS = 100
+MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends within INLINE_BUDGET_MS
+MAX_IMAGES = 10_000
+MAX_BYTES = MAX_MESSAGE_BYTES  # limits a transaction's log entry, and the rows that it returns, on each shard
+STATEMENT_TIMEOUT = ErrorInfo("too_large", "canceling statement due to statement timeout: it took too long", "57014")
+
+
+def may_run_inline(fragments: Sequence[Fragment]) -> bool:
+    """Returns whether to try the event loop first, because there are few fragments and all use keys."""
+    if len(fragments) > 1 and sum([len(fragment.params) for fragment in fragments]) > MAX_INLINE_VALUES:
+        return False
+    return len(fragments) <= MAX_INLINE_FRAGMENTS and all((f.point or f.is_narrow) and f.ddl is None for f in fragments)
+
+
+def check_limits(images: Sequence[Image], replies: Sequence[ShardRows]) -> ErrorInfo | None:
+    if len(images) > MAX_IMAGES:
+        message = f"the transaction changes {len(images)} rows on one shard; at most {MAX_IMAGES} are allowed: split it"
+        return ErrorInfo("too_large", message, "54000", detail={"changes": len(images)})
+    size = sum(map(bytes_of, replies)) if len(replies) > 1 else 0  # a single statement has its own limit
+    return check_reply_size(size)
+
+
+def check_reply_size(size: int) -> ErrorInfo | None:
+    """Returns an error if the results of all statements together, of `size` bytes, are too large."""
+    if size <= MAX_BYTES:
+        return None
+    message = f"the statements return over {MAX_BYTES} bytes of rows on one shard: ask for less at once"
+    return ErrorInfo("too_large", message, "54000")
+
+
+def bytes_of(reply: ShardRows) -> int:
+    """Estimates the size of the rows in a message."""
+    return sum([_size(value) for row in reply.rows for value in row])
+
+
+def _size(value: object) -> int:
+    if isinstance(value, str):
+        return len(value) if value.isascii() else len(value.encode())
+    return len(value) if isinstance(value, bytes) else NUMBER_BYTES
+
+
+def check_entry_size(entry: bytes) -> ErrorInfo | None:
+    """Returns an error if the entry is too large, because every replica has to receive and write it."""
+    if len(entry) <= MAX_BYTES:
+        return None
+    message = f"the transaction writes and reads {len(entry)} bytes on one shard; at most {MAX_BYTES} are allowed"
+    return ErrorInfo("too_large", f"{message}: split it", "54000", detail={"changes": 0})
+
+
+def check_step_size(size: int) -> ErrorInfo | None:
+    """Returns an error if one evaluation adds too many bytes of images."""
+    if size <= MAX_BYTES:
+        return None
+    message = f"the statements write {size} bytes on one shard; at most {MAX_BYTES} are allowed at once: split them"
+    return ErrorInfo("too_large", message, "54000", detail={"changes": 0})

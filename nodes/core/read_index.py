@@ -1,0 +1,72 @@
+"""Confirms in batches that this replica still leads (read index; Ongaro's dissertation, section 6.4).
+
+All tokens requested between two drains share one *round*: a numbered heartbeat that the second drain sends. Once a
+majority has answered that round or a later one, this replica was the leader when the round began. So every entry that
+any replica had applied by then was known here as chosen, or precedes this leader's first entry. That bound is the *read
+index*. A read waits until the leader has applied it, because the leader's disk may be the slowest. A caller that reads
+no state, such as the oracle, asks only for the *proof* of leadership and skips that wait.
+
+*Invariants*: only a round that began after a token was requested confirms it, and a read also needs its index
+delivered. Rounds are numbered within an epoch, and answers carry the epoch. Each token is reported once.
+*Left out*: leases. See docs/architecture/3-replicated-logs.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+
+class ReadIndexQueue:
+    __slots__ = ("round", "_leadership_checks", "_reads", "_running")
+
+    def __init__(self) -> None:
+        self.round = 0
+        self._reads: list[int] = []  # tokens requested since the last round began
+        self._leadership_checks: list[int] = []
+        self._running: deque[tuple[int, int, list[int]]] = deque()  # (round, read index, tokens)
+
+    @property
+    def has_requests(self) -> bool:
+        return bool(self._reads or self._leadership_checks)
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._running)
+
+    def add(self, token: int, is_read: bool) -> None:
+        (self._reads if is_read else self._leadership_checks).append(token)
+
+    def begin(self, read_slot: int) -> None:
+        """Starts a round for all requested tokens. Reads also wait until `read_slot` is delivered here."""
+        self.round += 1
+        for slot, tokens in ((0, self._leadership_checks), (read_slot, self._reads)):
+            if tokens:
+                self._running.append((self.round, slot, tokens))
+        self._reads, self._leadership_checks = [], []
+
+    def is_ready(self, answered_round: int, delivered_slot: int) -> bool:
+        """Returns whether `confirmed` would return any token."""
+        for number, slot, _ in self._running:
+            if number > answered_round:
+                break
+            if slot <= delivered_slot:
+                return True
+        return False
+
+    def confirmed(self, answered_round: int, delivered_slot: int) -> list[int]:
+        """Removes and returns the tokens of answered rounds. A read stays until its index is delivered."""
+        tokens: list[int] = []
+        early = []
+        while self._running and self._running[0][0] <= answered_round:
+            batch = self._running.popleft()
+            if batch[1] <= delivered_slot:
+                tokens += batch[2]
+            else:
+                early.append(batch)
+        self._running.extendleft(reversed(early))
+        return tokens
+
+    def all_tokens(self) -> list[int]:
+        """Returns all waiting tokens, oldest first. They fail when the leadership ends."""
+        waiting = [token for _, _, tokens in self._running for token in tokens]
+        return waiting + self._leadership_checks + self._reads

@@ -1,0 +1,124 @@
+"""Sends a snapshot of a store, in chunks, to a replica that is too far behind for the log (the Raft paper, section 7).
+
+    leader                                              lagging replica
+      │ SnapshotChunk(number, slot, size, offset, data)    writes the chunks in order
+      │ <───────────────────────── ChunkAck(number, offset)
+      │                                     the last one is answered when the store is installed
+
+Messages may be lost, duplicated, reordered or delayed, so each carries the transfer's `number` and an offset. A lagging
+replica that has overtaken the copy, or now leads, acknowledges the whole copy. One that has restarted or switched to
+another transfer answers NOT_STARTED, and the leader resumes at the reported offset. Chunks of an older transfer are
+ignored.
+
+*Invariants*: chunks are written in order, and chunks of different transfers are never mixed.
+*Left out*: files, threads and finding lagging replicas (nodes/replicas/snapshot_transfer.py). See
+docs/architecture/3-replicated-logs.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+NOT_STARTED = -1  # a special value of ChunkAck.offset
+WINDOW = 4  # the maximum number of unacknowledged chunks
+RESEND_TICKS = 10
+REQUEST_TICKS = 10
+
+
+class SnapshotChunk(msgspec.Struct, array_like=True, tag=90):
+    """Carries part of a store of `size` bytes that has applied at least `slot`. The leader of `epoch` copied it."""
+
+    number: int
+    epoch: int
+    slot: int
+    size: int
+    offset: int
+    data: bytes
+
+
+class ChunkAck(msgspec.Struct, array_like=True, tag=91):
+    """Acknowledges all bytes before `offset`. The full size means that the copy is installed or not needed. NOT_STARTED
+    means that the replica got a later chunk of a transfer whose first chunk it does not have."""
+
+    number: int
+    offset: int
+
+
+class SnapshotRequest(msgspec.Struct, array_like=True, tag=92):
+    """A replica that has lost its store asks the leader for a copy every REQUEST_TICKS. Its log starts after `slot`."""
+
+    slot: int
+
+
+Message = SnapshotChunk | ChunkAck | SnapshotRequest
+
+
+class SnapshotSender:
+    """Decides when the leader sends which chunk."""
+
+    def __init__(self, number: int, size: int, chunk_bytes: int) -> None:
+        self.number = number
+        self.size = size
+        self.chunk_bytes = chunk_bytes
+        self.acknowledged = 0
+        self._reported = 0  # the offset that the lagging replica reported last, which decreases if it starts over
+        self._sent = 0
+        self._stalled_ticks = 0
+
+    @property
+    def is_done(self) -> bool:
+        return self.acknowledged >= self.size
+
+    def due(self) -> Iterator[int]:
+        """Yields the offsets of the chunks to send now."""
+        while self._sent < min(self.size, self.acknowledged + WINDOW * self.chunk_bytes):
+            yield self._sent
+            self._sent += self.chunk_bytes
+
+    def on_ack(self, message: ChunkAck) -> None:
+        if message.number != self.number:
+            return
+        self._reported = max(0, message.offset)
+        if message.offset > self.acknowledged:
+            self.acknowledged = message.offset
+            self._sent = max(self._sent, self.acknowledged)
+            self._stalled_ticks = 0
+
+    def tick(self) -> None:
+        """Rewinds to the lagging replica's last reported offset after RESEND_TICKS without progress."""
+        self._stalled_ticks += 1
+        if self._stalled_ticks >= RESEND_TICKS:
+            self._stalled_ticks = 0
+            self._sent = self.acknowledged = self._reported
+
+
+class SnapshotReceiver:
+    """Tracks how much of one transfer the lagging replica has received."""
+
+    def __init__(self, sender: int, first: SnapshotChunk) -> None:
+        self.sender = sender
+        self.number = first.number
+        self.epoch = first.epoch
+        self.slot = first.slot
+        self.size = first.size
+        self.received = 0
+
+    def matches(self, sender: int, message: SnapshotChunk) -> bool:
+        return (self.sender, self.number) == (sender, message.number)
+
+    def is_newer_than(self, message: SnapshotChunk) -> bool:
+        """Returns whether the chunk belongs to an earlier transfer. An epoch has one leader, whose numbers rise."""
+        return (message.epoch, message.number) < (self.epoch, self.number)
+
+    def accept(self, message: SnapshotChunk) -> bool:
+        """Accepts the chunk if it is the next one. The caller must then write it at its offset."""
+        if message.offset != self.received or not message.data or self.is_complete:
+            return False
+        self.received += len(message.data)
+        return True
+
+    @property
+    def is_complete(self) -> bool:
+        return self.received >= self.size

@@ -1,0 +1,90 @@
+"""A coordinator group's leader looks up and fences idempotency keys. state.py applies the entries.
+
+    gateway ── KeyStatusRequest ─> read index ─> KeyStatusResponse
+    gateway ── KeyStatusRequest(fence) ─> read index ─> oracle value ─> FenceKey in the log ─> KeyStatusResponse
+
+*Invariants*: every answer follows a read index that began after the request, or the entry that made the answer true.
+Each fence is timestamped with a fresh oracle timestamp when it is proposed. Fencing a key again renews the timestamp,
+because the new caller relies on the fence from then on. See docs/architecture/6-two-phase-commit.md.
+"""
+
+from __future__ import annotations
+
+from nodes.core.host import GATEWAY, Host
+from nodes.core.txn.coordinator.state import CoordinatorState
+from nodes.core.txn.entries import FenceKey, encode
+from nodes.core.txn.messages import KeyRecord, KeyStatusRequest, KeyStatusResponse
+
+
+class IdempotencyKeys:
+    """Each leadership has its own instance."""
+
+    def __init__(self, state: CoordinatorState, host: Host) -> None:
+        self._state = state
+        self._host = host
+        self._fences: dict[bytes, list[KeyStatusRequest]] = {}  # the requests that wait for a FenceKey entry
+        self._being_bound: dict[bytes, bytes] = {}  # maps an id to its key while the id is being decided
+        self._has_stepped_down = False
+
+    def end(self) -> None:
+        """Ends the leadership, so that later callbacks from the log and the oracle lead to a refusal."""
+        self._has_stepped_down = True
+
+    # -- commits
+
+    def on_decide(self, txn: bytes, key: bytes) -> None:
+        self._being_bound[txn] = key
+
+    def owner_of_key(self, txn: bytes) -> KeyRecord | None:
+        """Returns the record that already owns the key of the aborted `txn`."""
+        key = self._being_bound.get(txn)
+        return self._state.key(key) if key is not None else None
+
+    def on_answered(self, txn: bytes) -> None:
+        self._being_bound.pop(txn, None)
+
+    # -- requests
+
+    def on_request(self, message: KeyStatusRequest) -> None:
+        def callback(confirmed: bool) -> None:
+            if not confirmed or self._has_stepped_down:
+                refuse_key(self._host, message)
+            elif message.fence and self._may_fence(message):
+                self._fence(message)
+            else:
+                self._answer(message)
+
+        self._host.confirm(callback)
+
+    def _may_fence(self, message: KeyStatusRequest) -> bool:
+        """A key can be fenced unless it is bound, or a binding made after `message.since` may have been forgotten."""
+        known = self._state.key(message.key)
+        return (known is None or not known.txn) and not self._state.is_below_watermark(message.since)
+
+    def _fence(self, message: KeyStatusRequest) -> None:
+        def propose(created_ts: int) -> None:
+            if self._has_stepped_down:
+                refuse_key(self._host, message)
+            else:
+                self._fences.setdefault(message.key, []).append(message)
+                self._host.propose(encode(FenceKey(message.key, created_ts, message.since)))
+
+        self._host.timestamp(propose)
+
+    def on_fenced(self, entry: FenceKey) -> None:
+        """Answers the requests that waited for this fence. Fences again if the watermark has already passed its
+        timestamp."""
+        for message in self._fences.pop(entry.key, ()):
+            if self._state.key(entry.key) is None and self._may_fence(message):
+                self._fence(message)
+            else:
+                self._answer(message)
+
+    def _answer(self, message: KeyStatusRequest) -> None:
+        answer = KeyStatusResponse(message.number, self._state.key(message.key), self._state.watermarks.outcome_horizon)
+        self._host.send(message.gateway, GATEWAY, answer)
+
+
+def refuse_key(host: Host, message: KeyStatusRequest) -> None:
+    """Answers that this replica does not lead the key's commit group."""
+    host.send(message.gateway, GATEWAY, KeyStatusResponse(message.number, None, 0, leads=False, leader=host.leader))

@@ -1,0 +1,384 @@
+"""Runs the gateway's side of one attempt to commit a transaction (docs/architecture/6-two-phase-commit.md).
+
+    EXECUTING ── all votes ──> DECIDING ── Decided ──> over
+        └── refused, wounded, out of time ───────────> over (several shards: commit is never proposed for the id)
+
+An attempt whose only shard is its commit group needs no coordinator, and ends with Finished. An interactive transaction
+that wrote nothing (`read_only`) ends when every shard has sent Finished, without its commit group. Unanswered messages
+are resent to the current leader under the same id. That is safe, because an id takes effect only once at each shard and
+commit group.
+
+*Invariants*: the gateway proposes a commit only with all votes, and never after it has reported an abort. A one-shard
+attempt "did not happen" only if its commit group says so or no message was sent. Any other attempt did not happen if
+its commit was never proposed and never will be, which always holds for `read_only`. After DONE, only outcomes are sent.
+The catalog shard is asked last, because all DDL needs one lock there, which must not be held while waiting for rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn import trace_events
+from nodes.core.txn.messages import (
+    COMMIT,
+    CONFIRM,
+    ENDED,
+    NOT_LEADER,
+    PREPARE,
+    WOUNDED,
+    Decide,
+    Decided,
+    Execute,
+    Finished,
+    InDoubt,
+    InDoubtResponse,
+    KeyBinding,
+    KeyRecord,
+    LeaderRedirect,
+    Outcome,
+    Refused,
+    UpdatePriority,
+    Voted,
+    Wound,
+)
+from nodes.sql.schema import Fragment, ShardRows
+from txstore.errors import ErrorInfo
+from txstore.protocol import ids
+
+EXECUTING, DECIDING, DONE = range(3)
+CATALOG = "s0"
+CLIENT_DISCONNECTED, OUTCOME_EXPIRED = "its client had gone", "its home has forgotten what became of it"
+RESEND_TICKS = 20
+SHARD_TIME_SHARE = 0.85  # a shard gets this share of the time left, so that its refusal reaches the gateway in time
+
+
+class Sender(Protocol):
+    """The gateway provides these services to an attempt."""
+
+    node: int
+    now: int
+
+    def to_leader(self, group: str, message: Any) -> int:
+        """Sends to the group's leader and returns its node number. Returns 0 without sending if none is known."""
+
+    def leader_of(self, group: str) -> int: ...
+
+    def send(self, node: int, target: str, message: Any) -> None: ...
+
+    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+        """Adds a step to the trace of `txn` (nodes/core/txn/trace_events.py)."""
+
+
+class Committed:
+    """The attempt committed. `rows` holds each shard's results in the order of its fragments."""
+
+    __slots__ = ("commit_ts", "rows", "seen_ts")
+
+    def __init__(self, commit_ts: int, rows: dict[str, list[ShardRows]], seen_ts: int) -> None:
+        self.commit_ts = commit_ts
+        self.rows = rows
+        self.seen_ts = seen_ts
+
+
+class Aborted:
+    """The attempt did not happen and never will. `refusal` gives the reason."""
+
+    __slots__ = ("refusal",)
+
+    def __init__(self, refusal: Refused) -> None:
+        self.refusal = refusal
+
+
+class KeyConflict:
+    """The attempt did not happen and never will, because its idempotency key already has the record `bound`."""
+
+    __slots__ = ("bound",)
+
+    def __init__(self, bound: KeyRecord) -> None:
+        self.bound = bound
+
+
+class Unknown:
+    """The gateway did not learn the outcome, for the reason in `reason`."""
+
+    __slots__ = ("reason",)
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+
+
+class Unreachable:
+    """The attempt did not happen: the `unanswered` shards had not answered by the deadline, and no shard can commit
+    it."""
+
+    def __init__(self, unanswered: list[str]) -> None:
+        self.unanswered = unanswered
+
+
+class FinalStep(NamedTuple):
+    """Describes the final step of an interactive transaction at a shard. `Execute` explains the fields."""
+
+    number: int = 0
+    keep: int = 0
+    incarnation: int = 0
+
+
+Validator = Callable[[dict[str, list[ShardRows]], Callable[[Refused | KeyBinding | None], None]], None]
+
+
+class _ShardRequest:
+    __slots__ = ("fragments", "last", "rows", "sent_at", "sent_to", "was_sent")
+
+    def __init__(self, fragments: list[Fragment], last: FinalStep) -> None:
+        self.fragments = fragments
+        self.last = last
+        self.rows: list[ShardRows] | None = None
+        self.sent_to = 0
+        self.sent_at = 0
+        self.was_sent = last.number > 0
+
+
+class Attempt:
+    """Calls `callback` once, with Committed, Aborted, KeyConflict, Unknown or Unreachable.
+
+    `validate(rows, callback)` checks all rows before the commit is proposed. It passes to its callback, at once or
+    later, a Refused (`expect_rows` across shards), a KeyBinding (the commit group is then a coordinator group even for
+    one shard), or None. An interactive transaction passes its final step for each shard in `last`, and `read_only` if
+    it never wrote.
+    """
+
+    def __init__(
+        self,
+        txn: bytes,
+        priority: bytes,
+        parts: dict[str, list[Fragment]],
+        deadline: int,
+        sender: Sender,
+        validate: Validator,
+        callback: Callable[[Any], None],
+        last: Mapping[str, FinalStep] = {},
+        read_only: bool = False,
+        lock_timeout_ms: int = 0,
+    ) -> None:
+        self.txn = txn
+        self.priority = priority
+        self.commit_group = ids.commit_group_of(txn)
+        self.deadline = deadline
+        self.state = EXECUTING
+        self.begun_at = sender.now
+        self._sender = sender
+        self._validate = validate
+        self._callback = callback
+        self._lock_timeout_ms = lock_timeout_ms
+        self._parts = {
+            shard: _ShardRequest(fragments, last.get(shard, FinalStep())) for shard, fragments in parts.items()
+        }
+        self._finish = COMMIT if self.commit_group in parts else CONFIRM if read_only else PREPARE
+        self._seen_ts = 0
+        self._decide_sent_to = 0
+        self._decide_sent_at = 0
+        self._binding: KeyBinding | None = None
+        assert self._finish != COMMIT or len(parts) == 1, "a shard is the commit group of one-shard attempts only"
+        assert len(last) == len(parts) or not read_only, "a shard can only confirm a transaction that it holds"
+
+    def start(self) -> None:
+        for shard in self._awaited():
+            self._send_execute(shard)
+
+    def _awaited(self) -> list[str]:
+        """Returns the shards whose answers are needed next."""
+        unanswered = [shard for shard, part in self._parts.items() if part.rows is None]
+        return [shard for shard in unanswered if shard != CATALOG] or unanswered
+
+    # -- answers from shards
+
+    def on_voted(self, message: Voted) -> None:
+        part = self._parts.get(message.shard)
+        if self.state != EXECUTING or part is None or part.rows is not None or self._finish != PREPARE:
+            return
+        part.rows = message.rows
+        self._sender.trace_event(trace_events.VOTED, self.txn, message.shard)
+        left = self._awaited()
+        if not left:
+            self._validate(self._rows(), self._on_validated)
+        elif left == [CATALOG]:
+            self._send_execute(CATALOG)
+
+    def on_finished(self, message: Finished) -> None:
+        part = self._parts.get(message.shard)
+        if self.state != EXECUTING or part is None or part.rows is not None or self._finish == PREPARE:
+            return
+        part.rows = message.rows
+        self._seen_ts = max(self._seen_ts, message.seen_ts)
+        if self._finish == CONFIRM:
+            self._sender.trace_event(trace_events.CONFIRMED, self.txn, message.shard)
+        else:
+            self._sender.trace_event(trace_events.FINISHED, self.txn, message.shard, message.commit_ts)
+        if all(p.rows is not None for p in self._parts.values()):
+            self._end(Committed(message.commit_ts, self._rows(), self._seen_ts))
+
+    def on_refused(self, message: Refused) -> None:
+        part = self._parts.get(message.shard)
+        if self.state != EXECUTING or part is None or part.rows is not None:
+            return
+        self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
+        if message.expired:
+            self._end(Unknown(OUTCOME_EXPIRED))
+            return
+        if message.cause != NOT_LEADER:
+            self._abort(message)
+            return
+        sent_to, part.sent_to = part.sent_to, 0
+        if message.leader not in (0, sent_to) and message.leader == self._sender.leader_of(message.shard):
+            self._send_execute(message.shard)  # a leader that does not serve yet is asked again at the next tick
+
+    def on_wound(self, message: Wound) -> None:
+        """Aborts for an older transaction that waits for a prepared part, unless this one is already deciding. Compares
+        the priorities again, because the shard may not know that this transaction was timestamped."""
+        is_older = message.priority != b"" and self.priority + self.txn < message.priority
+        if self.state == EXECUTING and self._finish == PREPARE and not is_older:
+            self._sender.trace_event(trace_events.WOUNDED, self.txn, message.shard, message.winner)
+            refusal = Refused(
+                self.txn, message.shard, WOUNDED, winner=message.winner, table=message.table, key=message.key
+            )
+            self._abort(refusal)
+
+    def set_priority(self, priority: bytes) -> None:
+        """Sets the attempt's priority, and sends it to the shards that have not answered yet (priorities.py)."""
+        self.priority = priority
+        for shard, part in self._parts.items():
+            if self.state == EXECUTING and part.rows is None and part.was_sent:
+                self._sender.to_leader(shard, UpdatePriority(self.txn, priority))
+
+    def on_in_doubt(self, message: InDoubt) -> None:
+        known = self.state != DONE and self._sender.now < self.deadline
+        self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, known))
+
+    @property
+    def may_be_withdrawn(self) -> bool:
+        """Returns whether the attempt only read, so never proposes a commit, and has not reported its end yet."""
+        return self._finish == CONFIRM and self.state != DONE
+
+    def withdraw(self) -> None:
+        """Aborts the attempt without calling `callback`, because the caller already knows the outcome."""
+        assert self.may_be_withdrawn, "only the commit group can stop a commit that may have been proposed"
+        self.state = DONE
+        self._send_outcome(False, 0)
+
+    def cancel(self, is_awaited: bool) -> None:
+        """Aborts the attempt, unless its commit may already be proposed. If its client waits, a one-shard attempt is
+        left to the canceller's fence: only the shard knows the outcome, and a client retries after an unknown one."""
+        if self.state != EXECUTING or (is_awaited and self._finish == COMMIT):
+            return
+        self._send_outcome(False, 0)
+        if self._finish == COMMIT:  # the shard may have appended the commit
+            self._end(Unknown(CLIENT_DISCONNECTED))
+        else:
+            self._end(
+                Aborted(
+                    Refused(
+                        self.txn, self.commit_group, ENDED, error=ErrorInfo("aborted", CLIENT_DISCONNECTED, "57014")
+                    )
+                )
+            )
+
+    # -- the decision
+
+    def _on_validated(self, result: Refused | KeyBinding | None) -> None:
+        if self.state != EXECUTING:
+            return  # the attempt was wounded or timed out meanwhile
+        if isinstance(result, Refused):
+            self._abort(result)
+            return
+        self._binding = result
+        self.state = DECIDING
+        self._send_decide()
+
+    def on_redirect(self, message: LeaderRedirect) -> None:
+        if self.state == DECIDING:
+            self._decide_sent_to = 0
+
+    def on_decided(self, message: Decided) -> None:
+        if self.state != DECIDING:
+            return
+        if message.expired:
+            self._end(Unknown(OUTCOME_EXPIRED))
+            return
+        self._sender.trace_event(
+            trace_events.DECIDED, self.txn, self.commit_group, (message.commit, message.commit_ts, message.reason)
+        )
+        self._send_outcome(message.commit, message.commit_ts)
+        if message.commit:
+            self._end(Committed(message.commit_ts, self._rows(), message.commit_ts))
+        elif message.bound is not None:
+            self._end(KeyConflict(message.bound))
+        else:
+            self._end(
+                Aborted(
+                    Refused(self.txn, self.commit_group, ENDED, error=ErrorInfo("aborted", message.reason, "40000"))
+                )
+            )
+
+    def _rows(self) -> dict[str, list[ShardRows]]:
+        return {shard: part.rows or [] for shard, part in self._parts.items()}
+
+    # -- time
+
+    def tick(self) -> None:
+        if self._sender.now >= self.deadline:
+            self._on_deadline()
+        elif self.state == EXECUTING:
+            for shard in self._awaited():
+                if self._is_due(shard, self._parts[shard].sent_to, self._parts[shard].sent_at):
+                    self._send_execute(shard)
+        elif self.state == DECIDING and self._is_due(self.commit_group, self._decide_sent_to, self._decide_sent_at):
+            self._send_decide()
+
+    def _is_due(self, group: str, sent_to: int, sent_at: int) -> bool:
+        """Returns whether to resend: at once to a new leader, or after RESEND_TICKS to the same one."""
+        leader = self._sender.leader_of(group)
+        return leader != 0 and (leader != sent_to or self._sender.now - sent_at >= RESEND_TICKS)
+
+    def _on_deadline(self) -> None:
+        if self.state == DECIDING or (self._finish == COMMIT and any(p.was_sent for p in self._parts.values())):
+            self._end(Unknown("no answer by the deadline"))
+            return
+        if self._finish != COMMIT:
+            self._send_outcome(False, 0)
+        self._end(Unreachable(self._awaited()))
+
+    # -- sending and ending
+
+    def _send_execute(self, shard: str) -> None:
+        part = self._parts[shard]
+        left_ms = int((self.deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
+        message = Execute(self.txn, self.priority, self._sender.node, self._finish, part.fragments, left_ms, *part.last)
+        message.lock_timeout_ms = self._lock_timeout_ms
+        part.sent_to = self._sender.to_leader(shard, message)
+        part.sent_at = self._sender.now
+        part.was_sent = part.was_sent or part.sent_to != 0
+        self._sender.trace_event(trace_events.SENT, self.txn, shard, part.sent_to)
+
+    def _send_decide(self) -> None:
+        message = Decide(self.txn, self._sender.node, list(self._parts), self._binding)
+        self._decide_sent_to = self._sender.to_leader(self.commit_group, message)
+        self._decide_sent_at = self._sender.now
+        self._sender.trace_event(trace_events.DECISION_REQUESTED, self.txn, self.commit_group, self._decide_sent_to)
+
+    def _abort(self, refusal: Refused) -> None:
+        """Ends as aborted. For several shards this is certain, because the commit is now never proposed."""
+        if self._finish != COMMIT:
+            self._send_outcome(False, 0)
+        self._end(Aborted(refusal))
+
+    def _send_outcome(self, commit: bool, commit_ts: int) -> None:
+        for shard, part in self._parts.items():
+            if part.was_sent:
+                self._sender.to_leader(shard, Outcome(self.txn, commit, commit_ts, self.commit_group))
+
+    def _end(self, end: Any) -> None:
+        assert self.state != DONE, "an attempt ends once"
+        self.state = DONE
+        self._callback(end)

@@ -1,0 +1,188 @@
+"""Runs the gateway's side of an interactive transaction, step by step (docs/architecture/5-shard-transactions.md).
+
+    OPEN ── run ──> RUNNING ── all shards hold it ──> OPEN
+     │                 └── refused, lost, out of time ──> DONE: rolled back on all shards
+     └── commit: an Attempt (attempt.py) goes on from `shards`, with PREPARE as the last step of each shard, or CONFIRM
+
+A step sends one message to each shard that its statements touch, and resends it until it is answered. Each message
+names the last step that the shard must `keep`, so a step that failed on any shard leaves no changes on the others.
+
+*Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
+After DONE, the session sends only the abort. A commit is sent by its Attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn import trace_events
+from nodes.core.txn.gateway.attempt import RESEND_TICKS, SHARD_TIME_SHARE, Sender
+from nodes.core.txn.messages import (
+    ENDED,
+    HOLD,
+    NOT_LEADER,
+    Execute,
+    InDoubt,
+    InDoubtResponse,
+    Outcome,
+    Refused,
+    StepResponse,
+)
+from nodes.sql.schema import Fragment, ShardRows
+from txstore.errors import ErrorInfo
+
+OPEN, RUNNING, DONE = range(3)
+
+Rows = dict[str, list[ShardRows]]
+StepCallback = Callable[[Rows, StepResponse | None], None]
+
+
+class ShardSteps:
+    """Tracks the `number` of the last step sent to a shard, and the step to `keep`. The shard's first answer sets
+    `incarnation`, and `holder`, the node that holds the transaction."""
+
+    __slots__ = ("answer", "fragments", "holder", "keep", "number", "sent_at", "sent_to", "incarnation")
+
+    def __init__(self) -> None:
+        self.number = self.keep = self.incarnation = self.holder = 0
+        self.fragments: list[Fragment] = []
+        self.answer: StepResponse | None = None
+        self.sent_to = self.sent_at = 0
+
+
+class TxnSession:
+    """Calls `on_lost(refusal)` once if the transaction aborts by itself. It then did not happen and never will."""
+
+    def __init__(
+        self, txn: bytes, priority: bytes, commit_group: str, sender: Sender, on_lost: Callable[[Refused], None]
+    ) -> None:
+        self.txn = txn
+        self.priority = priority
+        self.state = OPEN
+        self.lock_timeout_ms = 0  # applies to the next steps; see Execute
+        self.may_have_written = False  # covers all shards, and stays set if the write is undone
+        self.shards: dict[str, ShardSteps] = {}
+        self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
+        self._commit_group = commit_group
+        self._sender = sender
+        self._on_lost = on_lost
+        self._deadline = 0
+        self._step_shards: list[str] = []
+        self._callback: StepCallback | None = None
+
+    # -- steps
+
+    def run(self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback) -> None:
+        """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or else `callback({}, held)` with a
+        failed answer. The step's changes are discarded unless the caller then calls `keep`."""
+        assert self.state == OPEN, "the session must be open, with no step running"
+        self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
+        for shard, fragments in parts.items():
+            self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
+            progress = self.shards.setdefault(shard, ShardSteps())
+            progress.number += 1
+            progress.fragments, progress.answer = fragments, None
+            self._send(shard, progress)
+
+    def keep(self) -> None:
+        """Keeps the changes of the last step."""
+        for shard in self._step_shards:
+            self.shards[shard].keep = self.shards[shard].number
+
+    def save(self, name: str) -> None:
+        """Creates a savepoint, which replaces an older one of the same name."""
+        self.savepoints.pop(name, None)
+        self.savepoints[name] = {shard: progress.keep for shard, progress in self.shards.items()}
+
+    def rollback_to(self, name: str) -> None:
+        """Rolls back to a savepoint, and drops all newer ones."""
+        while next(reversed(self.savepoints)) != name:
+            self.savepoints.popitem()
+        for shard, progress in self.shards.items():
+            progress.keep = self.savepoints[name].get(shard, 0)
+
+    def on_step_response(self, sender: int, message: StepResponse) -> None:
+        progress = self.shards.get(message.shard)
+        if self.state == DONE or progress is None or message.number != progress.number or progress.answer is not None:
+            return
+        if progress.incarnation not in (0, message.incarnation):
+            return
+        progress.incarnation, progress.holder, progress.answer = message.incarnation, sender, message
+        self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.number)
+        answers = [self.shards[shard].answer for shard in self._step_shards]
+        if self.state == RUNNING and all(answer is not None for answer in answers):
+            self._answered([answer for answer in answers if answer is not None])
+
+    def _answered(self, answers: list[StepResponse]) -> None:
+        self.state = OPEN
+        callback, self._callback = self._callback, None
+        assert callback is not None, "a running step must have a callback"
+        failed = [answer for answer in answers if answer.error is not None or answer.version >= 0]
+        callback({} if failed else {answer.shard: answer.rows for answer in answers}, failed[0] if failed else None)
+
+    def on_refused(self, sender: int, message: Refused) -> None:
+        progress = self.shards.get(message.shard)
+        if self.state == DONE or progress is None:
+            return
+        self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
+        if message.cause != NOT_LEADER:
+            self._abort(message)
+        elif progress.incarnation and sender not in (progress.holder, progress.sent_to):
+            return  # the refusal comes from an earlier leader
+        elif progress.incarnation:
+            reason = f"its state at {message.shard} is gone because the leader changed"
+            self._abort(Refused(self.txn, message.shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
+        else:
+            progress.sent_to = 0
+
+    def on_in_doubt(self, message: InDoubt) -> None:
+        known = self.state != DONE and message.shard in self.shards
+        self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, known))
+
+    # -- time
+
+    def tick(self) -> None:
+        if self.state != RUNNING:
+            return
+        if self._sender.now >= self._deadline:
+            unanswered = ", ".join(shard for shard in self._step_shards if self.shards[shard].answer is None)
+            error = ErrorInfo("aborted", f"{unanswered} did not answer by the deadline of a statement", "57014")
+            self._abort(Refused(self.txn, "", ENDED, error=error))
+            return
+        for shard in self._step_shards:
+            progress = self.shards[shard]
+            leader = self._sender.leader_of(shard)
+            is_due = leader != progress.sent_to or self._sender.now - progress.sent_at >= RESEND_TICKS
+            if progress.answer is None and leader and is_due:
+                self._send(shard, progress)
+
+    def _send(self, shard: str, progress: ShardSteps) -> None:
+        left_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
+        gateway, last = self._sender.node, (progress.number, progress.keep, progress.incarnation)
+        saved = tuple(sorted({each.get(shard, 0) for each in self.savepoints.values()} - {0}))
+        message = Execute(
+            self.txn, self.priority, gateway, HOLD, progress.fragments, left_ms, *last, saved, self.lock_timeout_ms
+        )
+        progress.sent_to = self._sender.to_leader(shard, message)
+        progress.sent_at = self._sender.now
+        self._sender.trace_event(trace_events.SENT, self.txn, shard, progress.sent_to)
+
+    # -- ending
+
+    def roll_back(self) -> None:
+        """Aborts on all shards. This is final, because no commit was or will be proposed for the id."""
+        if self.state != DONE:
+            self.state = DONE
+            for shard in self.shards:
+                self._sender.to_leader(shard, Outcome(self.txn, False, 0, self._commit_group))
+
+    def end(self) -> dict[str, ShardSteps]:
+        """Ends the session, and returns the state that an Attempt needs to commit it."""
+        assert self.state == OPEN, "the session must be open, with no step running"
+        self.state = DONE
+        return self.shards
+
+    def _abort(self, refusal: Refused) -> None:
+        self.roll_back()
+        self._on_lost(refusal)

@@ -1,0 +1,131 @@
+"""Lists the states of a transaction on a shard's leader (docs/architecture/5-shard-transactions.md).
+
+    LOCKING       It waits for locks.
+    EVALUATING    A worker process evaluates it. It blocks only transactions that need its locks.
+    TIMESTAMPING  It holds all locks and waits for the oracle's commit_ts (one-shard commit).
+    APPENDED      Its PrepareTxn or CommitTxn is proposed. Only applying that entry can end it.
+    IDLE          It is interactive, and waits for its next step.
+    SPILLING      Its next step waits until earlier images are spilled, or spills are undone (spilling.py).
+    CONFIRMING    Its answer needs no entry and waits for a read index, as at the end of a read-only transaction.
+    ABORTING      Its AbortTxn is proposed. The refusal is sent when that entry is applied.
+
+A prepared transaction moves to the shard's replicated state. *In flight* means TIMESTAMPING, APPENDED or prepared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from nodes.core.locks import Resource
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import Execute, Refused, StepResponse
+from nodes.sql.schema import Ddl, Image, ShardRows
+
+LOCKING, TIMESTAMPING, APPENDED, CONFIRMING, ABORTING, DONE, IDLE, EVALUATING, SPILLING = range(9)
+STATE_NAMES = (
+    "locking",
+    "timestamping",
+    "appended",
+    "confirming",
+    "aborting",
+    "done",
+    "idle",
+    "evaluating",
+    "spilling",
+)
+
+TRANSITIONS: dict[int, tuple[int, ...]] = {
+    LOCKING: (EVALUATING, TIMESTAMPING, APPENDED, CONFIRMING, ABORTING, DONE, IDLE),
+    EVALUATING: (LOCKING, ABORTING, DONE),
+    TIMESTAMPING: (APPENDED, ABORTING, DONE),
+    APPENDED: (DONE,),
+    CONFIRMING: (DONE, IDLE),
+    ABORTING: (DONE,),
+    DONE: (),
+    IDLE: (LOCKING, APPENDED, CONFIRMING, DONE, SPILLING),
+    SPILLING: (IDLE, DONE),
+}
+
+
+class WriteSet(NamedTuple):
+    """After a step, a transaction's changes are its first `spills` in the store, and then `images`."""
+
+    spills: int
+    images: Sequence[Image]
+
+
+NO_WRITE_SETS: dict[int, WriteSet] = {}  # all one-shot transactions share this empty `write_sets`
+
+
+class ActiveTxn:
+    """Holds the state of a transaction that this leader is executing."""
+
+    __slots__ = (
+        "ddl", "deadline", "deferred_wounders", "earlier", "early_outcome", "finish", "fragments", "gateway",
+        "heard_at", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
+        "number", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
+        "waits_since", "write_sets",
+    )  # fmt: skip
+
+    def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
+        self.txn = message.txn
+        # The id makes the priority unique, whatever priority the client sent.
+        self.priority = message.priority + message.txn
+        self.gateway = message.gateway
+        self.state = LOCKING
+        self.number = 0  # the latest step of an interactive transaction
+        self.incarnation = incarnation  # identifies this incarnation of an interactive transaction
+        self.last_response: StepResponse | None = None  # the answer to the latest step
+        self.write_sets: dict[int, WriteSet] = (
+            NO_WRITE_SETS  # the changes after each step that a rollback may return to
+        )
+        self.earlier: Sequence[Image] = ()  # the images that the current step builds on
+        self.begin(message, now)
+        self.rows: list[ShardRows] = []
+        self.images: list[Image] = []
+        self.ddl: Ddl | None = None
+        self.min_commit_ts = 0  # the largest oracle value seen when the transaction went in flight
+        self.seen_ts = 0  # the largest applied commit_ts when its latest step ended
+        self.early_outcome: bool | None = None  # False if an abort arrived before it could take effect
+        self.refusal: Refused | None = None
+        self.stop: Callable[[], None] | None = None  # cancels the evaluation in the worker process
+
+    def begin(self, message: Execute, now: int) -> None:
+        """Starts a one-shot transaction, or the next step of an interactive one."""
+        self.finish = message.finish
+        self.fragments = message.fragments
+        self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
+        self.heard_at = self.pinged_at = now  # the ticks when the gateway was last heard, and last asked
+        self.deferred_wounders: list[bytes] = []  # older transactions that could not wound it while it was CONFIRMING
+        self.waits_since, self.waited_ticks = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
+        self.deadline = now + max(1, message.timeout_ms // TICK_MS)
+        self.lock_timeout_ms = message.lock_timeout_ms
+        if message.number:
+            self.number, self.last_response = message.number, None
+            self.write_sets = {
+                n: each for n, each in self.write_sets.items() if n in message.saved or n == message.keep
+            }
+            self.earlier = self.write_sets[message.keep].images if message.keep else ()
+
+    def start_waiting(self, now: int) -> None:
+        self.waits_since = now
+
+    def has_waited_too_long(self, now: int) -> bool:
+        """The tick in which the wait began does not count, so that the timeout never comes early."""
+        return self.waits_since >= 0 and 0 < self.lock_timeout_ms <= (now - self.waits_since - 1) * TICK_MS
+
+    def stop_waiting(self, now: int) -> None:
+        if self.waits_since >= 0:
+            self.waited_ticks += now - self.waits_since
+            self.waits_since = -1
+
+    def transition(self, state: int) -> None:
+        assert state in TRANSITIONS[self.state], f"cannot move from {STATE_NAMES[self.state]} to {STATE_NAMES[state]}"
+        self.state = state
+        if self.stop is not None:
+            self.stop()
+            self.stop = None
+
+
+LockList = list[tuple[Resource, int]]

@@ -1,0 +1,754 @@
+"""A shard's leader executes transactions: it locks, evaluates, and then votes or commits on its own.
+
+It takes locks twice: from the plan before the evaluation, and from the row images after it. If it has to wait for a
+lock, it evaluates again. A one-shard request then asks the oracle and appends CommitTxn, while a participant in a
+two-phase commit appends PrepareTxn. An answer that needs no entry waits for a read index.
+
+*Invariants*: nothing relies on an entry that is proposed but not applied. A transaction in flight keeps its locks until
+its final entry is applied. Once its entry is proposed, only applying that entry can end a transaction. A committing
+shard (finish COMMIT) reports an abort only after AbortTxn is applied, because the gateway may then retry with a new id.
+Only the leader that ran an interactive transaction's earlier steps accepts the next one. That state is only in memory,
+so the shard may abort the transaction until it is prepared. See docs/architecture/5-shard-transactions.md.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from nodes.core import limits
+from nodes.core.engine import Evaluation, StoreBlocked
+from nodes.core.host import GATEWAY, Host
+from nodes.core.locks import LockTable, Resource
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn import trace_events
+from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, encode
+from nodes.core.txn.messages import (
+    BUSY,
+    COMMIT,
+    CONFIRM,
+    ENDED,
+    FAILED,
+    HOLD,
+    NOT_LEADER,
+    PREPARE,
+    STALE,
+    TIMED_OUT,
+    TOO_LATE,
+    WOUNDED,
+    Execute,
+    Finished,
+    InDoubt,
+    InDoubtResponse,
+    Refused,
+    StepResponse,
+    Voted,
+    Wound,
+)
+from nodes.core.txn.participant import lock_planning
+from nodes.core.txn.participant.active_txn import (
+    ABORTING,
+    APPENDED,
+    CONFIRMING,
+    DONE,
+    EVALUATING,
+    IDLE,
+    LOCKING,
+    SPILLING,
+    TIMESTAMPING,
+    ActiveTxn,
+    LockList,
+    WriteSet,
+)
+from nodes.core.txn.participant.row_locks import RowLocker
+from nodes.core.txn.participant.spilling import Spiller
+from nodes.core.txn.participant.state import ShardState
+from nodes.core.work import Evaluate
+from nodes.sql.schema import Fragment
+from nodes.sql.time_budget import BudgetExceeded
+from txstore.errors import ErrorInfo, StoreError
+from txstore.protocol import ids
+
+_ENTRY_EXPECTED = (LOCKING, TIMESTAMPING, APPENDED)  # most transactions in these states soon cause an entry
+
+
+PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
+GATEWAY_TIMEOUT_TICKS = 100  # after this much silence the shard aborts the transaction
+MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
+
+MAX_ACTIVE = 4_096
+MAX_CACHED_RESPONSES = 10_000
+WOUND_AGAIN_TICKS = 4
+ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or the deadline can abort these states
+
+
+class Participant:
+    """Each leadership has its own instance."""
+
+    def __init__(self, state: ShardState, host: Host) -> None:
+        self.state = state
+        self.host = host
+        self.locks = LockTable()
+        self.active: dict[bytes, ActiveTxn] = {}
+        self.end_batcher = EndTxnBatcher(state, host, self.active)
+        self.max_seen_ts = state.largest_ts
+        self._granted: deque[bytes] = deque()
+        self._running = False
+        # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
+        # prepares, asks the commit group, and is aborted.
+        self._responses: dict[bytes, Refused | Finished] = {}
+        self.interactive = StepRunner(self)
+        self.row_locker = RowLocker(state, self.locks)
+        self.runner = StatementRunner(self)
+        for txn, record in state.prepared.items():
+            self.locks.rebuild(txn, record.priority, [((t, k), m) for t, k, m in record.locks])
+            self.max_seen_ts = max(self.max_seen_ts, record.min_commit_ts)
+        self.spiller = Spiller(state, host, self.locks, self.release)
+
+    # -- Execute
+
+    def on_execute(self, message: Execute) -> None:
+        if message.number:
+            self.interactive.on_step(message)
+        elif message.txn not in self.active and not self.answer_from_record(message):
+            self.open(message)
+
+    def open(self, message: Execute) -> None:
+        """Starts a transaction that this shard has not seen before."""
+        if self.state.is_late(message.txn):
+            # The oracle has reached at least this value.
+            seen_ts = max(self.max_seen_ts, self.state.watermarks.txn_horizon + 1)
+            expired = message.finish == COMMIT and self.state.is_expired(message.txn)
+            refusal = Refused(message.txn, self.host.group, TOO_LATE, seen_ts=seen_ts, expired=expired)
+            self.send(message.gateway, refusal)
+            return
+        self.host.trace_event(trace_events.ARRIVED, message.txn, message.gateway)
+        is_busy = len(self.active) >= MAX_ACTIVE or self.host.refusal is not None
+        if is_busy and message.finish != COMMIT:
+            self.send(message.gateway, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
+            return
+        incarnation = self.interactive.next_incarnation() if message.number else 0
+        active = self.active[message.txn] = ActiveTxn(message, self.host.now, incarnation)
+        if is_busy:  # a duplicate may arrive later, so at the commit group only an entry makes the refusal final
+            self._log_abort(active, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
+            return
+        self.begin(active)
+
+    def begin(self, active: ActiveTxn) -> None:
+        behind = self.row_locker.wait_for_prepared(active, self.state.prepared, self.host.now)
+        if behind:
+            self.host.trace_event(trace_events.LOCK_WAIT, active.txn, (behind,))
+            self.end_batcher.propose()
+        else:
+            self._lock(active)
+        self.run()
+
+    def _lock(self, active: ActiveTxn) -> None:
+        if (error := self.row_locker.take_planned(active)) is not None:
+            self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+        elif lock_planning.is_superseded(self.state.engine, active.fragments):
+            version = self.state.engine.catalog_version
+            self.refuse_evaluated(active, Refused(active.txn, self.host.group, STALE, version=version))
+        else:
+            planned = lock_planning.planned_locks(active.fragments)
+            self.acquire(active, lock_planning.locks_to_acquire(self.locks.held_by(active.txn), planned))
+
+    def answer_from_record(self, message: Execute) -> bool:
+        """Answers from an existing record of this id, and returns whether there was one."""
+        txn = message.txn
+        if (prepared := self.state.prepared.get(txn)) is not None:
+            self.send(message.gateway, self._vote(prepared))
+            return True
+        outcome = self.state.outcome(txn)
+        if outcome is not None:
+            self._answer_outcome(message, outcome)
+            return True
+        answer = self._responses.get(txn)
+        if answer is not None:
+            self.send(message.gateway, answer)
+        return answer is not None
+
+    def _answer_outcome(self, message: Execute, outcome: OutcomeRecord) -> None:
+        if not outcome.commit:
+            self.send(message.gateway, self._ended(message.txn))
+        elif message.finish == COMMIT:
+            self.send(message.gateway, self._finished(message.txn, outcome))
+
+    def _finished(self, txn: bytes, outcome: OutcomeRecord) -> Finished:
+        return Finished(txn, self.host.group, outcome.commit_ts, outcome.rows, outcome.commit_ts or outcome.seen_ts)
+
+    # -- locks
+
+    def acquire(self, active: ActiveTxn, need: LockList) -> None:
+        if self.locks.request(active.txn, active.priority, need):
+            self._granted.append(active.txn)
+        else:
+            self.wait(active)
+
+    def wait(self, active: ActiveTxn) -> None:
+        active.start_waiting(self.host.now)
+        self.host.trace_event(trace_events.LOCK_WAIT, active.txn, self.locks.blocker_of(active.txn))
+        self._wound_for(active.txn)
+        self.end_batcher.propose()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Returns whether any transaction waits here for another one to end."""
+        return self.locks.is_any_waiting or self.row_locker.is_any_waiting
+
+    def run(self) -> None:
+        """Evaluates the transactions that got their locks. Each may end others and so unblock more."""
+        if self._running:
+            return
+        self._running = True
+        try:
+            while self._granted or self._lock_ready():
+                active = self.active.get(self._granted.popleft())
+                if active is not None and active.state == LOCKING and not self.locks.is_waiting(active.txn):
+                    self.runner.evaluate(active)
+        finally:
+            self._running = False
+
+    def _lock_ready(self) -> bool:
+        """Resumes transactions that waited for prepared ones. Returns whether any has got its locks."""
+        for active in self.row_locker.ready(self.host.now):
+            if active.state == LOCKING:  # otherwise an earlier one has just wounded it
+                self._lock(active)
+        return bool(self._granted)
+
+    def release(self, txn: bytes) -> None:
+        self.row_locker.on_release(txn)
+        kept = self.spiller.abandon(txn)
+        self._granted.extend(self.locks.keep_only(txn, kept) if kept else self.locks.release(txn))
+
+    def _wound_for(self, txn: bytes) -> None:
+        """Aborts the younger transactions that block `txn`. For a prepared one, asks its gateway to do so."""
+        for victim, resource in self.locks.victims_of(txn).items():
+            active = self.active.get(victim)
+            if active is not None and active.state in ABORTABLE:
+                self._end(active, WOUNDED, (txn, resource))
+            elif active is not None and active.state == CONFIRMING:
+                active.deferred_wounders.append(txn)
+            elif active is None and victim in self.state.prepared:
+                wound = Wound(victim, self.host.group, txn, *resource, self.active[txn].priority)
+                self.send(self.state.prepared[victim].gateway, wound)
+
+    def wound_again(self, waiters: list[bytes]) -> None:
+        """Repeats the wounds of those that still wait, because one may have been lost, or its victim was spared."""
+        for txn in waiters:
+            if self.locks.is_waiting(txn):
+                self._wound_for(txn)
+
+    def raise_priority(self, active: ActiveTxn, priority: bytes) -> None:
+        active.priority = priority
+        self._granted.extend(self.locks.raise_priority(active.txn, priority))
+        if self.locks.is_waiting(active.txn):
+            self._wound_for(active.txn)  # some of its blockers may be younger now
+        self.run()
+
+    # -- ending the execution
+
+    def finish(self, active: ActiveTxn) -> None:
+        active.min_commit_ts = self.max_seen_ts
+        if active.finish == HOLD:
+            self.interactive.done(active)
+        elif active.finish == PREPARE:
+            self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
+        elif active.images or active.ddl is not None:
+            active.transition(TIMESTAMPING)
+            self.host.timestamp(lambda ts: self._on_timestamp(active, ts))
+        elif any(fragment.writes for fragment in active.fragments):
+            # Nothing changed, but a late duplicate might find rows to change. Only a record prevents that.
+            self._append(active, encode(CommitTxn(active.txn, images=[], locks=[], rows=active.rows, commit_ts=0)))
+        else:
+            self._confirm(active, Finished(active.txn, self.host.group, 0, active.rows, self.state.largest_ts))
+
+    def _held_by(self, active: ActiveTxn) -> list[tuple[int, bytes, int]]:
+        return [(resource[0], resource[1], mode) for resource, mode in self.locks.held_by(active.txn).items()]
+
+    def _on_timestamp(self, active: ActiveTxn, ts: int) -> None:
+        if self.active.get(active.txn) is not active or active.state != TIMESTAMPING:
+            return  # the transaction ended while it waited for the oracle
+        self.max_seen_ts = max(self.max_seen_ts, ts)
+        self._append(active, encode(CommitTxn(active.txn, active.images, self._held_by(active), active.rows, ts)))
+
+    def _append(self, active: ActiveTxn, data: bytes) -> None:
+        if error := limits.check_entry_size(data):
+            self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+            return
+        active.transition(APPENDED)
+        self.end_batcher.propose(data)  # if this fails, the leadership is over and `step_down` informs the gateways
+
+    def _confirm(self, active: ActiveTxn, answer: Finished | Refused) -> None:
+        """Sends the answer after a read index has confirmed this leadership, and holds the locks until then."""
+        active.transition(CONFIRMING)
+
+        def callback(confirmed: bool) -> None:
+            if confirmed and self.active.get(active.txn) is active:
+                final = active.refusal or answer  # a fence may have been applied meanwhile
+                if isinstance(final, Refused):
+                    self.cache_response(final)
+                self.leave(active, final)
+                self.run()
+
+        self.host.confirm(callback)
+
+    def refuse_evaluated(self, active: ActiveTxn, refusal: Refused) -> None:
+        if active.finish == COMMIT:
+            self._log_abort(active, refusal)
+        elif active.finish == HOLD:
+            self.interactive.failed(active, refusal)
+        else:
+            self._confirm(active, refusal)
+
+    def _log_abort(self, active: ActiveTxn, refusal: Refused) -> None:
+        active.transition(ABORTING)
+        active.refusal = refusal
+        error = refusal.error if refusal.cause == FAILED else None
+        self.end_batcher.propose(encode(AbortTxn(active.txn, refusal.reason, error)))
+
+    def _end(self, active: ActiveTxn, cause: int, lost_to: tuple[bytes, Resource] | None) -> None:
+        """Aborts after a wound or timeout, and releases the locks at once. `lost_to` names the winner and the lock."""
+        active.stop_waiting(self.host.now)
+        waited_ms = active.waited_ticks * TICK_MS
+        winner, (table, key) = lost_to or (b"", (0, b""))
+        refusal = Refused(active.txn, self.host.group, cause, winner=winner, table=table, key=key, waited_ms=waited_ms)
+        if cause == TIMED_OUT and active.state == EVALUATING:
+            refusal = Refused(active.txn, self.host.group, FAILED, error=limits.STATEMENT_TIMEOUT)
+        if active.finish == COMMIT:
+            self._log_abort(active, refusal)
+            self.release(active.txn)
+        else:
+            self.drop(active, refusal)
+
+    def drop(self, active: ActiveTxn, refusal: Refused) -> None:
+        """Aborts without an entry. The transaction must have its commit group elsewhere, and have appended nothing
+        here."""
+        self.cache_response(refusal)
+        self.leave(active, refusal)
+
+    def leave(self, active: ActiveTxn, answer: Finished | Refused | Voted) -> None:
+        active.transition(DONE)
+        del self.active[active.txn]
+        self.release(active.txn)
+        self.end_batcher.propose_if_idle()
+        self.send(active.gateway, answer)
+
+    def cache_response(self, answer: Refused | Finished) -> None:
+        if isinstance(answer, Refused):
+            self.host.trace_event(trace_events.REJECTED, answer.txn, (answer.cause, answer.winner))
+        self._responses[answer.txn] = answer
+        if len(self._responses) > MAX_CACHED_RESPONSES:
+            del self._responses[next(iter(self._responses))]
+
+    def _vote(self, record: PrepareTxn) -> Voted:
+        wrote = bool(record.images) or record.ddl is not None or record.txn in self.state.spilled
+        return Voted(record.txn, self.host.group, record.rows, wrote)
+
+    def send(self, node: int, message: object) -> None:
+        self.host.send(node, GATEWAY, message)
+
+    # -- applied entries
+
+    def on_prepared(self, entry: PrepareTxn) -> bool | None:
+        """Votes after PrepareTxn is applied. Returns an outcome that arrived earlier, for the caller to carry out."""
+        if (active := self.active.get(entry.txn)) is None:
+            return None
+        if entry.txn not in self.state.prepared:
+            self.leave(active, self._ended(entry.txn))
+            return None
+        active.transition(DONE)
+        del self.active[entry.txn]
+        self.send(active.gateway, self._vote(entry))
+        return active.early_outcome
+
+    def on_committed(self, entry: CommitTxn) -> None:
+        if (active := self.active.get(entry.txn)) is None:
+            return
+        if (outcome := self.state.outcome(entry.txn)) is not None and outcome.commit:
+            self.leave(active, self._finished(entry.txn, outcome))
+        else:
+            self.leave(active, self._ended(entry.txn))
+
+    def on_aborted(self, entry: AbortTxn) -> None:
+        active = self.active.get(entry.txn)
+        if active is None or active.state == APPENDED:
+            return  # an appended transaction is answered when its own entry is applied
+        if active.state != ABORTING:
+            active.refusal = self._ended(entry.txn)
+            if active.state == CONFIRMING:
+                return
+        assert active.refusal is not None, "an ending transaction must have a refusal"
+        self.leave(active, active.refusal)
+
+    def _ended(self, txn: bytes) -> Refused:
+        outcome = self.state.outcome(txn)
+        if outcome is not None and outcome.error is not None:
+            return Refused(txn, self.host.group, FAILED, error=outcome.error)
+        reason = outcome.reason if outcome is not None else "aborted"
+        return Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", reason, "40000"))
+
+    def on_gateway_abort(self, txn: bytes) -> None:
+        """Handles the gateway's abort of a transaction that is not prepared here, and remembers its id."""
+        active = self.active.get(txn)
+        refusal = Refused(txn, self.host.group, ENDED, error=ErrorInfo("aborted", "aborted by its gateway", "40000"))
+        if not isinstance(self._responses.get(txn), Refused):  # an earlier refusal keeps its reason
+            self.cache_response(refusal)
+        if active is not None and active.state in (LOCKING, EVALUATING, IDLE, SPILLING):
+            self.leave(active, refusal)
+        elif active is not None and (active.state == APPENDED or active.finish == HOLD):
+            active.early_outcome = False
+
+    # -- time and the end of the leadership
+
+    def tick(self) -> None:
+        if not self.active:
+            return
+        now = self.host.now
+        self.interactive.tick()
+        for active in [a for a in self.active.values() if a.deadline <= now and a.state in ABORTABLE]:
+            if self.active.get(active.txn) is active and active.state in ABORTABLE:
+                self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
+        for active in [a for a in self.active.values() if a.has_waited_too_long(now)]:
+            if active.state == LOCKING and (blocker := self.locks.blocker_of(active.txn)) is not None:
+                self._on_lock_timeout(active, blocker)
+        if now % WOUND_AGAIN_TICKS == 0:
+            self.wound_again(self.locks.waiting())
+        self.run()
+
+    def _on_lock_timeout(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> None:
+        """Only the statement fails, so an interactive transaction can go back to a savepoint."""
+        active.stop_waiting(self.host.now)
+        self._granted.extend(self.locks.withdraw(active.txn))
+        error = self.row_locker.timed_out(active, blocker)
+        self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+
+    def step_down(self) -> None:
+        """Discards all running transactions. Their gateways ask the next leader under the same id."""
+        for active in self.active.values():
+            self.send(active.gateway, Refused(active.txn, self.host.group, NOT_LEADER, leader=self.host.leader))
+            if active.stop is not None:
+                active.stop()
+        self.active.clear()
+        self.spiller.step_down()
+
+
+class StatementRunner:
+    """A shard's leader evaluates a transaction's statements once it holds their planned locks.
+
+    Statements that use full keys or one key prefix are tried on the event loop, for a few milliseconds at most. A
+    worker process evaluates all others, so heartbeats and other transactions continue meanwhile.
+
+    *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. (SKIP LOCKED is the
+    exception; see row_locks.py.) Ending a transaction stops its worker and discards the answer
+    (`ActiveTxn.transition`).
+
+    Belongs to one participant, and so to one leadership.
+    """
+
+    def __init__(self, participant: Participant) -> None:
+        self._participant = participant
+        self._state = participant.state
+        self._host = participant.host
+
+    def evaluate(self, active: ActiveTxn) -> None:
+        """Evaluates a transaction that holds its planned locks. It then finishes, fails, or waits for more locks."""
+        active.stop_waiting(self._host.now)
+        stale = lock_planning.stale_version(self._state.engine, active)
+        if stale is not None:
+            refusal = Refused(active.txn, self._host.group, STALE, table=stale[0], version=stale[1])
+            self._participant.refuse_evaluated(active, refusal)
+            return
+        run, callback = partial(self._run, active), partial(self._on_evaluated, active)
+        self._participant.row_locker.evaluate(active, run, callback)
+
+    def _run(self, active: ActiveTxn, fragments: Sequence[Fragment], callback: Callable[[Evaluation], None]) -> None:
+        inline = self._try_inline(active, fragments)
+        if inline is not None:
+            callback(inline)
+            return
+
+        def answered(found: Evaluation | None, error: StoreError | None) -> None:
+            active.stop = None
+            active.transition(LOCKING)
+            callback(found or Evaluation([], [], error.info if error is not None else None))
+            self._participant.run()
+
+        active.transition(EVALUATING)
+        left_ms = (active.deadline - self._host.now) * TICK_MS
+        work = Evaluate(list(fragments), list(active.earlier))
+        active.stop = self._host.work(work, ids.owner_of(active.txn), left_ms, answered)
+
+    def _try_inline(self, active: ActiveTxn, fragments: Sequence[Fragment]) -> Evaluation | None:
+        """Tries the event loop. If a worker is needed, flushes the store for it and returns None."""
+        try:
+            if limits.may_run_inline(fragments):
+                with suppress(BudgetExceeded):
+                    return self._state.evaluate(fragments, active.earlier, limits.INLINE_BUDGET_MS)
+            self._state.flush()
+        except StoreBlocked as error:
+            return Evaluation([], [], error.info)
+        return None
+
+    def _on_evaluated(self, active: ActiveTxn, found: Evaluation, rows_need: LockList) -> None:
+        participant = self._participant
+        error = found.error or self._check_limits(active, found)
+        self._host.trace_event(trace_events.EVALUATED, active.txn, (len(found.images), error.message if error else ""))
+        if error is not None:
+            participant.refuse_evaluated(active, Refused(active.txn, self._host.group, FAILED, error=error))
+            return
+        active.rows, active.images = found.rows, found.images
+        held = participant.locks.held_by(active.txn)
+        need = rows_need + lock_planning.image_locks(self._state.engine, held, active.images)
+        if active.finish == HOLD:
+            need += participant.spiller.table_locks(active.txn, active.images)
+        if need and not participant.locks.request(active.txn, active.priority, need):
+            participant.wait(active)  # it is evaluated again later, because the holder may change the rows
+            return
+        participant.finish(active)
+
+    def _check_limits(self, active: ActiveTxn, found: Evaluation) -> ErrorInfo | None:
+        """An interactive transaction has limits for each step, and none for their sum."""
+        if active.finish != HOLD:
+            return limits.check_limits(found.images, found.rows)
+        return limits.check_limits((), found.rows) or self._participant.spiller.check_limits(active, found.images)
+
+
+class StepRunner:
+    """A shard's leader runs the steps of interactive transactions (docs/architecture/5-shard-transactions.md).
+
+        gateway                          shard leader
+          │ Execute(HOLD, 1) ──────────>   locks, evaluates; keeps the images in memory
+          │ <────────────── StepResponse(1, incarnation)
+          │ Execute(HOLD, 2, keep 1) ──>   evaluates on the images as of step 1
+          │ <────────────── StepResponse(2)
+          │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, like any other participant
+          │ <────────────── Voted
+          │
+          │ Execute(CONFIRM, 3, keep 2) >  or, if it wrote on no shard: read index, then release the locks
+          │ <────────────── Finished
+
+    Each step names the step whose images it builds on. So a failed statement or a rollback to a savepoint leaves no
+    changes, although the locks stay. A duplicate of the last step gets the same answer again. Images that are too
+    many for memory are spilled to the store between two steps (spilling.py).
+
+    *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
+    leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
+    images are lost. Errors are reported only after a read index. Until a transaction is prepared, the shard may abort
+    it: when an older one waits for it, or when its gateway is silent or does not know it.
+
+    *Why a read-only transaction needs no entry.* Let T be the moment when the gateway, which has every shard's answer
+    to every statement, sends the first CONFIRM.
+    - Only the incarnation that answered all steps at a shard can confirm. The message names it by its number, and
+      anything that ends it (a wound, a timeout, `step_down`) removes it from the leader's memory together with its
+      locks.
+    - A majority answers a round that begins at T or later, and any next leader needs a later vote from that majority.
+      So from the first evaluation until T, only this leader granted locks or got entries chosen, and it kept these
+      locks.
+    - This holds on every shard. So at T all locks are held together, and everything that was read is the committed
+      state.
+    - T is the transaction's place in the serial order. A conflicting transaction either ended before the lock was
+      granted, and drew its commit_ts before T, or gets its lock and its commit_ts after T. A transaction that was
+      answered before this one began drew before T, and one that begins after this one's answer draws after T.
+
+    So each shard releases its locks as soon as it has confirmed. Every duplicate of CONFIRM is sent at T or later, and
+    gets the remembered answer. If that is lost, the shard refuses and the gateway aborts, which is safe because it has
+    reported nothing and there is nothing to undo. The commit group is not asked and may hold a fence, which is why a
+    fence goes to the gateway first (nodes/gateway/dispatch/rpc.py).
+
+    Belongs to one participant, and so to one leadership.
+    """
+
+    def __init__(self, participant: Participant) -> None:
+        self._last_incarnation = participant.state.epoch << 32
+        self._participant = participant
+        self._host = participant.host
+
+    def next_incarnation(self) -> int:
+        """Returns an incarnation number that is unique, on this or any other leader."""
+        self._last_incarnation += 1
+        return self._last_incarnation
+
+    @property
+    def is_any_open(self) -> bool:
+        return any(each.incarnation for each in self._participant.active.values())
+
+    def on_step(self, message: Execute) -> None:
+        participant = self._participant
+        active = participant.active.get(message.txn)
+        if active is None:
+            self._open(message)
+        elif message.number <= active.number:
+            if message.number == active.number and active.last_response is not None:
+                participant.send(active.gateway, active.last_response)
+        elif message.incarnation != active.incarnation or (message.keep and message.keep not in active.write_sets):
+            participant.drop(active, self._state_lost(message.txn))
+            participant.run()
+        elif active.state == IDLE:
+            self._run_step(active, message)
+
+    def _open(self, message: Execute) -> None:
+        if self._participant.answer_from_record(message):
+            return
+        if message.number == 1 and message.finish == HOLD and not self._participant.spiller.is_busy_with(message.txn):
+            self._participant.open(message)
+        else:
+            self._participant.send(message.gateway, self._state_lost(message.txn))
+
+    def _state_lost(self, txn: bytes) -> Refused:
+        return self._ended(txn, f"its state at {self._host.group} is gone because the leader changed")
+
+    def _run_step(self, active: ActiveTxn, message: Execute) -> None:
+        active.begin(message, self._host.now)
+        self._participant.spiller.prepare_step(active, message.keep, lambda: self._on_step_ready(active))
+
+    def _on_step_ready(self, active: ActiveTxn) -> None:
+        if active.finish == HOLD:
+            active.transition(LOCKING)
+            self._participant.begin(active)
+        elif active.finish == CONFIRM:
+            self._confirm(active)
+        else:
+            active.rows, active.images = [], list(active.earlier)
+            self._participant.finish(active)
+
+    # -- the end of a step
+
+    def done(self, active: ActiveTxn) -> None:
+        active.write_sets[active.number] = WriteSet(self._participant.state.spills_of(active.txn), active.images)
+        self._hold(active, StepResponse(active.txn, self._host.group, active.number, active.incarnation, active.rows))
+
+    def failed(self, active: ActiveTxn, refusal: Refused) -> None:
+        """Reports a failed step, which changed nothing, once a read index has confirmed this leadership."""
+        active.transition(CONFIRMING)
+        version = refusal.version if refusal.cause == STALE else -1
+        answer = StepResponse(
+            active.txn, self._host.group, active.number, active.incarnation, [], refusal.error, version
+        )
+
+        def callback(confirmed: bool) -> None:
+            participant = self._participant
+            if not confirmed or participant.active.get(active.txn) is not active:
+                return
+            if active.early_outcome is False or active.refusal is not None:
+                participant.drop(active, active.refusal or self._ended(active.txn, "aborted by its gateway"))
+            else:
+                self._hold(active, answer)
+                # Otherwise a series of failing steps would keep them waiting.
+                participant.wound_again(active.deferred_wounders)
+            participant.run()
+
+        self._host.confirm(callback)
+
+    def _hold(self, active: ActiveTxn, answer: StepResponse) -> None:
+        active.transition(IDLE)
+        self._participant.end_batcher.propose_if_idle()
+        active.last_response = answer
+        active.seen_ts = self._participant.state.largest_ts
+        active.pinged_at = self._host.now
+        self._renew(active)
+        self._participant.send(active.gateway, answer)
+
+    def _renew(self, active: ActiveTxn) -> None:
+        """Extends the deadline, because the gateway is alive and enforces the client's idle limit itself."""
+        active.heard_at = self._host.now
+        active.deadline = self._host.now + self._host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
+
+    # -- ending a read-only transaction
+
+    def _confirm(self, active: ActiveTxn) -> None:
+        """Confirms by a read index. `seen_ts` dates from the last step, because later commits were not read."""
+        if active.earlier or active.txn in self._participant.state.spilled:
+            reason = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
+            self._participant.drop(active, self._ended(active.txn, reason))
+            self._participant.run()
+            return
+        active.transition(CONFIRMING)
+        answer = Finished(active.txn, self._host.group, commit_ts=0, rows=[], seen_ts=active.seen_ts)
+
+        def callback(confirmed: bool) -> None:
+            participant = self._participant
+            if confirmed and participant.active.get(active.txn) is active:
+                self._host.trace_event(trace_events.RELEASED, active.txn)
+                participant.cache_response(answer)
+                participant.leave(active, answer)
+                participant.run()
+
+        self._host.confirm(callback)
+
+    # -- detecting abandoned transactions
+
+    def on_in_doubt_response(self, message: InDoubtResponse) -> None:
+        active = self._participant.active.get(message.txn)
+        if active is None or active.state != IDLE:
+            return
+        if message.known:
+            self._renew(active)
+        else:
+            self._participant.drop(active, self._ended(message.txn, "its gateway knows nothing of it"))
+            self._participant.run()
+
+    def tick(self) -> None:
+        now = self._host.now
+        for active in [each for each in self._participant.active.values() if each.state == IDLE]:
+            if now - active.heard_at >= GATEWAY_TIMEOUT_TICKS:
+                self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
+            elif now - max(active.pinged_at, active.heard_at) >= PING_TICKS:
+                active.pinged_at = now
+                self._participant.send(active.gateway, InDoubt(active.txn, self._host.group, self._host.node))
+
+    def _ended(self, txn: bytes, reason: str) -> Refused:
+        return Refused(txn, self._host.group, ENDED, error=ErrorInfo("aborted", reason, "40001"))
+
+
+class EndTxnBatcher:
+    """A shard's leader delays the EndTxn entries of prepared transactions, to batch them with other entries.
+
+    Only transactions that need its locks or rows wait for an EndTxn, and on its own it costs as much as a prepare. So
+    while another entry is expected, the two share one message and one sync. An EndTxn is proposed at once if no entry
+    is expected or something waits for it, and otherwise at the next tick at the latest.
+
+    *Invariant*: a leader may safely lose the delayed entries. The commit group resends a commit until it is
+    acknowledged, and the next leader asks about every prepared transaction (recovery.py).
+
+    Each leadership has its own instance. `active` holds the running transactions that are not prepared yet.
+    """
+
+    def __init__(self, state: ShardState, host: Host, active: Mapping[bytes, ActiveTxn]) -> None:
+        self._state = state
+        self._host = host
+        self._active = active
+        self._unapplied: set[bytes] = set()  # ids whose outcome is known but not applied yet
+        self._waiting: list[EndTxn] = []  # not proposed yet
+
+    def add(self, txn: bytes, commit: bool, commit_ts: int, is_awaited: bool) -> None:
+        """Queues the outcome of a prepared transaction. Ignores duplicates."""
+        if txn in self._unapplied:
+            return
+        self._unapplied.add(txn)
+        self._waiting.append(EndTxn(txn, commit, commit_ts))
+        if is_awaited:
+            self.propose()
+        else:
+            self.propose_if_idle()
+
+    def propose_if_idle(self) -> None:
+        """Proposes the delayed entries, unless another entry is expected."""
+        if self._waiting and not self._is_entry_expected():
+            self.propose()
+
+    def on_applied(self, txn: bytes) -> None:
+        self._unapplied.discard(txn)
+
+    def propose(self, *entries: bytes) -> None:
+        """Proposes all delayed entries now, followed by `entries`."""
+        waiting, self._waiting = self._waiting, []
+        for data in (*map(encode, waiting), *entries):
+            self._host.propose(data)
+
+    def _is_entry_expected(self) -> bool:
+        if len(self._state.prepared) > len(self._unapplied):
+            return True
+        return any(each.state in _ENTRY_EXPECTED for each in self._active.values())

@@ -1,0 +1,118 @@
+"""Computes the locks that a transaction needs before and after its evaluation, and detects stale plans."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import reduce
+
+from nodes.core.engine import Engine
+from nodes.core.locks import IS, IX, JOIN, MODES, Resource, X
+from nodes.core.txn.entries import PrepareTxn
+from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
+from nodes.sql import keys
+from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image
+
+MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
+
+
+def planned_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
+    """Returns the locks to take before the evaluation."""
+    need: dict[Resource, int] = {}
+    for fragment in fragments:
+        if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
+            continue  # SKIP LOCKED never waits for a lock
+        for lock in fragment.locks:
+            resource = (lock.table, lock.key)
+            mode = MODES[lock.mode]
+            need[resource] = mode if resource not in need else JOIN[need[resource]][mode]
+    return need
+
+
+def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
+    """Returns None if the plan is current, or else the stale table or catalog and its version here (0: missing). The
+    caller holds the planned locks, so the versions cannot change afterwards. Also sets `active.ddl`."""
+    active.ddl = None
+    for fragment in active.fragments:
+        for table, version in (*fragment.tables, *fragment.dependencies) if fragment.dependencies else fragment.tables:
+            known = engine.table(table)
+            if known is None or known.version != version:
+                return table, 0 if known is None else known.version
+        if _is_stale_ddl(engine, fragment):
+            return CATALOG_TABLE, engine.catalog_version
+        active.ddl = fragment.ddl or active.ddl
+    return None
+
+
+def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
+    """Returns whether another schema change has already changed an entry of this one, or taken one of its new ids.
+    Versions only grow, so this needs no lock. Its locks would hit the users of a table that it will not change."""
+    if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0:
+        return False
+    planned = dict(fragments[0].tables)
+    entries = [engine.table(lock.table) for lock in fragments[0].locks]
+    return any(entry is not None and entry.version > planned.get(entry.id, 0) for entry in entries)
+
+
+def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
+    """Only `s0` orders all DDL. On other shards, a DDL statement may end before an older one on another table."""
+    if fragment.catalog >= 0:
+        return fragment.catalog != engine.catalog_version
+    return fragment.ddl is not None and fragment.ddl.version <= engine.catalog_version
+
+
+def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[Image]) -> LockList:
+    """Returns the missing locks among X on each image's old and new key, and IX on the nodes above them."""
+    need: dict[Resource, int] = {}
+    for image in images:
+        table = engine.table(image.table)
+        assert table is not None, "an image names a table that this shard does not have"
+        path_of = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))
+        new_key = None if image.row is None else [image.row[i] for i in table.primary_key]
+        need[image.table, b""] = IX
+        for key in (image.old_key, new_key) if image.old_key != new_key else (new_key,):
+            if key is not None:
+                path = path_of(key)
+                need[image.table, path.pop()] = X
+                for prefix in path:
+                    need[image.table, prefix] = IX
+    return locks_to_acquire(held, need)
+
+
+def locks_to_acquire(held: Mapping[Resource, int], need: Mapping[Resource, int]) -> LockList:
+    """Returns the locks that `need` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the topmost
+    prefixes, and to the whole table if these are still too many."""
+    if len(held) + len(need) <= MAX_LOCKS:
+        return _added(held, need)
+    larger: dict[Resource, int] = {}
+    for table in dict.fromkeys(table for table, _ in need):
+        larger |= _escalated(held, {resource: mode for resource, mode in need.items() if resource[0] == table}, table)
+    return _added(held, larger)
+
+
+def _added(held: Mapping[Resource, int], need: Mapping[Resource, int]) -> LockList:
+    return [
+        (resource, mode)
+        for resource, mode in need.items()
+        if (current := held.get(resource)) is None or JOIN[current][mode] != current
+    ]
+
+
+def _escalated(held: Mapping[Resource, int], need: dict[Resource, int], table: int) -> dict[Resource, int]:
+    """Returns the locks needed in one table, escalated if they are too many."""
+    count = sum(resource[0] == table for resource in held)
+    if count + sum(resource not in held for resource in need) <= MAX_LOCKS:
+        return need
+    found, topmost = dict[Resource, int](), b""
+    for resource in sorted(need):
+        topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]
+        found[table, topmost] = JOIN[found.get((table, topmost), IS)][need[resource]]
+    if count + sum(resource not in held for resource in found) <= MAX_LOCKS:
+        return found
+    return {(table, b""): reduce(lambda one, other: JOIN[one][other], need.values())}
+
+
+def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, int]]) -> PrepareTxn:
+    """Returns the entry from which any leader of the shard can commit the transaction."""
+    return PrepareTxn(
+        active.txn, active.priority, active.gateway, active.images, locks, active.rows, active.min_commit_ts, active.ddl
+    )

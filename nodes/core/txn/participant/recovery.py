@@ -1,0 +1,79 @@
+"""A prepared participant that receives no outcome is in doubt, and asks for it.
+
+It first asks the gateway, which may answer *deciding* until its deadline. If the gateway is silent or does not know the
+transaction, it asks the commit group, which decides to abort unless it already has a decision. A new leader asks at
+once, because the outcome may have gone to its predecessor and others wait for the locks (decision 005).
+
+*Invariant*: a prepared participant accepts an outcome only from the commit group, or an abort from the gateway of the
+id. See docs/architecture/6-two-phase-commit.md.
+"""
+
+from __future__ import annotations
+
+from nodes.core.host import GATEWAY, Host
+from nodes.core.txn import trace_events
+from nodes.core.txn.messages import InDoubt, InDoubtResponse
+from nodes.core.txn.participant.state import ShardState
+from txstore.protocol import ids
+
+FIRST_REQUEST_TICKS = 10
+UNANSWERED_TICKS = 6  # after this long without an answer the participant asks the commit group, repeatedly
+NEXT_REQUEST_TICKS = 20  # the pause before asking a deciding gateway again
+
+
+class _InDoubtTxn:
+    __slots__ = ("ask_at", "asks_commit_group", "since")
+
+    def __init__(self, now: int, wait_ticks: int) -> None:
+        self.since = now
+        self.ask_at = now + wait_ticks
+        self.asks_commit_group = False
+
+
+class InDoubtResolver:
+    """Schedules a leader's requests about its prepared transactions."""
+
+    def __init__(self, state: ShardState, host: Host) -> None:
+        self.host = host
+        self.state = state
+        self._in_doubt = {txn: _InDoubtTxn(host.now, 0) for txn in state.prepared}
+
+    def on_prepared(self, txn: bytes) -> None:
+        self._in_doubt[txn] = _InDoubtTxn(self.host.now, FIRST_REQUEST_TICKS)
+
+    def on_ended(self, txn: bytes) -> None:
+        self._in_doubt.pop(txn, None)
+
+    def on_in_doubt_response(self, message: InDoubtResponse) -> None:
+        waiter = self._in_doubt.get(message.txn)
+        if waiter is None:
+            return
+        waiter.asks_commit_group = not message.known
+        waiter.ask_at = self.host.now + NEXT_REQUEST_TICKS
+        if not message.known:
+            self._ask(message.txn, waiter)
+
+    def tick(self) -> None:
+        for txn, waiter in self._in_doubt.items():
+            if waiter.ask_at <= self.host.now:
+                self._ask(txn, waiter)
+
+    def waiting(self) -> dict[bytes, int]:
+        """Returns how many ticks each transaction has been in doubt."""
+        return {txn: self.host.now - waiter.since for txn, waiter in self._in_doubt.items()}
+
+    def oldest_ticks(self) -> int:
+        return max((self.host.now - waiter.since for waiter in self._in_doubt.values()), default=0)
+
+    def __len__(self) -> int:
+        return len(self._in_doubt)
+
+    def _ask(self, txn: bytes, waiter: _InDoubtTxn) -> None:
+        self.host.trace_event(trace_events.IN_DOUBT, txn, "home" if waiter.asks_commit_group else "gateway")
+        request = InDoubt(txn, self.host.group, self.host.node)
+        if waiter.asks_commit_group:
+            self.host.to_leader(ids.commit_group_of(txn), request)
+        else:
+            self.host.send(self.state.prepared[txn].gateway, GATEWAY, request)
+            waiter.asks_commit_group = True  # unless the gateway answers that it is deciding
+        waiter.ask_at = self.host.now + UNANSWERED_TICKS

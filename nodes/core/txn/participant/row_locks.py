@@ -1,0 +1,249 @@
+"""Takes the row locks of SELECT … FOR UPDATE and FOR SHARE (docs/architecture/5-shard-transactions.md).
+
+NOWAIT and SKIP LOCKED request their locks separately, before any lock that may block, so they never queue or wound.
+SKIP LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table in place.
+
+A prepared transaction may already be reported as committed while it still holds its locks here and its rows are not
+visible. So, like a snapshot read, these statements first wait for the transactions that were prepared on their arrival.
+The wait ends after PREPARED_WAIT_TICKS, because a prepared transaction may be waiting for this one on another shard.
+
+No lock protects the rows while a worker searches them for SKIP LOCKED. So every row that another transaction had locked
+for writing during the search is skipped, as if it were still locked.
+
+*Invariant*: each returned row is the last committed version or this transaction's own. It is locked, unless the
+fragment only peeks at the free rows (nodes/gateway/execution/gathering.py).
+*Left out*: rows that the plan locks by their full keys, which work as in any other statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from nodes.core.engine import Evaluation
+from nodes.core.locks import IS, IX, MODES, LockTable, Resource, X
+from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
+from nodes.core.txn.participant.state import ShardState
+from nodes.sql import keys
+from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, RowLocks, ShardRows
+from txstore.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
+from txstore.protocol import ids
+
+NOT_AVAILABLE, HELP = "not_available", "try again when the other transaction has ended, or without NOWAIT"
+PREPARED_WAIT_TICKS = 10  # half a second
+SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
+
+
+RunFragments = Callable[[Sequence[Fragment], Callable[[Evaluation], None]], None]
+RowsCallback = Callable[[Evaluation, LockList], None]
+
+
+class _PreparedWait(NamedTuple):
+    """`active` waits for the `prepared` transactions to end, at most until the tick `until`."""
+
+    active: ActiveTxn
+    prepared: dict[bytes, None]
+    until: int
+
+
+class RowLocker:
+    """Belongs to one participant, and shares its lock table."""
+
+    def __init__(self, state: ShardState, locks: LockTable) -> None:
+        self._state = state
+        self._locks = locks
+        self._prepared_waits: dict[bytes, _PreparedWait] = {}
+        self._scans: dict[bytes, set[Resource]] = {}  # the nodes written since each SKIP LOCKED search began
+
+    # -- waiting for prepared transactions
+
+    def wait_for_prepared(self, active: ActiveTxn, prepared: Container[bytes], now: int) -> bytes:
+        """Returns a prepared transaction that `active` must wait for, or b"". `ready` reports when the wait is over."""
+        found: dict[bytes, None] = {}
+        for fragment in active.fragments if active.locks_rows else ():
+            if fragment.rows is not None and fragment.rows.wait != WAIT:
+                need = _planned(fragment)
+                if fragment.rows.keys:
+                    need = [(resource, MODES[fragment.rows.mode]) for resource, _ in need if not resource[1]]
+                found |= {txn: None for txn in self._locks.conflicting(need) if txn in prepared}
+        if not found:
+            return b""
+        self._prepared_waits[active.txn] = _PreparedWait(active, found, now + PREPARED_WAIT_TICKS)
+        return next(iter(found))
+
+    @property
+    def is_any_waiting(self) -> bool:
+        return bool(self._prepared_waits)
+
+    def on_release(self, txn: bytes) -> None:
+        """Notes that `txn` has ended. It must be called before the locks of `txn` are released."""
+        self._prepared_waits.pop(txn, None)
+        self._scans.pop(txn, None)
+        if self._scans:
+            written = [resource for resource, mode in self._locks.held_by(txn).items() if mode == X]
+            for changed in self._scans.values():
+                changed.update(written)
+        for wait in self._prepared_waits.values():
+            wait.prepared.pop(txn, None)
+
+    def ready(self, now: int) -> list[ActiveTxn]:
+        """Removes and returns the transactions whose wait is over."""
+        if not self._prepared_waits:
+            return []
+        found = [each.active for each in self._prepared_waits.values() if not each.prepared or each.until <= now]
+        for active in found:
+            del self._prepared_waits[active.txn]
+        return found
+
+    # -- evaluating
+
+    def take_planned(self, active: ActiveTxn) -> ErrorInfo | None:
+        """Takes the planned locks of NOWAIT statements. Returns the client's error if one is not free."""
+        for fragment in active.fragments if active.locks_rows else ():
+            if fragment.rows is not None and fragment.rows.wait == NOWAIT:
+                need = _planned(fragment)
+                if not self._take(active, need):
+                    return self._not_available(active, fragment, need)
+        return None
+
+    def evaluate(self, active: ActiveTxn, evaluate: RunFragments, callback: RowsCallback) -> None:
+        """Runs the fragments through `evaluate`, which may answer later. Passes the result to `callback` without the
+        skipped rows, together with the row locks that the transaction may still have to wait for."""
+        if active.locks_rows:
+            skipping = {index: self._may_scan(active, f) for index, f in enumerate(active.fragments) if _skips(f)}
+            self._scan(active, evaluate, callback, skipping, SPARE_ROWS)
+        else:
+            evaluate(active.fragments, lambda found: callback(found, []))
+
+    def _scan(
+        self, active: ActiveTxn, evaluate: RunFragments, callback: RowsCallback, skipping: dict[int, bool], spare: int
+    ) -> None:
+        """Evaluates with a growing LIMIT until enough rows are free."""
+        widened = [_with_spare_rows(f, skipping.get(index), spare) for index, f in enumerate(active.fragments)]
+
+        if skipping:
+            self._scans[active.txn] = set()
+
+        def scanned(found: Evaluation) -> None:
+            changed = self._scans.pop(active.txn, set())
+            if found.error is not None:
+                callback(found, [])
+                return
+            free = {
+                index: self._free(active, active.fragments[index], found.rows[index].rows, changed)
+                for index in skipping
+            }
+            if any(_may_find_more(widened[index], found.rows[index], free[index]) for index in free):
+                self._scan(active, evaluate, callback, skipping, spare * 4)
+            else:
+                callback(*self._lock_rows(active, found, free))
+
+        evaluate(widened, scanned)
+
+    # -- rows
+
+    def _lock_rows(
+        self, active: ActiveTxn, found: Evaluation, free: dict[int, list[list[object]]]
+    ) -> tuple[Evaluation, LockList]:
+        """Locks the rows, or returns their locks if the statement may wait, and removes the added key columns."""
+        waited: LockList = []
+        for index, fragment in enumerate(active.fragments):
+            rows = fragment.rows
+            if rows is None or not rows.keys:
+                continue
+            returned = free[index] if index in free else found.rows[index].rows
+            if 0 <= fragment.expect_rows != len(returned):
+                error = ExpectationFailed.of_rows(fragment.expect_rows, len(returned), statement=fragment.statement)
+                return Evaluation([], [], error.info), []
+            need = [one for row in returned for one in self._need(fragment, rows, row)]
+            if rows.wait == WAIT:
+                waited += need
+            elif not rows.peeks and not self._take(active, need):
+                return Evaluation([], [], self._not_available(active, fragment, need)), []
+            found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
+        return found, waited
+
+    def _free(
+        self, active: ActiveTxn, fragment: Fragment, rows: Sequence[list[object]], changed: set[Resource]
+    ) -> list[list[object]]:
+        """Returns the rows that can be locked at once and were not written meanwhile, up to the LIMIT."""
+        assert fragment.rows is not None, "only a locking SELECT skips rows"
+        limit = fragment.rows.limit
+        found: list[list[object]] = []
+        for row in rows:
+            if len(found) == limit:
+                break
+            need = self._need(fragment, fragment.rows, row)
+            if self._locks.is_free(active.txn, active.priority, need) and not any(
+                resource in changed for resource, _ in need
+            ):
+                found.append(row)
+        return found
+
+    def _need(self, fragment: Fragment, rows: RowLocks, row: Sequence[object]) -> LockList:
+        """Returns the lock on a row, and the intention locks above it."""
+        ((table_id, _),) = fragment.tables
+        table = self._state.engine.table(table_id)
+        assert table is not None, "the rows belong to a table that this shard does not have"
+        *prefixes, key = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))(row[-rows.keys :])
+        mode = MODES[rows.mode]
+        intention = IX if mode == X else IS
+        return [*(((table_id, above), intention) for above in (b"", *prefixes)), ((table_id, key), mode)]
+
+    # -- locks
+
+    def _may_scan(self, active: ActiveTxn, fragment: Fragment) -> bool:
+        return self._take(active, _planned(fragment))
+
+    def _take(self, active: ActiveTxn, need: LockList) -> bool:
+        """Takes all these locks if they are free, and otherwise none."""
+        return self._locks.is_free(active.txn, active.priority, need) and self._locks.request(
+            active.txn, active.priority, need
+        )
+
+    def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
+        """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""
+        winner, table = ids.to_text(blocker[0]), self._state.engine.table(blocker[1][0])
+        name = "" if table is None else table.name
+        hint = "The statement has changed nothing. Try again when that transaction has ended."
+        detail = {"more": f'It waited for the transaction {winner} in relation "{name}".', "hint": hint}
+        conflict = ConflictInfo(winner, name, [], active.lock_timeout_ms, NOT_AVAILABLE, hint)
+        return LockNotAvailable("canceling statement due to lock timeout", conflict=conflict, detail=detail).info
+
+    def _not_available(self, active: ActiveTxn, fragment: Fragment, need: LockList) -> ErrorInfo:
+        ((table_id, _),) = fragment.tables
+        table = self._state.engine.table(table_id)
+        name = "" if table is None else table.name
+        holders = [txn for txn in self._locks.conflicting(need) if txn != active.txn]
+        winner = ids.to_text(holders[0]) if holders else ""
+        conflict = ConflictInfo(winner, name, [], 0, NOT_AVAILABLE, HELP)
+        message = f'could not obtain lock on row in relation "{name}"'
+        return LockNotAvailable(message, statement=fragment.statement, conflict=conflict).info
+
+
+def _planned(fragment: Fragment) -> LockList:
+    return [((lock.table, lock.key), MODES[lock.mode]) for lock in fragment.locks]
+
+
+def _skips(fragment: Fragment) -> bool:
+    return fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED
+
+
+def _with_spare_rows(fragment: Fragment, may_scan: bool | None, spare: int) -> Fragment:
+    """Adapts a SKIP LOCKED fragment, so that it reads `spare` extra rows, or nothing if its table is locked."""
+    if may_scan is None or fragment.rows is None:
+        return fragment
+    if not may_scan:
+        return msgspec.structs.replace(fragment, sql="")
+    params, limit = fragment.params, fragment.rows.limit
+    if limit >= 0:
+        params = [*params[:-2], limit + spare, 0]
+    return msgspec.structs.replace(fragment, params=params, expect_rows=-1)
+
+
+def _may_find_more(widened: Fragment, found: ShardRows, free: Sequence[object]) -> bool:
+    """Returns whether too few rows are free although the search reached its LIMIT."""
+    limit = widened.rows.limit if widened.rows is not None else -1
+    return bool(widened.sql) and 0 <= len(free) < limit and len(found.rows) == widened.params[-2]

@@ -1,0 +1,270 @@
+"""A shard's leader serves repeatable reads at a timestamp, without locks (docs/architecture/5-shard-transactions.md).
+
+A read waits for a quorum round that began after its arrival. It also waits for the transactions that were in flight on
+its arrival, overlap with it, and may commit at or below its `ts`.
+
+*Invariants*: a transaction with commit_ts <= ts was in flight on all its shards before ts was drawn, so the read finds
+it in flight or finished. A transaction commits above its `min_commit_ts`, so the read can ignore it if min_commit_ts >=
+ts. A timestamp is *closed* as of a slot if the log up to that slot contains every commit at or below it. The leader
+closes the minimum of an oracle timestamp and all minimum commit timestamps in flight, as of its applied slot. It
+reports that only after a new quorum round, so no later leader can have a transaction in flight below it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from nodes.core.engine import StoreBlocked
+from nodes.core.host import GATEWAY, Host
+from nodes.core.limits import INLINE_BUDGET_MS, may_run_inline
+from nodes.core.locks import MODES, S
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import (
+    BEHIND,
+    FAILED,
+    NOT_LEADER,
+    STALE,
+    TIMED_OUT,
+    CatalogVersionRequest,
+    CatalogVersionResponse,
+    ClosedTimestampRequest,
+    ClosedTimestampResponse,
+    SnapshotRead,
+    SnapshotRefused,
+    SnapshotRows,
+)
+from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING, LockList
+from nodes.core.txn.participant.execution import Participant
+from nodes.core.txn.participant.state import ShardState
+from nodes.core.work import ReadRows
+from nodes.sql.schema import CATALOG_TABLE
+from nodes.sql.time_budget import BudgetExceeded
+from txstore.errors import SnapshotTooOld, StoreError
+
+NO_TIMESTAMP = 1 << 63  # exceeds every timestamp, so the read waits for all conflicting transactions in flight
+CATALOG_WAIT_TICKS = 200
+
+
+class WaitingRead:
+    """A read waits for its quorum round and for the transactions in `blockers`. It ends with `run` or `refuse`."""
+
+    __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers")
+
+    def __init__(
+        self, deadline: int, blockers: dict[bytes, None], run: Callable[[], None], refuse: Callable[[int], None]
+    ) -> None:
+        self.deadline = deadline
+        self.blockers = blockers
+        self.run = run
+        self.refuse = refuse
+        self.confirmed = False
+
+
+class LeaderReads:
+    """Holds the waiting reads of one leadership, by (gateway, number)."""
+
+    def __init__(self, participant: Participant, reader: LocalReader, host: Host) -> None:
+        self.participant = participant
+        self.reader = reader
+        self.host = host
+        self.waiting: dict[tuple[int, int], WaitingRead] = {}
+
+    def on_read(self, message: SnapshotRead) -> None:
+        deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
+        need = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
+        self._enqueue(
+            (message.gateway, message.number),
+            WaitingRead(
+                deadline,
+                self._in_flight_below(need, message.ts),
+                lambda: self.reader.read(message),
+                lambda cause: self.reader.refuse(message, cause),
+            ),
+        )
+
+    def on_catalog_version_request(self, message: CatalogVersionRequest) -> None:
+        """Reports the catalog version. Like a snapshot, it waits for DDL in flight, which may already be committed."""
+
+        def run() -> None:
+            answer = CatalogVersionResponse(message.number, self.participant.state.engine.catalog_version)
+            self.host.send(message.gateway, GATEWAY, answer)
+
+        blockers = self._in_flight_below([((CATALOG_TABLE, b""), S)], NO_TIMESTAMP)
+        deadline = self.host.now + CATALOG_WAIT_TICKS
+        self._enqueue((message.gateway, message.number), WaitingRead(deadline, blockers, run, lambda cause: None))
+
+    def on_closed_timestamp_request(self, message: ClosedTimestampRequest) -> None:
+        def closed(ts: int, slot: int) -> None:
+            self.host.send(message.gateway, GATEWAY, ClosedTimestampResponse(self.host.group, ts, slot))
+
+        self.close(message.ts, closed)
+
+    def close(self, ts: int, callback: Callable[[int, int], None]) -> None:
+        """Closes a timestamp up to the oracle value `ts`, and calls `callback(timestamp, slot)` after a new quorum
+        round. Both values are taken now. A decided transaction holds the timestamp back until its EndTxn is applied."""
+        self.participant.end_batcher.propose()
+        self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
+        closed, slot = min([ts, *self.min_commit_timestamps()]), self.participant.state.applied
+        self.host.confirm(lambda confirmed: callback(closed, slot) if confirmed else None)
+
+    def min_commit_timestamps(self) -> list[int]:
+        """Returns the min_commit_ts of each transaction in flight. A transaction can only commit above its
+        min_commit_ts."""
+        here = [
+            active.min_commit_ts
+            for active in self.participant.active.values()
+            if active.state in (TIMESTAMPING, APPENDED)
+        ]
+        return here + [prepared.min_commit_ts for prepared in self.participant.state.prepared.values()]
+
+    def _enqueue(self, key: tuple[int, int], read: WaitingRead) -> None:
+        if key in self.waiting:
+            return
+        self.waiting[key] = read
+        if read.blockers:
+            self.participant.end_batcher.propose()
+
+        def callback(confirmed: bool) -> None:
+            read.confirmed = confirmed
+            self._run_if_ready(key)
+
+        self.host.confirm(callback)
+
+    @property
+    def is_any_waiting(self) -> bool:
+        return any(read.blockers for read in self.waiting.values())
+
+    def on_ended(self, txn: bytes) -> None:
+        """Resumes the reads that waited for `txn`, whose final entry is now applied."""
+        for key, read in list(self.waiting.items()):
+            if txn in read.blockers:
+                del read.blockers[txn]
+                self._run_if_ready(key)
+
+    def tick(self) -> None:
+        for key in [key for key, read in self.waiting.items() if read.deadline <= self.host.now]:
+            self.waiting.pop(key).refuse(TIMED_OUT)
+
+    def step_down(self) -> None:
+        waiting, self.waiting = self.waiting, {}
+        for read in waiting.values():
+            read.refuse(NOT_LEADER)
+
+    def _in_flight_below(self, need: LockList, ts: int) -> dict[bytes, None]:
+        blockers = self.participant.locks.conflicting(need)
+        return {txn: None for txn in blockers if self._may_commit_below(txn, ts)}
+
+    def _may_commit_below(self, txn: bytes, ts: int) -> bool:
+        prepared = self.participant.state.prepared.get(txn)
+        if prepared is not None:
+            return prepared.min_commit_ts < ts
+        active = self.participant.active.get(txn)
+        return active is not None and active.state in (TIMESTAMPING, APPENDED) and active.min_commit_ts < ts
+
+    def _run_if_ready(self, key: tuple[int, int]) -> None:
+        read = self.waiting.get(key)
+        if read is not None and read.confirmed and not read.blockers:
+            del self.waiting[key]
+            read.run()
+
+
+class LocalReader:
+    """A replica reads its own store at a timestamp, and sends the rows to the gateway.
+
+    The leader reads when snapshots.py allows it. Any replica may read at a timestamp that is *closed* as of a slot that
+    it has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by keys are
+    tried at once on the event loop, so they do not queue behind a long read. A worker process runs all others.
+
+    *Invariants*: a read uses the table definition that was valid at its timestamp. A read with another definition, or
+    below the horizon (`SnapshotTooOld`), is refused, and is never answered with rows missing. See
+    docs/architecture/5-shard-transactions.md.
+
+    Each replica has one instance, whether or not it leads.
+    """
+
+    def __init__(self, state: ShardState, host: Host) -> None:
+        self.state = state
+        self.host = host
+        self._running: dict[tuple[int, int], tuple[ReadRows, Callable[[], None]]] = {}  # by (gateway, number)
+
+    def read_closed(self, message: SnapshotRead) -> None:
+        """Reads at a timestamp that is closed as of `message.slot`."""
+        if self.state.applied < message.slot:
+            self.refuse(message, BEHIND)
+        else:
+            self.read(message)
+
+    def read(self, message: SnapshotRead) -> None:
+        is_inline = may_run_inline(message.fragments)
+        try:
+            self.state.flush_for(message.fragments) if is_inline else self.state.flush()
+        except StoreBlocked as error:
+            self._answer(message, None, error)
+            return
+        engine = self.state.engine
+        for fragment in message.fragments:
+            for table, version in (*fragment.tables, *fragment.dependencies):
+                try:
+                    is_right = engine.check_version(table, version, message.ts)
+                except SnapshotTooOld as error:
+                    self._answer(message, None, error)
+                    return
+                if not is_right:
+                    known = engine.table(table)
+                    self.refuse(message, STALE, version=0 if known is None else known.version)
+                    return
+
+        work = ReadRows(message.fragments, message.ts)
+        if is_inline:
+            try:
+                self._answer(message, work.run(engine, INLINE_BUDGET_MS), None)
+                return
+            except StoreError as error:
+                self._answer(message, None, error)
+                return
+            except BudgetExceeded:
+                pass
+        key = (message.gateway, message.number)
+        if key in self._running and self._running[key][0] == work:
+            return  # the gateway repeats its message every second, so a longer read would never end if it began again
+        self.cancel(*key)
+
+        def callback(rows: msgspec.Raw, error: StoreError | None) -> None:
+            del self._running[key]
+            self._answer(message, rows, error)
+
+        self._running[key] = work, self.host.work(work, message.user, message.timeout_ms, callback)
+
+    def cancel(self, gateway: int, number: int) -> None:
+        """Cancels a read that nobody waits for."""
+        if (running := self._running.pop((gateway, number), None)) is not None:
+            running[1]()
+
+    def _answer(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
+        if rows is not None and message.slot and not self._is_file_current():
+            self.refuse(message, BEHIND)
+            return
+        answer: SnapshotRows | SnapshotRefused
+        if rows is not None:
+            answer = SnapshotRows(message.number, self.host.group, rows)
+        else:
+            assert error is not None, "an answer needs rows or an error"
+            answer = SnapshotRefused(message.number, self.host.group, FAILED, error=error.info)
+        self.host.send(message.gateway, GATEWAY, answer)
+
+    def _is_file_current(self) -> bool:
+        """Raises ReplicaStopped if the file has fallen back to an older state, which a follower would otherwise notice
+        only when it writes. Returns False if the file cannot be checked."""
+        if self.host.store is not self.state.engine:  # a copy has replaced it while a worker was reading
+            return False
+        try:
+            self.state.engine.check_applied()
+        except StoreBlocked:
+            return False
+        return True
+
+    def refuse(self, message: SnapshotRead, cause: int, version: int = 0) -> None:
+        refusal = SnapshotRefused(message.number, self.host.group, cause, leader=self.host.leader, version=version)
+        self.host.send(message.gateway, GATEWAY, refusal)

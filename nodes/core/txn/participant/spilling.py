@@ -1,0 +1,210 @@
+"""A shard's leader spills the row images of a large interactive transaction to the store (decision 013).
+
+A step that leaves too many images in memory takes X on their tables. Before the next step runs, those images go through
+the log as `Spill` entries. The store installs them at once, and hides them from snapshots until the commit. `UndoSpill`
+undoes the newest spill, after a rollback to a savepoint or an abort. A transaction has one such entry in flight at a
+time, so other transactions get their turns in between.
+
+*Invariants*: a table with spills stays locked until they are committed or undone, also under a new leader. A step runs,
+and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's timestamp is
+drawn under the table's lock and before the prepare, so it is above all earlier versions and below the commit's.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from functools import partial
+
+from nodes.core import limits
+from nodes.core.engine import Engine
+from nodes.core.host import Host
+from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Resource, X
+from nodes.core.txn.entries import Spill, UndoSpill, encode
+from nodes.core.txn.participant.active_txn import IDLE, SPILLING, ActiveTxn, LockList, WriteSet
+from nodes.core.txn.participant.state import ShardState
+from nodes.sql.schema import Image
+from txstore.errors import ErrorInfo
+
+MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
+SPILL_ROWS = 250  # limits one entry
+ROW_BYTES = 1 << 10  # in both limits, wide rows count as one row for this many bytes
+
+
+class _SpillJob:
+    """Undoes the spills after the first `kept`, spills the `batches`, and calls `callback`, which is None if the
+    transaction has ended. The entry that is in flight is applied when the transaction has `awaited` spills."""
+
+    __slots__ = ("awaited", "kept", "batches", "callback")
+
+    def __init__(self, kept: int, batches: Sequence[list[Image]], callback: Callable[[], None] | None) -> None:
+        self.kept, self.batches, self.callback = kept, deque(batches), callback
+        self.awaited = 0
+
+
+class Spiller:
+    """Belongs to one participant. A new leader undoes the spills of all transactions that are not prepared."""
+
+    def __init__(self, state: ShardState, host: Host, locks: LockTable, release: Callable[[bytes], None]) -> None:
+        self._state = state
+        self._host = host
+        self._locks = locks
+        self._release = release
+        self._jobs: dict[bytes, _SpillJob] = {}
+        for txn, spilled in self._state.spilled.items():
+            if txn not in self._state.prepared:
+                self._locks.rebuild(txn, HIGHEST_PRIORITY, [((table, b""), X) for table in sorted(spilled.tables)])
+                self.abandon(txn)
+
+    def is_busy_with(self, txn: bytes) -> bool:
+        return txn in self._jobs
+
+    # -- the end of a step
+
+    def check_limits(self, active: ActiveTxn, images: Sequence[Image]) -> ErrorInfo | None:
+        """Returns an error if the step that led to `images` is too large, or if this shard cannot spill."""
+        if _weight(images) <= SPILL_ROWS:
+            return None
+        size = len(encode(images))
+        return limits.check_step_size(size - len(encode(active.earlier))) or copy(self._host.refusal)
+
+    def table_locks(self, txn: bytes, images: Sequence[Image]) -> LockList:
+        """Returns X locks on the tables with the most images, so that the others have at most MAX_BUFFERED_ROWS."""
+        if _weight(images) <= MAX_BUFFERED_ROWS:
+            return []
+        held = self._locks.held_by(txn)
+        tables = _by_table([image for image in images if not _owns(held, image.table)])
+        weights = sorted([(_weight(table_images), table) for table, table_images in tables.items()])
+        need: LockList = []
+        while sum([weight for weight, _ in weights]) > MAX_BUFFERED_ROWS:
+            need.append(((weights.pop()[1], b""), X))
+        return need
+
+    # -- the beginning of a step
+
+    def prepare_step(self, active: ActiveTxn, keep: int, callback: Callable[[], None]) -> None:
+        """Brings the store to the state of the step `keep`, spills what is due, and calls `callback`."""
+        spills = active.write_sets[keep].spills if keep else 0
+        batches = self._take_batches(active)
+        if not batches and spills == self._state.spills_of(active.txn):
+            callback()
+            return
+
+        def ready() -> None:
+            active.transition(IDLE)
+            callback()
+
+        if batches:
+            active.write_sets[keep] = WriteSet(spills + len(batches), active.earlier)
+        active.transition(SPILLING)
+        self._start(active.txn, _SpillJob(spills, batches, ready))
+
+    def _take_batches(self, active: ActiveTxn) -> list[list[Image]]:
+        """Takes the images of the tables that the transaction has locked out of `active.earlier`, if they are many."""
+        if _weight(active.earlier) <= SPILL_ROWS:
+            return []
+        held = self._locks.held_by(active.txn)
+        due = [image for image in active.earlier if _owns(held, image.table)]
+        if _weight(due) <= SPILL_ROWS:
+            return []
+        active.earlier = [image for image in active.earlier if not _owns(held, image.table)]
+        return [
+            batch
+            for table_images in _by_table(due).values()
+            for batch in _batches(_in_order(self._state.engine, table_images))
+        ]
+
+    # -- the end of a transaction
+
+    def abandon(self, txn: bytes) -> list[Resource]:
+        """Starts to undo the spills of a transaction that has ended. Returns the locks that it keeps until then."""
+        job = self._jobs.get(txn)
+        if job is not None:
+            job.kept, job.batches, job.callback = 0, deque(), None
+        elif txn in self._state.spilled:
+            self._start(txn, _SpillJob(0, [], None))
+        else:
+            return []
+        return [resource for resource, mode in self._locks.held_by(txn).items() if mode == X and not resource[1]]
+
+    def step_down(self) -> None:
+        self._jobs.clear()
+
+    # -- entries
+
+    def resume(self) -> None:
+        """Continues the jobs whose entries are applied. An ended transaction waits for `tick`, unless it is done."""
+        for txn, job in list(self._jobs.items()):
+            if self._state.spills_of(txn) == job.awaited and (job.callback is not None or not job.awaited):
+                self._advance(txn, job)
+
+    def tick(self) -> None:
+        """Undoes one spill of each transaction that has ended. Measured with three nodes on two cores: at full speed, a
+        rollback takes half the time, but the p99 of other users' writes is 800 ms instead of 80."""
+        for txn, job in self._jobs.items():
+            if job.callback is None and 0 < self._state.spills_of(txn) == job.awaited:
+                self._advance(txn, job)
+
+    def _start(self, txn: bytes, job: _SpillJob) -> None:
+        self._jobs[txn] = job
+        self._advance(txn, job)
+
+    def _advance(self, txn: bytes, job: _SpillJob) -> None:
+        count = self._state.spills_of(txn)
+        if count > job.kept:
+            job.awaited = count - 1
+            self._host.propose(encode(UndoSpill(txn, count)))
+        elif job.batches:
+            job.awaited = job.kept = count + 1
+            self._host.timestamp(partial(self._spill, txn, count + 1, job.batches.popleft()))
+        else:
+            del self._jobs[txn]
+            if job.callback is None:
+                self._release(txn)
+            else:
+                job.callback()
+
+    def _spill(self, txn: bytes, number: int, images: list[Image], ts: int) -> None:
+        if txn in self._jobs:  # otherwise this leadership is over
+            self._host.propose(encode(Spill(txn, number, ts, images)))
+
+
+def _owns(held: Mapping[Resource, int], table: int) -> bool:
+    return held.get((table, b"")) == X
+
+
+def _weight(images: Sequence[Image]) -> int:
+    """Returns how many rows the images count as."""
+    return max(len(images), max(len(encode(images)), sum([each.old_bytes for each in images])) // ROW_BYTES)
+
+
+def _by_table(images: Sequence[Image]) -> dict[int, list[Image]]:
+    found: dict[int, list[Image]] = {}
+    for image in images:
+        found.setdefault(image.table, []).append(image)
+    return found
+
+
+def _in_order(engine: Engine, images: list[Image]) -> list[Image]:
+    """Orders the images of one table so that they can be installed one by one. A row may take the key that another one
+    gives up, so a change of key becomes a delete and an insert, and all deletes come first."""
+    table = engine.table(images[0].table)
+    assert table is not None, "an image names a table that this shard does not have"
+    deletes, writes = list[Image](), list[Image]()
+    for image in images:
+        if image.row is None:
+            deletes.append(image)
+        elif image.old_key is None or image.old_key == [image.row[at] for at in table.primary_key]:
+            writes.append(image)
+        else:
+            deletes.append(Image(image.table, image.old_key, image.old_ts, None, image.old_bytes))
+            writes.append(Image(image.table, None, 0, image.row))
+    return deletes + writes
+
+
+def _batches(images: list[Image]) -> list[list[Image]]:
+    if len(images) == 1 or (len(images) <= SPILL_ROWS and _weight(images) <= SPILL_ROWS):
+        return [images]
+    half = len(images) // 2
+    return _batches(images[:half]) + _batches(images[half:])

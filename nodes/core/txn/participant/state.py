@@ -1,0 +1,369 @@
+"""Applies a shard's log entries, in the same way on every replica (docs/architecture/5-shard-transactions.md).
+
+Applied entries stay in memory until `flush` writes them in one local transaction, once a second. So each page is
+written once for many entries, and most prepared transactions end before they are written. Lookups check memory first. A
+statement that reads the store flushes first, unless it touches no unwritten row.
+
+*Invariants*: the first CommitTxn, PrepareTxn or AbortTxn for an id counts, and answers all later ones. A prepared id
+ends once. An unknown id below the watermarks has no effect. Each entry advances the applied slot by one, and the engine
+stores that slot atomically with the rows. Reopening the store and applying the later entries gives the same state as
+never restarting. An entry that cannot be applied or written raises `ReplicaStopped`, and this object is then unusable.
+While the store is blocked (`StoreBlocked`), applied entries stay in memory and reads that need a flush are refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
+from nodes.core.entry import Entry
+from nodes.core.locks import Resource, X
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members
+from nodes.core.txn.entries import (
+    AbortTxn,
+    AdvanceWatermarks,
+    CommitTxn,
+    EndTxn,
+    OutcomeRecord,
+    PrepareTxn,
+    ShardEntry,
+    Spill,
+    UndoSpill,
+    decode_outcome,
+    decode_outcome_head,
+    decode_prepared,
+    decode_shard_entry,
+    encode,
+)
+from nodes.core.txn.id_filter import IdFilter
+from nodes.core.txn.participant.watches import Watches
+from nodes.sql.schema import Ddl, Fragment, Image, as_change
+from txstore.errors import ReplicaStopped
+from txstore.protocol import ids
+
+MAX_IMAGES = 1_000
+
+FLUSH_TICKS = 20
+FLUSH_ENTRIES = 1_000
+FLUSH_BYTES = 1 << 20
+GC_BATCH = 500
+
+
+class ShardState:
+    """The engine holds the replicated state, and prepared transactions are also kept in memory. `watermarks`, `applied`
+    and `epoch` reflect the last applied entry, even if it is not written yet."""
+
+    def __init__(self, group: str, engine: Engine) -> None:
+        self.group = group
+        self.engine = engine
+        self.prepared: dict[bytes, PrepareTxn] = {txn: decode_prepared(record) for txn, record in engine.prepared()}
+        self.spilled = engine.spilled()
+        self.applied, self.epoch, self.watermarks = engine.applied, engine.epoch, engine.watermarks
+        self.watches = Watches(self.watermarks.largest_ts)
+        self._needs_gc = True
+        self._write_buffer = WriteBuffer()
+        self._bytes = 0  # the size of the entries since the last flush
+        self._flush_at = ids.group_code(group) % FLUSH_TICKS  # staggers the flushes of a node's shards
+        self._ended = IdFilter(engine.newest_outcome())
+
+    @property
+    def largest_ts(self) -> int:
+        """Returns the largest applied commit timestamp."""
+        return self.watermarks.largest_ts
+
+    def apply(self, entries: list[Entry]) -> list[tuple[Entry, ShardEntry]]:
+        """Applies the entries, and returns each with its decoded form. Leaves out no-ops and membership changes."""
+        decoded: list[tuple[Entry, ShardEntry]] = []
+        for entry in entries:
+            if entry.slot != self.applied + 1:
+                raise ReplicaStopped(f"{self.group}: slot {entry.slot} cannot follow the applied slot {self.applied}")
+            data = entry.data
+            if data.startswith(CONFIG_CHANGE_PREFIX):
+                self._write_buffer.members = Configuration(entry.slot, decode_members(data))
+            elif data:
+                decoded.append((entry, each := decode_shard_entry(data)))
+                self._apply_one(each, data)
+            self.applied, self.epoch = entry.slot, max(self.epoch, entry.epoch)
+            self._bytes += len(data)
+        if self._write_buffer.has_ddl:
+            self.flush()
+        elif (
+            self.applied - self.engine.applied >= FLUSH_ENTRIES
+            or self._bytes >= FLUSH_BYTES
+            or self._write_buffer.is_full
+        ):
+            self._try_to_flush()
+        return decoded
+
+    def flush(self) -> None:
+        """Writes all applied entries to the store in one local transaction."""
+        engine = self.engine
+        if self.applied == engine.applied:
+            return
+        try:
+            engine.begin()
+            self._write_buffer.write(engine)
+            engine.set_watermarks(self.watermarks)
+            for slot in range(engine.applied + 1, self.applied + 1):
+                engine.advance(slot, self.epoch)
+            engine.commit()
+        except BaseException:
+            engine.rollback()
+            raise
+        self._needs_gc |= self._write_buffer.advances_watermarks
+        self._write_buffer, self._bytes = WriteBuffer(), 0
+
+    def _try_to_flush(self) -> None:
+        with suppress(StoreBlocked):
+            self.flush()
+
+    def evaluate(self, fragments: Sequence[Fragment], earlier: Sequence[Image], budget_ms: float) -> Evaluation:
+        """Evaluates like the engine, but also sees unwritten entries. May raise BudgetExceeded."""
+        self.flush_for(fragments)
+        return self.engine.evaluate(fragments, earlier, budget_ms)
+
+    def flush_for(self, fragments: Sequence[Fragment]) -> None:
+        """Flushes if the fragments might read unwritten changes."""
+        if self._write_buffer.overlaps(fragments):
+            self.flush()
+
+    def spills_of(self, txn: bytes) -> int:
+        """Returns how many spills of the transaction are applied, and neither committed nor undone."""
+        spilled = self.spilled.get(txn)
+        return 0 if spilled is None else spilled.count
+
+    def is_commit_group_of(self, txn: bytes) -> bool:
+        return ids.commit_group_of(txn) == self.group
+
+    def is_late(self, txn: bytes) -> bool:
+        """Returns whether this id is too old to be started here."""
+        return ids.time_of(txn) <= self.watermarks.txn_horizon
+
+    def is_expired(self, txn: bytes) -> bool:
+        """Returns whether a record of this id may have been deleted."""
+        watermarks = self.watermarks
+        return ids.time_of(txn) <= (
+            watermarks.outcome_horizon if self.is_commit_group_of(txn) else watermarks.txn_horizon
+        )
+
+    def tick(self, now: int) -> None:
+        """Flushes when that is due, and deletes a batch of the data below the written watermarks."""
+        self.watches.tick(now)
+        if now % FLUSH_TICKS == self._flush_at:
+            self._try_to_flush()
+        if self._needs_gc:
+            with suppress(StoreBlocked):
+                self._needs_gc = self.engine.collect_garbage(GC_BATCH)
+
+    def outcome(self, txn: bytes) -> OutcomeRecord | None:
+        if txn not in self._ended:
+            return None
+        recent = self._write_buffer.outcomes.get(txn)
+        record = recent[0] if recent is not None else self.engine.outcome(txn, self.is_commit_group_of(txn))
+        return None if record is None else decode_outcome(record)
+
+    def commits_before(self, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
+        """Returns the commit timestamps (0 for an abort) of one page of the ids below `cursor` whose commit group this
+        shard is, and the next cursor (b"" after the last page)."""
+        page = self.engine.own_outcomes_before(cursor)
+        end = page[-1][0] if page else b""
+        page += [(txn, each[0]) for txn, each in self._write_buffer.outcomes.items() if each[1] and end <= txn < cursor]
+        return {txn: decode_outcome_head(record).commit_ts for txn, record in page}, end
+
+    def _apply_one(self, entry: ShardEntry, data: bytes) -> None:
+        if isinstance(entry, PrepareTxn):
+            self._on_prepare(entry, data)
+        elif isinstance(entry, EndTxn):
+            self._on_end(entry)
+        elif isinstance(entry, CommitTxn):
+            self._on_commit(entry)
+        elif isinstance(entry, AbortTxn):
+            self._on_abort(entry)
+        elif isinstance(entry, Spill):
+            self._on_spill(entry)
+        elif isinstance(entry, UndoSpill):
+            self._on_undo_spill(entry)
+        else:
+            self._on_advance_watermarks(entry)
+
+    def _on_prepare(self, entry: PrepareTxn, data: bytes) -> None:
+        if entry.txn in self.prepared or self._is_ended(entry.txn) or self.is_late(entry.txn):
+            return
+        self.prepared[entry.txn] = entry
+        self._write_buffer.prepared[entry.txn] = data
+
+    def _on_end(self, entry: EndTxn) -> None:
+        prepared = self.prepared.pop(entry.txn, None)
+        if prepared is None:
+            self._end_unprepared(entry)
+            return
+        if self._write_buffer.prepared.pop(entry.txn, None) is None:
+            self._write_buffer.ended.append(entry.txn)
+        self._record_outcome(entry.txn, OutcomeRecord(entry.commit, entry.commit_ts))
+        if entry.commit:
+            self._write_buffer.change(prepared.ddl, prepared.images, prepared.locks, entry.commit_ts)
+            if (spilled := self.spilled.pop(entry.txn, None)) is not None:
+                self._write_buffer.published[entry.txn] = entry.commit_ts
+                for table in sorted(spilled.tables):
+                    self.watches.record(table, entry.commit_ts)
+            if prepared.ddl is not None:
+                for table in as_change(prepared.ddl).dropped:
+                    self.watches.record(table, entry.commit_ts)
+            self._record_commit(prepared.images, entry.commit_ts)
+
+    def _end_unprepared(self, entry: EndTxn) -> None:
+        known = self.outcome(entry.txn)
+        if known is None and self.is_expired(entry.txn):
+            return
+        if known is None and entry.commit:
+            raise ReplicaStopped(f"{self.group}: cannot commit {entry.txn.hex()}, which was never prepared here")
+        if known is None:
+            self._record_outcome(entry.txn, OutcomeRecord(False, 0, "aborted"))
+        elif known.commit != entry.commit:
+            raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} ended twice, with different outcomes")
+
+    def _on_commit(self, entry: CommitTxn) -> None:
+        if self._is_ended(entry.txn) or self.is_late(entry.txn):
+            return
+        if entry.txn in self.prepared:
+            raise ReplicaStopped(f"{self.group}: a one-shard commit names {entry.txn.hex()}, which is prepared")
+        seen_ts = 0 if entry.commit_ts else self.largest_ts
+        self._record_outcome(entry.txn, OutcomeRecord(True, entry.commit_ts, "", entry.rows, seen_ts))
+        if entry.images:
+            self._write_buffer.change(None, entry.images, entry.locks, entry.commit_ts)
+        self._record_commit(entry.images, entry.commit_ts)
+
+    def _on_abort(self, entry: AbortTxn) -> None:
+        if not self._is_ended(entry.txn) and entry.txn not in self.prepared and not self.is_expired(entry.txn):
+            self._record_outcome(entry.txn, OutcomeRecord(False, 0, entry.reason, error=entry.error))
+
+    def _on_spill(self, entry: Spill) -> None:
+        if entry.number != self.spills_of(entry.txn) + 1:
+            raise ReplicaStopped(f"{self.group}: spill {entry.number} of {entry.txn.hex()} is not its next one")
+        spilled = self.spilled.setdefault(entry.txn, SpillInfo(0))
+        spilled.count += 1
+        spilled.tables.add(entry.images[0].table)
+        self._write_buffer.spill(entry, spilled.tables)
+
+    def _on_undo_spill(self, entry: UndoSpill) -> None:
+        spilled = self.spilled.get(entry.txn)
+        if spilled is None or entry.number != spilled.count:
+            raise ReplicaStopped(f"{self.group}: spill {entry.number} of {entry.txn.hex()} is not its newest one")
+        spilled.count -= 1
+        if not spilled.count:
+            del self.spilled[entry.txn]
+        self._write_buffer.spill(entry, spilled.tables)
+
+    def _on_advance_watermarks(self, entry: AdvanceWatermarks) -> None:
+        watermarks = self.watermarks
+        txn_horizon, outcome_horizon, horizon = (
+            max(watermarks.txn_horizon, entry.txn_horizon),
+            max(watermarks.outcome_horizon, entry.outcome_horizon),
+            max(watermarks.horizon, entry.horizon),
+        )
+        self.watermarks = Watermarks(txn_horizon, outcome_horizon, horizon, watermarks.largest_ts)
+        self._write_buffer.advances_watermarks = True
+
+    def _is_ended(self, txn: bytes) -> bool:
+        return self.outcome(txn) is not None
+
+    def _record_commit(self, images: Sequence[Image], commit_ts: int) -> None:
+        for image in images:
+            self.watches.record(image.table, commit_ts)
+        if commit_ts > self.watermarks.largest_ts:
+            self.watermarks = msgspec.structs.replace(self.watermarks, largest_ts=commit_ts)
+
+    def _record_outcome(self, txn: bytes, outcome: OutcomeRecord) -> None:
+        self._ended.add(txn)
+        self._write_buffer.outcomes[txn] = (encode(outcome), self.is_commit_group_of(txn))
+
+
+class WriteBuffer:
+    """Buffers the changes that a shard's replica has applied but not yet written to its store (decision 008).
+
+    *Invariant*: a statement that uses only full keys, none of them in `rows`, gets the same result with or without a
+    flush. Its planned locks name every row that it reads and all nodes above them (nodes/sql/binding.py), and a
+    transaction that changed a row held X on one of those nodes.
+
+    `prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
+    `published` has the commit timestamps of transactions with spills.
+    """
+
+    __slots__ = (
+        "_changes", "_images", "advances_watermarks", "ended", "has_ddl", "members", "outcomes", "prepared",
+        "published", "rows",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self.prepared: dict[bytes, bytes] = {}
+        self.ended: list[bytes] = []
+        self.outcomes: dict[bytes, tuple[bytes, bool]] = {}  # id -> (record, whether this shard is the commit group)
+        self.published: dict[bytes, int] = {}
+        self.members: Configuration | None = None
+        self.rows: set[Resource] = set()
+        self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
+        self.advances_watermarks = False
+        self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill] = []
+        self._images = 0
+
+    def change(
+        self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, int]], commit_ts: int
+    ) -> None:
+        """Adds the changes of a commit that held these locks."""
+        self._changes.append((ddl, images, commit_ts))
+        self._images += len(images)
+        self.rows.update([(table, key) for table, key, mode in locks if mode == X])
+        self.has_ddl |= ddl is not None
+
+    def spill(self, entry: Spill | UndoSpill, tables: Iterable[int]) -> None:
+        """Adds an entry that changes one of these tables. It fills the buffer, because many more will follow."""
+        self._changes.append(entry)
+        self._images += MAX_IMAGES
+        self.rows.update([(table, b"") for table in tables])
+
+    @property
+    def is_full(self) -> bool:
+        """Returns whether writing even more rows at once would block the event loop too long."""
+        return self._images >= MAX_IMAGES
+
+    def overlaps(self, fragments: Sequence[Fragment]) -> bool:
+        """Returns whether the fragments might read an unwritten change. Snapshots also read the watermarks."""
+        if self.advances_watermarks:
+            return True
+        rows = self.rows
+        for fragment in fragments if rows else ():
+            if not fragment.point or fragment.rows is not None:
+                return True
+            for lock in fragment.locks:
+                if (lock.table, lock.key) in rows:
+                    return True
+        return False
+
+    def write(self, engine: Engine) -> None:
+        """Writes the changes, between the engine's `begin` and `commit`."""
+        engine.drop_prepared(self.ended)
+        engine.put_prepared(self.prepared.items())
+        for change in self._changes:
+            if isinstance(change, Spill):
+                engine.spill(change.txn, change.number, change.images, change.ts)
+            elif isinstance(change, UndoSpill):
+                engine.undo_spill(change.txn, change.number)
+            else:
+                _commit(engine, *change)
+        for txn, commit_ts in self.published.items():
+            engine.publish_spills(txn, commit_ts)
+        for is_commit_group in (False, True):
+            records = [(txn, record) for txn, (record, is_own) in self.outcomes.items() if is_own == is_commit_group]
+            engine.put_outcomes(records, is_commit_group)
+        if self.members is not None:
+            engine.set_members(*self.members)
+
+
+def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts: int) -> None:
+    if ddl is not None:
+        engine.define(ddl, commit_ts)
+    if images:
+        engine.install(images, commit_ts)

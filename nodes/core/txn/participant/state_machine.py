@@ -1,0 +1,350 @@
+"""A shard's state machine connects its replicated state with the parts that run on its leader.
+
+*Invariants*: a leader serves only after an entry of its own epoch is applied (`lead`). It reports a transaction's
+outcome only after the entry with that outcome is applied. See docs/architecture/5-shard-transactions.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from nodes.core.engine import Engine
+from nodes.core.entry import Entry
+from nodes.core.host import GATEWAY, Host
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn import trace_events
+from nodes.core.txn.entries import (
+    FENCED,
+    AbortTxn,
+    AdvanceWatermarks,
+    CommitTxn,
+    EndTxn,
+    PrepareTxn,
+    ShardEntry,
+    encode,
+)
+from nodes.core.txn.messages import (
+    NOT_LEADER,
+    Acknowledge,
+    CancelRead,
+    CatalogVersionRequest,
+    ClosedTimestampRequest,
+    Execute,
+    InDoubtResponse,
+    LeaderRedirect,
+    Outcome,
+    Refused,
+    SnapshotRead,
+    TableChanged,
+    TxnStatusRequest,
+    TxnStatusResponse,
+    UpdatePriority,
+    WatchTable,
+)
+from nodes.core.txn.participant.execution import Participant
+from nodes.core.txn.participant.recovery import InDoubtResolver
+from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
+from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.retention import RetentionClock
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+
+
+class ShardLeadership:
+    """Holds the in-memory state of a shard's leader, which is discarded when its epoch ends."""
+
+    def __init__(self, state: ShardState, reader: LocalReader, host: Host) -> None:
+        self.participant = Participant(state, host)
+        self.snapshots = LeaderReads(self.participant, reader, host)
+        self.resolver = InDoubtResolver(state, host)
+        self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by commit group
+        self.fences: dict[bytes, list[TxnStatusRequest]] = {}
+
+
+class Shard:
+    """Implements `Machine` (nodes/core/host.py)."""
+
+    def __init__(self, engine: Engine, host: Host) -> None:
+        self.host = host
+        self.state = ShardState(host.group, engine)
+        self.reader = LocalReader(self.state, host)
+        self.gc = GarbageCollector(self.state, host)
+        self.leadership: ShardLeadership | None = None
+        self._handlers: dict[type, Callable[[ShardLeadership, Any], None]] = {
+            Execute: self._on_execute,
+            UpdatePriority: self._on_priority,
+            SnapshotRead: lambda leadership, message: leadership.snapshots.on_read(message),
+            Outcome: self._on_outcome,
+            InDoubtResponse: self._on_in_doubt_response,
+            TxnStatusRequest: self._on_status_request,
+            CatalogVersionRequest: lambda leadership, message: leadership.snapshots.on_catalog_version_request(message),
+            ClosedTimestampRequest: lambda leadership, message: leadership.snapshots.on_closed_timestamp_request(
+                message
+            ),
+        }
+
+    # -- the replica
+
+    def apply(self, entries: list[Entry]) -> None:
+        fresh = self.state.apply(entries)
+        self._answer_watches()
+        leadership = self.leadership
+        if leadership is not None:
+            for entry, decoded in fresh:
+                self._trace_entry(entry, decoded)
+                self._on_applied(leadership, decoded)
+            leadership.participant.spiller.resume()
+            leadership.participant.run()
+
+    def lead(self) -> None:
+        self.leadership = ShardLeadership(self.state, self.reader, self.host)
+        self.gc.participant = self.leadership.participant
+
+    def flush_proposals(self) -> None:
+        if self.leadership is not None:
+            self.leadership.participant.end_batcher.propose()
+
+    def step_down(self) -> None:
+        leadership, self.leadership = self.leadership, None
+        assert leadership is not None, "only a leader stops leading"
+        leadership.participant.step_down()
+        leadership.snapshots.step_down()
+        self.gc.participant = None
+
+    @property
+    def has_open_txns(self) -> bool:
+        return self.leadership is not None and self.leadership.participant.interactive.is_any_open
+
+    def receive(self, sender: int, message: Any) -> None:
+        if type(message) is SnapshotRead and message.slot:
+            self.reader.read_closed(message)
+        elif type(message) is CancelRead:
+            self.reader.cancel(message.gateway, message.number)
+        elif type(message) is WatchTable:
+            self.state.watches.add(message, self.host.now)
+            self._answer_watches()
+        elif self.leadership is None:
+            self._refuse(sender, message)
+        else:
+            handler = self._handlers.get(type(message))
+            if handler is not None:
+                handler(self.leadership, message)
+
+    def tick(self) -> None:
+        if self.leadership is not None:
+            self.leadership.participant.spiller.tick()
+            self.leadership.participant.tick()
+            self.leadership.snapshots.tick()
+            self.leadership.resolver.tick()
+            self.leadership.participant.end_batcher.propose()
+            self._flush_acknowledged(self.leadership)
+        self.gc.tick()
+        self.state.tick(self.host.now)
+
+    def flush(self) -> None:
+        self.state.flush()
+
+    def _answer_watches(self) -> None:
+        while self.state.watches.due:
+            gateway, number = self.state.watches.due.pop()
+            self.host.send(gateway, GATEWAY, TableChanged(number))
+
+    def _refuse(self, sender: int, message: Any) -> None:
+        """Answers that this replica does not lead, and names the presumed leader."""
+        group, leader = self.host.group, self.host.leader
+        if isinstance(message, Execute):
+            self.host.send(message.gateway, GATEWAY, Refused(message.txn, group, NOT_LEADER, leader))
+        elif isinstance(message, SnapshotRead):
+            self.reader.refuse(message, NOT_LEADER)
+        elif isinstance(message, TxnStatusRequest):
+            self.host.send(
+                message.gateway, GATEWAY, TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
+            )
+        elif isinstance(message, Outcome | CatalogVersionRequest | ClosedTimestampRequest):
+            self.host.send(sender, GATEWAY, LeaderRedirect(b"", group, leader))
+
+    # -- executions
+
+    def _on_execute(self, leadership: ShardLeadership, message: Execute) -> None:
+        self._on_priority(leadership, message)
+        leadership.participant.on_execute(message)
+
+    def _on_priority(self, leadership: ShardLeadership, message: UpdatePriority | Execute) -> None:
+        """Adopts the priority that the gateway assigned (priorities.py). A resent Execute has it too, in case
+        UpdatePriority was lost."""
+        participant, priority = leadership.participant, message.priority + message.txn
+        active = participant.active.get(message.txn)
+        if active is not None and priority < active.priority:
+            participant.raise_priority(active, priority)
+
+    # -- applied entries, on the leader
+
+    def _trace_entry(self, entry: Entry, decoded: ShardEntry) -> None:
+        at = (entry.epoch, entry.slot)
+        if isinstance(decoded, PrepareTxn):
+            self.host.trace_event(trace_events.PREPARED, decoded.txn, at)
+        elif isinstance(decoded, EndTxn):
+            self.host.trace_event(trace_events.ENDED, decoded.txn, (*at, decoded.commit, decoded.commit_ts))
+        elif isinstance(decoded, CommitTxn):
+            self.host.trace_event(trace_events.COMMITTED, decoded.txn, (*at, decoded.commit_ts))
+        elif isinstance(decoded, AbortTxn):
+            self.host.trace_event(trace_events.ABORTED, decoded.txn, (*at, decoded.reason))
+
+    def _on_applied(self, leadership: ShardLeadership, entry: ShardEntry) -> None:
+        if isinstance(entry, PrepareTxn):
+            if entry.txn in self.state.prepared:
+                leadership.resolver.on_prepared(entry.txn)
+            early_outcome = leadership.participant.on_prepared(entry)
+            if early_outcome is not None:
+                self._end(leadership, entry.txn, early_outcome, 0)
+        elif isinstance(entry, EndTxn):
+            self._on_end_applied(leadership, entry)
+        elif isinstance(entry, CommitTxn):
+            leadership.participant.on_committed(entry)
+            self._answer_fences(leadership, entry.txn)
+        elif isinstance(entry, AbortTxn):
+            leadership.participant.on_aborted(entry)
+            self._answer_fences(leadership, entry.txn)
+        if isinstance(entry, EndTxn | CommitTxn | AbortTxn):
+            leadership.snapshots.on_ended(entry.txn)
+
+    def _on_end_applied(self, leadership: ShardLeadership, entry: EndTxn) -> None:
+        leadership.participant.end_batcher.on_applied(entry.txn)
+        leadership.resolver.on_ended(entry.txn)
+        if entry.txn not in leadership.participant.active:
+            leadership.participant.release(entry.txn)
+        if entry.commit:
+            leadership.participant.max_seen_ts = max(leadership.participant.max_seen_ts, entry.commit_ts)
+            self._acknowledge(leadership, entry.txn)
+
+    # -- outcomes
+
+    def _on_in_doubt_response(self, leadership: ShardLeadership, message: InDoubtResponse) -> None:
+        leadership.resolver.on_in_doubt_response(message)
+        leadership.participant.interactive.on_in_doubt_response(message)
+
+    def _on_outcome(self, leadership: ShardLeadership, message: Outcome) -> None:
+        txn = message.txn
+        if txn in self.state.prepared:
+            self._end(leadership, txn, message.commit, message.commit_ts)
+            return
+        outcome = self.state.outcome(txn)
+        if outcome is not None:
+            if message.commit and outcome.commit:
+                self._acknowledge(leadership, txn)
+        elif message.commit:
+            if self.state.is_expired(txn):  # the watermark passes only transactions that have ended here
+                self._acknowledge(leadership, txn)
+        else:
+            leadership.participant.on_gateway_abort(txn)
+            leadership.participant.run()
+
+    def _end(self, leadership: ShardLeadership, txn: bytes, commit: bool, commit_ts: int) -> None:
+        is_awaited = leadership.participant.is_awaited or leadership.snapshots.is_any_waiting
+        leadership.participant.end_batcher.add(txn, commit, commit_ts, is_awaited)
+
+    def _acknowledge(self, leadership: ShardLeadership, txn: bytes) -> None:
+        """Queues an acknowledgement. Nothing waits for it, so one message per commit group and tick is enough."""
+        leadership.acknowledged.setdefault(ids.commit_group_of(txn), {})[txn] = None
+
+    def _flush_acknowledged(self, leadership: ShardLeadership) -> None:
+        for commit_group, txns in leadership.acknowledged.items():
+            self.host.to_leader(commit_group, Acknowledge(list(txns), self.host.group))
+        leadership.acknowledged = {}
+
+    # -- status and fence, when this shard is the commit group
+
+    def _on_status_request(self, leadership: ShardLeadership, message: TxnStatusRequest) -> None:
+        def callback(confirmed: bool) -> None:
+            if not confirmed or self.leadership is not leadership:
+                self._refuse(message.gateway, message)
+            elif message.fence and self.state.outcome(message.txn) is None and not self.state.is_expired(message.txn):
+                leadership.fences.setdefault(message.txn, []).append(message)
+                self.host.propose(encode(AbortTxn(message.txn, FENCED)))
+            else:
+                self._report_status(leadership, message)
+
+        self.host.confirm(callback)
+
+    def _answer_fences(self, leadership: ShardLeadership, txn: bytes) -> None:
+        for message in leadership.fences.pop(txn, ()):
+            self._report_status(leadership, message)
+
+    def _report_status(self, leadership: ShardLeadership, message: TxnStatusRequest) -> None:
+        outcome = self.state.outcome(message.txn)
+        if outcome is None:
+            is_active = message.txn in leadership.participant.active
+            state = ACTIVE if is_active else EXPIRED if self.state.is_expired(message.txn) else UNDECIDED
+            answer = TxnStatusResponse(
+                message.number, message.txn, state, 0, "", known_since=self.state.watermarks.outcome_horizon
+            )
+        else:
+            state = COMMITTED if outcome.commit else ABORTED
+            answer = TxnStatusResponse(message.number, message.txn, state, outcome.commit_ts, outcome.reason)
+        self.host.send(message.gateway, GATEWAY, answer)
+
+
+class GarbageCollector:
+    """A shard's leader moves the watermarks through the log, and every replica then deletes the data below them.
+
+    `txn_horizon` trails the oracle by the maximum lifetime of a transaction, `outcome_horizon` by the retention of
+    outcomes, and `horizon` by the retention of history. The first two never pass an id that is in flight here. See
+    docs/architecture/4-engine.md.
+
+    *Invariants*: records are deleted only below a watermark, and unknown ids below `txn_horizon` are refused. So every
+    duplicate of a message meets a record or a refusal. Retention is measured in elapsed ticks (retention.py), so clock
+    jumps do not matter.
+    *Left out*: coordinator groups, which expire their own decisions (coordinator/state_machine.py).
+
+    Each replica has one instance. `participant` is set while the replica leads.
+    """
+
+    def __init__(self, state: ShardState, host: Host) -> None:
+        self.participant: Participant | None = None
+        self._state = state
+        self._host = host
+        self._retention = RetentionClock(host)
+        self._due = host.now + self._every_ticks()
+
+    def _every_ticks(self) -> int:
+        return max(1, self._host.constants.watermark_every_ms // TICK_MS)
+
+    def tick(self) -> None:
+        if self._host.now < self._due:
+            return
+        self._due = self._host.now + self._every_ticks()
+        self._retention.record(self._state.largest_ts)
+        participant = self.participant
+        if participant is not None and self._has_unexpired_data():
+            self._host.timestamp(lambda ts: self._propose(participant, ts))
+
+    def _has_unexpired_data(self) -> bool:
+        """Returns whether any data is still above the watermarks. Without this check an idle shard would keep
+        writing."""
+        watermarks = self._state.watermarks
+        newest = self._state.engine.newest_outcome()
+        return watermarks.largest_ts > watermarks.horizon or (
+            newest != b"" and ids.time_of(newest) > watermarks.outcome_horizon
+        )
+
+    def _propose(self, participant: Participant, ts: int) -> None:
+        if self.participant is not participant:
+            return  # that leadership is over
+        participant.max_seen_ts = max(participant.max_seen_ts, ts)
+        self._retention.record(ts)
+        constants, watermarks, issued_before = (
+            self._host.constants,
+            self._state.watermarks,
+            self._retention.issued_before,
+        )
+        in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
+        txn_horizon = max(watermarks.txn_horizon, min(issued_before(constants.txn_age_max_ms), in_flight))
+        outcome_horizon = max(watermarks.outcome_horizon, min(issued_before(constants.outcomes_kept_ms), txn_horizon))
+        horizon = max(watermarks.horizon, issued_before(constants.history_kept_ms))
+        if (txn_horizon, outcome_horizon, horizon) != (
+            watermarks.txn_horizon,
+            watermarks.outcome_horizon,
+            watermarks.horizon,
+        ):
+            self._host.propose(encode(AdvanceWatermarks(txn_horizon, outcome_horizon, horizon)))

@@ -1,0 +1,44 @@
+"""A replica tells a waiting gateway when a table has changed (docs/architecture/17-change-feeds.md).
+
+An answer is only a hint to read the feed now. A lost or needless one costs time, but never a change.
+"""
+
+from __future__ import annotations
+
+from nodes.core.txn.messages import WatchTable
+
+WATCH_TTL_TICKS = 40  # a gateway repeats its message well within this time
+MAX_TABLES = 10_000
+
+
+class Watches:
+    """`newest` is the largest commit timestamp that the replica has applied before. The caller answers and removes the
+    (gateway, number) pairs in `due`."""
+
+    def __init__(self, newest: int) -> None:
+        self.due: list[tuple[int, int]] = []
+        self._unknown_at = newest  # any table may have changed up to this timestamp
+        self._changed_at: dict[int, int] = {}
+        self._waiting: dict[int, dict[tuple[int, int], int]] = {}  # the last tick of each watch, by table
+
+    def add(self, watch: WatchTable, now: int) -> None:
+        if max(self._unknown_at, self._changed_at.get(watch.table, 0)) > watch.ts:
+            self.due.append((watch.gateway, watch.number))
+        else:
+            self._waiting.setdefault(watch.table, {})[watch.gateway, watch.number] = now + WATCH_TTL_TICKS
+
+    def record(self, table: int, commit_ts: int) -> None:
+        if commit_ts > self._changed_at.get(table, 0):
+            self._changed_at[table] = commit_ts
+        if table in self._waiting:
+            self.due.extend(self._waiting.pop(table))
+
+    def tick(self, now: int) -> None:
+        if now % WATCH_TTL_TICKS:
+            return
+        for table, watches in list(self._waiting.items()):
+            self._waiting[table] = {key: last for key, last in watches.items() if last > now}
+            if not self._waiting[table]:
+                del self._waiting[table]
+        if len(self._changed_at) > MAX_TABLES:
+            self._unknown_at, self._changed_at = max(self._unknown_at, *self._changed_at.values()), {}

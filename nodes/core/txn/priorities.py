@@ -1,0 +1,42 @@
+"""Defines the priorities for wound-wait: if two transactions want a lock, the older one wins (nodes/core/locks.py).
+
+A priority is 20 bytes, compared bytewise: a time, then the unique part of the transaction's id. An interactive
+transaction gets the oracle's time when it begins. A one-shot request saves that round trip and begins with a
+*provisional* priority, which makes it younger than every timestamped transaction. The gateway assigns its timestamp
+after `TIMESTAMP_AFTER_TICKS`, and before any retry.
+
+*Invariant*: if B begins after A's begin was answered to its client, B is younger, on any two nodes.
+*Proof*. A one-shot request is answered only at the end of an attempt. So A is either an interactive transaction or a
+finished attempt that may be retried with its priority. In both cases A has a timestamp that the oracle issued before
+the client was answered. If B has a provisional priority, it is younger by definition. Otherwise the oracle issued B's
+timestamp after B began, so that timestamp is greater than A's (nodes/core/oracle.py).
+
+*No deadlocks*: the timestamp makes a transaction older, and is set only once. A shard may learn the timestamp late, or
+never if it has already prepared, and until then it treats the transaction as younger than it is. So a transaction that
+waits without wounding waits for one whose final priority is higher, and such waits form no cycle. If a shard sends a
+wound because it does not know the timestamp, the gateway ignores that wound.
+
+*Left out*: ordering concurrent one-shot requests. No client can observe which of them began first.
+"""
+
+from __future__ import annotations
+
+from txstore.protocol import ids
+
+TIMESTAMP_AFTER_TICKS = 2  # most requests have finished by then and never need a timestamp
+_PROVISIONAL = 0x80  # the top bit, which is clear in every oracle timestamp
+
+
+def provisional_priority(txn: bytes) -> bytes:
+    """Returns the initial priority of a one-shot request with this id."""
+    priority = ids.priority_of(txn)
+    return bytes((priority[0] | _PROVISIONAL,)) + priority[1:]
+
+
+def timestamp_priority(ts: int, txn: bytes) -> bytes:
+    """Returns the priority for `ts`, which the oracle must have issued after the transaction began."""
+    return ts.to_bytes(8, "big") + ids.priority_of(txn)[8:]
+
+
+def has_timestamp(priority: bytes) -> bool:
+    return priority[0] < _PROVISIONAL

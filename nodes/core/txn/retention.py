@@ -1,0 +1,42 @@
+"""Measures in one replica's ticks how long ago the oracle issued a timestamp (docs/architecture/11-clocks.md).
+
+Oracle time follows the wall clocks, which can jump. A jump must not shorten a retention period, so expiry never depends
+on the difference between two timestamps. Instead, each replica periodically records the newest timestamp that it knows.
+A value recorded an hour ago was issued at least an hour ago, and so were all smaller ones.
+
+*Invariant*: no value counts as older than it is. A restart loses the samples, and ticks pause while a node is stopped.
+Both only make the replica keep data longer.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import itemgetter
+
+from nodes.core.host import Host
+from nodes.core.replicated_log import TICK_MS
+
+
+class RetentionClock:
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._samples: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
+
+    def record(self, ts: int) -> None:
+        """Records that the oracle has issued `ts` by now."""
+        if not self._samples or ts > self._samples[-1][1]:
+            self._samples.append((self._host.now, ts))
+        constants = self._host.constants
+        del self._samples[
+            : max(0, self._samples_before(max(constants.outcomes_kept_ms, constants.history_kept_ms)) - 1)
+        ]
+
+    def issued_before(self, age_ms: int) -> int:
+        """Returns the largest value that was certainly issued at least `age_ms` ago, or 0 if none is known."""
+        count = self._samples_before(age_ms)
+        return self._samples[count - 1][1] if count else 0
+
+    def _samples_before(self, age_ms: int) -> int:
+        """Counts the samples that are at least `age_ms` old. The tick of a sample was partly over, so it is not
+        counted."""
+        return bisect_right(self._samples, self._host.now - 1 - age_ms // TICK_MS, key=itemgetter(0))

@@ -1,0 +1,60 @@
+"""Names the events in a transaction's trace (nodes/recorders/trace.py).
+
+Trace events are only for people to read. They affect no decision and may be lost. A detail is a plain value, or a tuple
+of plain values in the order of DETAILS. Ids stay bytes until they are reported.
+"""
+
+from __future__ import annotations
+
+# The gateway traces these steps.
+BEGUN = "begun"  # the attempt has its id
+SENT = "sent"  # an Execute was sent or resent to a shard
+VOTED = "voted"  # a shard voted yes
+REFUSED = "refused"  # a shard refused
+WOUNDED = "wounded"  # a shard reported that an older transaction waits for this one
+DECISION_REQUESTED = "decision asked"  # all votes are in, and the commit group was asked to commit
+DECIDED = "decided"  # the commit group answered
+STEP_DONE = "held"  # a shard completed a step of an interactive transaction
+FINISHED = "finished"  # the only shard, which is the commit group, reported the commit
+CONFIRMED = "confirmed"  # a shard confirmed that a read-only transaction held its locks to the end
+ANSWERED = "answered"  # the client has its answer, or the gateway tries again under another id
+
+# A shard's leader traces these steps.
+ARRIVED = "arrived"  # its Execute arrived
+LOCK_WAIT = "waits for a lock"
+EVALUATED = "evaluated"
+PREPARED = "prepared"  # its PrepareTxn is applied: this is the vote
+IN_DOUBT = "in doubt"  # it is prepared and has no outcome, so the shard asks for one
+ENDED = "ended"  # its EndTxn is applied, which writes its rows and releases its locks
+COMMITTED = "committed"  # its CommitTxn is applied, which decides a one-shard transaction
+ABORTED = "aborted"  # its AbortTxn is applied
+RELEASED = "released"  # it only read, and released its locks after a quorum round, without an entry
+REJECTED = "turned down"  # it was aborted here without an entry
+
+# Every replica of the commit group traces this step.
+DECISION = "decision applied"  # the first DecideTxn for the id is applied
+
+DETAILS: dict[str, tuple[str, ...]] = {
+    BEGUN: ("attempt", "home"),
+    SENT: ("to_node",),
+    VOTED: (),
+    REFUSED: ("cause", "winner"),
+    WOUNDED: ("winner",),
+    DECISION_REQUESTED: ("to_node",),
+    DECIDED: ("commit", "commit_ts", "reason"),
+    STEP_DONE: ("step",),
+    FINISHED: ("commit_ts",),
+    CONFIRMED: (),
+    ANSWERED: ("answer",),
+    ARRIVED: ("gateway",),
+    LOCK_WAIT: ("behind",),
+    EVALUATED: ("changed_rows", "error"),
+    PREPARED: ("epoch", "slot"),
+    IN_DOUBT: ("asks",),
+    ENDED: ("epoch", "slot", "commit", "commit_ts"),
+    COMMITTED: ("epoch", "slot", "commit_ts"),
+    ABORTED: ("epoch", "slot", "reason"),
+    RELEASED: (),
+    REJECTED: ("cause", "winner"),
+    DECISION: ("epoch", "slot", "commit", "commit_ts", "reason"),
+}

@@ -1,0 +1,72 @@
+"""Defines the driver's access to time, randomness, threads, the journal and the network.
+
+A real node passes `SystemEnvironment` to the driver, and the simulator passes its own (tests/sim/env/runtime.py).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from nodes.core.engine import Store
+from nodes.core.membership import ClusterMembership
+from nodes.core.work import Work
+from txstore.errors import StoreError
+
+
+class Environment(Protocol):
+    rng: random.Random
+
+    def clock_ms(self) -> int:
+        """Returns this node's wall-clock time."""
+
+    def clock_us(self) -> int:
+        """Returns the same time in microseconds, for traces."""
+
+    def monotonic_ms(self) -> int:
+        """Returns monotonic time, which nobody can set and which keeps running while this process is stopped."""
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` at the end of this turn of the loop."""
+
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        """Runs `job` in another thread, and calls `callback(result, error)` on the loop."""
+
+    def work(
+        self,
+        store: Store | None,
+        work: Work,
+        user: int,
+        timeout_ms: int,
+        callback: Callable[[Any, StoreError | None], None],
+    ) -> Callable[[], None]:
+        """Runs `work` in a worker process, on `store` if one is given (see `Host.work`)."""
+
+
+class JournalWriter(Protocol):
+    """The driver writes to the journal through this interface. The node calls its `on_durable(ticket)`."""
+
+    durable: int
+
+    @property
+    def segment(self) -> int: ...
+
+    def release(self, first: int) -> None: ...
+
+    def append(self, records: list[bytes]) -> None: ...
+
+    def submit(self) -> int: ...
+
+
+class Network(Protocol):
+    """The driver sends through this interface: one list of (target code, message) per peer and turn."""
+
+    def send(self, peer: int, items: list[tuple[int, Any]]) -> None: ...
+
+    def flush(self) -> None: ...
+
+    def is_connected(self, peer: int) -> bool: ...
+
+    def on_membership(self, membership: ClusterMembership) -> None:
+        """Reports that nodes have joined or were removed."""

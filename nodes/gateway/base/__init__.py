@@ -1,0 +1,1 @@
+"""All parts of the gateway use these: its host, tasks, the catalog, errors, ownership and statistics."""

@@ -1,0 +1,87 @@
+"""Gives this node's view of the catalog, from its replica of `s0`.
+
+The catalog version is that of the newest DDL. A shard refuses a statement that was planned for another table version.
+*Left out*: the slot map, which is fixed when the cluster is bootstrapped, and learners of `s0`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from nodes.core.engine import Engine
+from nodes.sql.feed import Lineage
+from nodes.sql.schema import CATALOG_TABLE, TABLE, TableDef
+
+
+class Catalog:
+    """Attach the engine of `s0` with `read_from`, and call `refresh` whenever it has applied entries."""
+
+    def __init__(self) -> None:
+        self._engine: Engine | None = None
+        self._users: tuple[int, dict[str, TableDef]] = (-1, {})
+        self._builders: tuple[int, list[str]] = (-1, [])
+        self._lineage: tuple[int, Lineage] = (-1, Lineage([]))
+        self._waiting: list[tuple[int, Callable[[], None]]] = []
+        self.version = 0
+
+    def read_from(self, engine: Engine) -> None:
+        self._engine = engine
+        self.refresh()
+
+    def refresh(self) -> None:
+        assert self._engine is not None, "a node holds a replica of s0"
+        self.version = self._engine.catalog_version
+        ready = [callback for version, callback in self._waiting if version <= self.version]
+        self._waiting = [(version, callback) for version, callback in self._waiting if version > self.version]
+        for callback in ready:
+            callback()
+
+    def when(self, version: int, callback: Callable[[], None]) -> None:
+        """Calls `callback` as soon as this node has that version, which may be at once."""
+        if version <= self.version:
+            callback()
+        else:
+            self._waiting.append((version, callback))
+
+    def table(self, name: str) -> TableDef | None:
+        return None if self._engine is None else self._engine.table_named(name)
+
+    def table_of(self, table: int) -> TableDef | None:
+        """Looks up a table by its id."""
+        return None if self._engine is None else self._engine.table(table)
+
+    @property
+    def changed_at(self) -> int:
+        """Returns a timestamp after which this node knows of no schema change."""
+        return 0 if self._engine is None else self._engine.watermarks.largest_ts
+
+    @property
+    def builders(self) -> list[str]:
+        """Returns the marks of the requests that have staged entries (nodes/sql/ddl/planner.py)."""
+        if self._engine is not None and self._builders[0] != self.version:
+            self._builders = (self.version, sorted({each.builder for each in self._engine.tables() if each.builder}))
+        return self._builders[1]
+
+    @property
+    def lineage(self) -> Lineage:
+        if self._engine is not None and self._lineage[0] != self._engine.catalog_version:
+            self._lineage = (self._engine.catalog_version, Lineage(self._engine.lifetimes()))
+        return self._lineage[1]
+
+    def has_changed(self, tables: Iterable[int], ts: int) -> bool:
+        """Returns whether one of the entries with these ids has got a new version after `ts`."""
+        return self._engine is not None and any(self._engine.defined_at(table) > ts for table in tables)
+
+    @property
+    def objects(self) -> list[TableDef]:
+        """Returns the entries that users have created and that are complete, in any order."""
+        entries = [] if self._engine is None else self._engine.tables()
+        return [each for each in entries if not each.builder and each.id != CATALOG_TABLE]
+
+    @property
+    def users(self) -> dict[str, TableDef]:
+        """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
+        if self._engine is not None and self._users[0] != self.version:
+            tables = [each for each in self.objects if each.kind == TABLE]
+            self._users = (self.version, {table.name: table for table in sorted(tables, key=lambda table: table.name)})
+        return self._users[1]

@@ -1,0 +1,138 @@
+"""Turns the refusal of a shard or commit group into the client's error: which transaction won, where, and what to
+do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from nodes.core.txn.entries import FENCED
+from nodes.core.txn.messages import BUSY, ENDED, FAILED, STALE, TIMED_OUT, TOO_LATE, WOUNDED, Refused
+from nodes.sql import keys
+from nodes.sql.gather import indexes
+from nodes.sql.schema import IndexDef, TableDef
+from nodes.sql.values.types import to_client
+from txstore.errors import (
+    LOCK_TIMED_OUT,
+    Conflict,
+    ConflictInfo,
+    StoreError,
+    TransactionAborted,
+    Unavailable,
+    truncate_message,
+)
+from txstore.protocol import ids
+from txstore.protocol.requests import Value
+
+TableOf = Callable[[int], TableDef | None]
+
+MAX_CHARACTERS = 40  # a message quotes at most this much of a value
+
+# Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
+CAUSES = {
+    WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
+    ENDED: "ended", BUSY: "busy", TOO_LATE: "too_late",
+}  # fmt: skip
+UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
+_PLAN_AGAIN = "try again, which plans it afresh"
+
+
+def is_fenced(refusal: Refused) -> bool:
+    """A fenced transaction is never retried under a new id, because the fence promised that it will not happen."""
+    return refusal.cause == ENDED and refusal.error is not None and refusal.error.message == FENCED
+
+
+def cause_of(refusal: Refused) -> str:
+    if is_fenced(refusal):
+        return FENCED
+    if refusal.cause == FAILED and refusal.error is not None:
+        return refusal.error.code
+    return CAUSES.get(refusal.cause, "ended")
+
+
+def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
+    """`table_of` looks up a table's definition by its id."""
+    cause = refusal.cause
+    if cause == FAILED and refusal.error is not None:
+        return StoreError.of(refusal.error)
+    if cause == ENDED:
+        reason = refusal.error.message if refusal.error is not None else "aborted"
+        if is_fenced(refusal):
+            return TransactionAborted(f"the transaction was aborted for good: {reason}")
+        return TransactionAborted(f"the transaction was aborted: {reason}; it can be tried again", retryable=True)
+    if cause == BUSY:
+        why = refusal.error or Unavailable("too many transactions are under way").info
+        message = f"{refusal.shard} takes nothing new: {why.message}; it did not happen"
+        return Unavailable(message, detail=dict(why.detail))
+    if cause == TOO_LATE:
+        return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
+    return _conflict(refusal, table_of(refusal.table))
+
+
+def table_changed() -> Conflict:
+    """Returns the error for a schema change that the gateway has noticed itself."""
+    info = ConflictInfo(cause=CAUSES[STALE], help=_PLAN_AGAIN)
+    return Conflict(f"another request has changed a table meanwhile; nothing happened: {info.help}", conflict=info)
+
+
+def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
+    winner = ids.to_text(refusal.winner) if refusal.winner else ""
+    key = [] if table is None else key_values(table, refusal.key)
+    message, help = _explained(refusal, winner, describe_lock(table, key))
+    name = "" if table is None else table.name
+    info = ConflictInfo(winner, name, key, refusal.waited_ms, CAUSES[refusal.cause], help)
+    return Conflict(f"aborted at {refusal.shard}: {message}; it did not happen: {help}", conflict=info)
+
+
+def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
+    """Returns what happened, and what would help."""
+    if refusal.cause == STALE:
+        return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
+    if refusal.cause == WOUNDED:
+        message = f"the older transaction {winner} needs {where}, which this one had locked"
+        return message, "try again with the age in this error, which gives it priority over later transactions"
+    if not winner:
+        return (
+            "its time was up, and no other transaction was in its way",
+            "try again, or allow it more time (timeout_ms)",
+        )
+    message = (
+        f"it waited {refusal.waited_ms} ms for {where}, where transaction {winner} comes first, and its time was up"
+    )
+    return message, "try again when that one has ended, or allow it more time (timeout_ms)"
+
+
+def key_values(table: TableDef, key: bytes) -> list[Value]:
+    """Decodes a key or key prefix into the client's values."""
+    types = [table.columns[i].type for i in table.primary_key]
+    values = keys.decode(types, key)
+    if isinstance(table.detail, IndexDef):
+        given = indexes.shown(table.detail, values)
+    else:
+        given = [to_client(name, value) for name, value in zip(types, values, strict=False)]
+    return [truncate_message(value) if isinstance(value, str) else value for value in given]
+
+
+def describe_lock(table: TableDef | None, key: Sequence[Value]) -> str:
+    """Describes a node of the lock tree: a row, the rows with a key prefix, or a table."""
+    if table is None:
+        return "a table"
+    if not key:
+        return f"{table.kind} {table.name}"
+    values = ", ".join(_short(str(value)) for value in key)
+    if isinstance(table.detail, IndexDef):
+        names = ", ".join(each.expression for each in table.detail.keys[: len(key)])
+        return f"the key ({names}) = ({values}) of index {table.name}"
+    names = ", ".join(table.columns[i].name for i in table.primary_key[: len(key)])
+    what = "the row" if len(key) == len(table.primary_key) else "the key prefix"
+    return f"{what} ({names}) = ({values}) of {table.name}"
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= MAX_CHARACTERS else text[: MAX_CHARACTERS - 1] + "…"
+
+
+class StalePlan(Exception):
+    """A shard has another version of a table than the plan. `version` is the shard's catalog version."""
+
+    def __init__(self, version: int) -> None:
+        self.version = version

@@ -1,0 +1,60 @@
+"""Defines what the gateway needs from its node. nodes/replicas/driver.py implements it."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from nodes.constants import Constants
+from nodes.core.work import Work, WorkCallback
+from nodes.environment import Environment
+from nodes.recorders.activity import RequestCounters
+from nodes.recorders.trace import TraceRecorder
+
+
+class GatewayHost(Protocol):
+    """`now` counts ticks, `boot` the node's starts, `shards` user shards, and `coordinators` coordinator groups."""
+
+    node: int
+    boot: int
+    now: int
+    shards: int
+    coordinators: int
+    cluster_id: bytes
+    rng: random.Random
+    env: Environment
+    constants: Constants
+    trace: TraceRecorder
+    counts: RequestCounters
+
+    def send(self, node: int, target: str, message: Any) -> None: ...
+
+    def to_leader(self, group: str, message: Any) -> int:
+        """Sends to the group's leader and returns its number. Returns 0 and sends nothing if no leader is known."""
+
+    def leader_of(self, group: str) -> int: ...
+
+    def members_of(self, group: str) -> tuple[int, ...]:
+        """Returns () for an unknown group."""
+
+    def is_connected(self, node: int) -> bool:
+        """A node counts as connected to itself."""
+
+    def applied_slot(self, group: str) -> int:
+        """Returns the applied slot of the local replica, or -1 if there is no replica."""
+
+    def explain_timeout(self, group: str) -> str:
+        """Explains why the group might not answer, for an error message."""
+
+    def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None: ...
+
+    def clock_ms(self) -> int:
+        """Returns this node's wall-clock time."""
+
+    def trace_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None: ...
+
+    def work(self, work: Work, user: int, deadline: int, callback: WorkCallback) -> Callable[[], None]:
+        """Runs `work` in a worker process, on the current store of `s0` (see nodes/core/host.py)."""
+
+    def timestamp(self, callback: Callable[[int], None]) -> None: ...

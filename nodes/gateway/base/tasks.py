@@ -1,0 +1,109 @@
+"""Runs coroutines without an event loop, so that a request reads from top to bottom and the simulator can still run it.
+
+A task runs at once until it awaits a future, and continues within the call that resolves that future. A StoreError is a
+result. Any other exception is a bug: it propagates to the caller and ends the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, Generic, TypeVar
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.host import GatewayHost
+from txstore.errors import StoreError, Unavailable
+
+T = TypeVar("T")
+Canceller = Callable[[], None]
+MAX_TIMEOUT_MS = 1_800_000  # a statement may change millions of rows; `txn_age_max_ms` limits it too
+
+
+class Future(Generic[T]):
+    """Holds a result that arrives later. Awaiting it returns the result, or raises it if it is a StoreError."""
+
+    def __init__(self) -> None:
+        self.is_done = False
+        self.waiter: Task | None = None
+        self.cancellers: list[Canceller] = []  # a future without one cannot be cancelled
+        self._result: Any = None
+
+    def resolve(self, result: Any = None, error: StoreError | None = None) -> None:
+        """Continues the waiting task. Only the first call counts."""
+        if not self.is_done:
+            self.is_done, self._result = True, result if error is None else error
+            self.cancellers.clear()
+            waiter, self.waiter = self.waiter, None
+            if waiter is not None:
+                waiter.step()
+
+    def __await__(self) -> Generator[Future[T], None, T]:
+        if not self.is_done:
+            yield self
+        result: T | StoreError = self._result
+        if isinstance(result, StoreError):
+            raise result
+        return result
+
+
+class Task:
+    """Runs a coroutine, and calls `callback` once with its result or its StoreError."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], callback: Callable[[Any], None]) -> None:
+        self._running: tuple[Coroutine[Any, Any, Any], Callable[[Any], None]] | None = (coroutine, callback)
+        self._awaited: Future[Any] | None = None
+        self._cancelled: StoreError | None = None
+        self.step()
+
+    def step(self) -> None:
+        assert self._running is not None, "a task ends once"
+        coroutine, callback = self._running
+        self._awaited = None
+        try:
+            awaited: Future[Any] = coroutine.send(None)
+        except StopIteration as stop:
+            result = stop.value
+        except StoreError as error:
+            result = error.with_traceback(None)  # the traceback would keep the whole request in memory
+        else:
+            self._awaited, awaited.waiter = awaited, self
+            if self._cancelled is not None:
+                self.cancel(self._cancelled)
+            return
+        self._running = None
+        callback(result)
+
+    def cancel(self, error: StoreError) -> None:
+        """Stops all work that the task awaits from now on, if it can be stopped, and raises `error` there."""
+        self._cancelled = error
+        awaited = self._awaited
+        if awaited is not None and awaited.cancellers:
+            for stop in awaited.cancellers:
+                stop()
+            awaited.resolve(error)
+
+
+class Deadlines:
+    """Makes futures that end at a given tick at the latest."""
+
+    def __init__(self, host: GatewayHost) -> None:
+        self.waiting: list[tuple[Future[None], int, str, str]] = []
+        self._host = host
+
+    def until(self, deadline: int, what: str = "", group: str = "") -> Future[None]:
+        """Fails at `deadline` with Unavailable, because `group` did not send `what`. Without these it is a pause."""
+        future: Future[None] = Future()
+        self.waiting.append((future, deadline, what, group))
+        return future
+
+    def tick(self) -> None:
+        host = self._host
+        self.waiting = [each for each in self.waiting if not each[0].is_done]
+        for future, _, what, group in [each for each in self.waiting if each[1] <= host.now]:
+            message = what and f"no {what} by the deadline: {host.explain_timeout(group)}; nothing happened"
+            future.resolve(Unavailable(message) if message else None)
+
+
+def deadline_after(now: int, timeout_ms: int) -> int:
+    """Returns the deadline in ticks. An invalid timeout counts as the maximum, which leaves time to report it."""
+    valid_ms = timeout_ms if 1 <= timeout_ms <= MAX_TIMEOUT_MS else MAX_TIMEOUT_MS
+    return now + max(1, valid_ms // TICK_MS)

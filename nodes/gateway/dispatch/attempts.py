@@ -1,0 +1,153 @@
+"""Tracks the attempts of one gateway: generates their ids, prioritizes them, delivers their messages and remembers
+outcomes.
+
+An id contains a timestamp of the oracle. The priority of a transaction is a different thing
+(nodes/core/txn/priorities.py).
+
+*Invariant*: the timestamp of a new id is recent, because the groups forget the outcomes of old ids.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from nodes.core.oracle import at_ms
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachable
+from nodes.core.txn.gateway.session import TxnSession
+from nodes.core.txn.messages import TOO_LATE, Decided, Finished, LeaderRedirect, Refused, Voted, Wound
+from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.errors import UNANSWERED, cause_of, error_of
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.tasks import Deadlines, Future
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+
+DEFAULT_COMMIT_GROUP = "c1"  # decides transactions over several shards; it also has the oracle, which saves a message
+PREFETCH_TICKS = 10
+TIMESTAMP_TTL_TICKS = 20
+OUTCOMES_KEPT = 1_000
+HANDLERS: dict[type, str] = {
+    Voted: "on_voted", Finished: "on_finished", Refused: "on_refused",
+    Decided: "on_decided", LeaderRedirect: "on_not_home", Wound: "on_wound",
+}  # fmt: skip
+
+
+class AttemptRegistry:
+    """`newest_ts` is the newest timestamp that this gateway has seen."""
+
+    def __init__(self, host: GatewayHost, catalog: Catalog, deadlines: Deadlines) -> None:
+        self.running: dict[bytes, Attempt] = {}
+        self.in_steps: dict[bytes, TxnSession] = {}  # attempts that run their steps before the commit (multi_step.py)
+        self.outcomes: dict[bytes, tuple[str, str]] = {}  # state and reason, oldest first
+        self.newest_ts = 0
+        self._host = host
+        self._catalog = catalog
+        self._deadlines = deadlines
+        self._fetched_at = -TIMESTAMP_TTL_TICKS  # the tick of the newest request that the oracle has answered
+        self._requested_at = 0  # the tick of the newest request
+        self._is_prioritizing = False
+        self._counter = 0
+
+    # -- timestamps
+
+    def observe(self, ts: int) -> None:
+        self.newest_ts = max(self.newest_ts, ts)
+
+    def fetch_timestamp(self, deadline: int) -> Future[None]:
+        """Advances `newest_ts` to a timestamp that the oracle issues after this call."""
+        future = self._deadlines.until(deadline, "timestamp", DEFAULT_COMMIT_GROUP)
+        self._request_timestamp(future.resolve)
+        return future
+
+    def has_recent_timestamp(self) -> bool:
+        """Returns whether an id may be generated without `fetch_timestamp`. While requests keep coming, it prefetches
+        for them."""
+        now, half_max_age = self._host.now, self._host.constants.txn_age_max_ms // (2 * TICK_MS)
+        if now - self._fetched_at >= min(TIMESTAMP_TTL_TICKS, half_max_age):
+            return False
+        if now - self._requested_at >= PREFETCH_TICKS:
+            self._request_timestamp(lambda: None)
+        return True
+
+    def _request_timestamp(self, callback: Callable[[], None]) -> None:
+        self._requested_at = requested_at = self._host.now
+
+        def on_timestamp(ts: int) -> None:
+            self.observe(ts)
+            self._fetched_at = max(self._fetched_at, requested_at)
+            callback()
+
+        self._host.timestamp(on_timestamp)
+
+    # -- starting and ending attempts
+
+    def new_txn_id(self, commit_group: str, user: int) -> bytes:
+        self._counter += 1
+        host = self._host
+        return ids.new_txn_id(self.newest_ts, host.node, host.boot, self._counter, commit_group, host.cluster_id, user)
+
+    def begin(self, attempt: Attempt) -> None:
+        self.running[attempt.txn] = attempt
+        attempt.start()
+
+    def refuse_outdated(self, txn: bytes) -> Refused | None:
+        """Refuses an id that became old because the oracle leapt forward, as it does under a new leader. Its commit
+        group may have forgotten that period, and could then not say that the attempt never committed."""
+        if ids.time_of(txn) >= self.newest_ts - at_ms(self._host.constants.txn_age_max_ms):
+            return None
+        return Refused(txn, ids.commit_group_of(txn), TOO_LATE)
+
+    def failure(self, end: Aborted | Unknown | Unreachable) -> tuple[StoreError, str]:
+        """Returns the error for the client, and the cause of the abort ("" if the attempt may have committed)."""
+        if isinstance(end, Aborted):
+            return error_of(end.refusal, self._catalog.table_of), cause_of(end.refusal)
+        if isinstance(end, Unknown):
+            return OutcomeUnknown(f"{end.reason}: ask for the fate of the transaction, or fence it"), ""
+        message = "the rows of all shards had come, but were not merged by the deadline"
+        if end.unanswered:
+            message = "not all shards had answered by the deadline: "
+            message += "; ".join(map(self._host.explain_timeout, end.unanswered))
+        return Unavailable(f"{message}; it did not happen"), UNANSWERED
+
+    def remember_outcome(self, txn: bytes, state: str, why: str) -> None:
+        """Remembers a final outcome that no log may have: an abort, or a commit that changed nothing."""
+        self.outcomes[txn] = (state, why)
+        if len(self.outcomes) > OUTCOMES_KEPT:
+            del self.outcomes[next(iter(self.outcomes))]
+
+    # -- messages and time
+
+    def receive(self, sender: int, message: Any) -> None:
+        kind = type(message)
+        if kind is Finished or kind is Decided:
+            self.observe(message.commit_ts)
+        elif kind is Refused:
+            self._host.on_leader_hint(message.shard, sender, message.leader)
+            self.observe(message.seen_ts)
+        elif kind is LeaderRedirect:
+            self._host.on_leader_hint(message.group, sender, message.leader)
+        attempt = self.running.get(message.txn)
+        if attempt is not None:
+            getattr(attempt, HANDLERS[kind])(message)
+
+    def tick(self) -> None:
+        for attempt in list(self.running.values()):
+            attempt.tick()
+        for session in list(self.in_steps.values()):
+            session.tick()
+        begun_by = self._host.now - TIMESTAMP_AFTER_TICKS
+        due = [each for each in self.running.values() if not has_timestamp(each.priority) and each.begun_at <= begun_by]
+        if due and not self._is_prioritizing:
+            self._is_prioritizing = True
+            self._request_timestamp(partial(self._assign_priority, due))
+
+    def _assign_priority(self, due: list[Attempt]) -> None:
+        """Gives the attempts that have run for a while their priority, all from one timestamp."""
+        self._is_prioritizing = False
+        for attempt in due:
+            if attempt.txn in self.running:
+                attempt.set_priority(timestamp_priority(self.newest_ts, attempt.txn))

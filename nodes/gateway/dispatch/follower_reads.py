@@ -1,0 +1,191 @@
+"""Serves stale reads, and reads of the past, from this node's replicas (docs/architecture/7-node.md).
+
+A timestamp is *closed* on a shard when all commits up to it are in the shard's log, up to a known slot. While such
+reads arrive, the node periodically fetches a timestamp and asks the shards' leaders. Other requests pay nothing for
+this.
+
+    fetch ts ──> ClosedTimestampRequest(ts) to each leader ──> ClosedTimestampResponse(ts or less, slot)
+    stale read ──> the largest ts that every shard has closed at a slot applied here ──> SnapshotRead(ts, slot)
+    read of the past ──> its own ts, if every shard has closed that or a later one   ──> SnapshotRead(ts, slot)
+
+*Invariants*: a timestamp's age is measured on this node's monotonic clock, from before the fetch of an equal or lower
+timestamp. If a replica refuses, or nothing recent enough is closed, the read silently falls back to the leaders.
+*Left out*: network distance. A node without a replica asks any connected node that has one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import (
+    CancelRead,
+    ClosedTimestampRequest,
+    ClosedTimestampResponse,
+    SnapshotRead,
+    SnapshotRefused,
+    SnapshotRows,
+)
+from nodes.gateway.base.host import GatewayHost
+from nodes.sql.schema import Fragment
+
+KEEP_POLLING_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
+MIN_POLL_TICKS, MAX_POLL_TICKS = 4, 40  # bounds of the polling interval, which is a quarter of the allowed staleness
+REMOTE_TIMEOUT_TICKS = 20
+CLOSED_KEPT, FETCHES_KEPT = 8, 32
+
+
+class StalenessBound(NamedTuple):
+    """Asks for a snapshot that is at most `staleness_ms` old and not below `session_token`."""
+
+    staleness_ms: int
+    session_token: int
+
+
+class ClosedTimestamp(NamedTuple):
+    """`ts` is closed as of `slot`. The oracle issued it no earlier than `fetched_ms` on this node's monotonic clock."""
+
+    ts: int
+    slot: int
+    fetched_ms: int
+
+
+class ClosedTimestamps:
+    """Tracks the closed timestamps of each shard."""
+
+    def __init__(self, host: GatewayHost, observe: Callable[[int], None]) -> None:
+        self._host = host
+        self._observe = observe
+        self._closed: dict[str, deque[ClosedTimestamp]] = {}  # timestamps rise
+        self._fetches: deque[tuple[int, int]] = deque(maxlen=FETCHES_KEPT)  # (drawn_ms, ts), both rise
+        self._poll_until: dict[str, int] = {}
+        self._period = MAX_POLL_TICKS
+        self._fetched_at = -MAX_POLL_TICKS
+        self._is_fetching = False
+
+    def find(self, shards: Iterable[str], staleness: StalenessBound) -> dict[str, ClosedTimestamp] | None:
+        """Returns a common timestamp, with an applied slot for each shard, or None. Also starts polling the leaders."""
+        host = self._host
+        self._keep_polling(shards)
+        self._period = min(self._period, max(MIN_POLL_TICKS, staleness.staleness_ms // (4 * TICK_MS)))
+        found: dict[str, ClosedTimestamp] = {}
+        for shard in shards:
+            known = self._applied(shard)
+            if known:
+                found[shard] = known[-1]
+        oldest = min(found.values(), default=None)
+        if oldest is None or len(found) < len(list(shards)):
+            return None
+        is_fresh = host.env.monotonic_ms() - oldest.fetched_ms <= staleness.staleness_ms
+        if not is_fresh or oldest.ts < staleness.session_token:
+            return None
+        return {shard: each._replace(ts=oldest.ts) for shard, each in found.items()}
+
+    def find_past(self, shards: Iterable[str], ts: int) -> dict[str, ClosedTimestamp] | None:
+        """Works like `find` for the given `ts`. Returns None unless every shard is known to have closed it."""
+        self._keep_polling(shards)
+        found: dict[str, ClosedTimestamp] = {}
+        for shard in shards:
+            known = next((each for each in self._applied(shard) if each.ts >= ts), None)
+            if known is None:
+                return None
+            found[shard] = known._replace(ts=ts)
+        return found
+
+    def _keep_polling(self, shards: Iterable[str]) -> None:
+        for shard in shards:
+            self._poll_until[shard] = self._host.now + KEEP_POLLING_TICKS
+
+    def _applied(self, shard: str) -> list[ClosedTimestamp]:
+        """Returns the closed timestamps whose slots the local replica has applied, or all if there is no replica."""
+        applied = self._host.applied_slot(shard)
+        return [each for each in self._closed.get(shard, ()) if each.slot <= applied or applied < 0]
+
+    def on_closed(self, message: ClosedTimestampResponse) -> None:
+        known = self._closed.setdefault(message.shard, deque(maxlen=CLOSED_KEPT))
+        fetched_ms = max((fetched_ms for fetched_ms, ts in self._fetches if ts <= message.ts), default=-1)
+        if fetched_ms >= 0 and (not known or message.ts > known[-1].ts):
+            known.append(ClosedTimestamp(message.ts, message.slot, fetched_ms))
+
+    def tick(self) -> None:
+        if not self._poll_until:
+            return
+        now = self._host.now
+        self._poll_until = {shard: until for shard, until in self._poll_until.items() if now < until}
+        if not self._poll_until:
+            self._period = MAX_POLL_TICKS
+        elif not self._is_fetching and now - self._fetched_at >= self._period:
+            self._fetch_timestamp()
+
+    def _fetch_timestamp(self) -> None:
+        host = self._host
+        self._is_fetching, self._fetched_at = True, host.now
+        fetched_ms = host.env.monotonic_ms()
+
+        def on_timestamp(ts: int) -> None:
+            self._is_fetching = False
+            self._observe(ts)
+            self._fetches.append((fetched_ms, ts))
+            for shard in self._poll_until:
+                host.to_leader(shard, ClosedTimestampRequest(host.node, ts))
+
+        host.timestamp(on_timestamp)
+
+
+class FollowerRead:
+    """Reads from replicas. Calls `callback(rows by shard)`, or `callback(None)` if the caller must ask the leaders."""
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        parts: Mapping[str, list[Fragment]],
+        closed: Mapping[str, ClosedTimestamp],
+        deadline: int,
+        callback: Callable[[dict[str, msgspec.Raw] | None], None],
+        user: int = 0,
+    ) -> None:
+        self._host = host
+        self._callback = callback
+        self._missing = dict.fromkeys(parts)
+        self._rows: dict[str, msgspec.Raw] = {}
+        left = max(1, deadline - host.now)
+        self._number = number
+        self._replicas = {shard: self._replica(shard, number) for shard in parts}
+        is_local = set(self._replicas.values()) == {host.node}  # a local read may be slow, but cannot be lost
+        timeout = left if is_local else REMOTE_TIMEOUT_TICKS
+        self._times_out_at = host.now + min(timeout, max(1, left // 2))
+        for shard, fragments in parts.items():
+            ts, slot, _ = closed[shard]
+            message = SnapshotRead(number, host.node, ts, fragments, left * TICK_MS, slot, user)
+            host.send(self._replicas[shard], shard, message)
+
+    def cancel(self) -> None:
+        """Cancels the read at the replicas that have not answered."""
+        for shard in self._missing:
+            self._host.send(self._replicas[shard], shard, CancelRead(self._number, self._host.node))
+
+    def _replica(self, shard: str, number: int) -> int:
+        host = self._host
+        if host.applied_slot(shard) >= 0:
+            return host.node
+        others = [each for each in host.members_of(shard) if each != host.node and host.is_connected(each)]
+        return others[number % len(others)] if others else host.node
+
+    def on_rows(self, message: SnapshotRows) -> None:
+        if message.shard in self._missing:
+            del self._missing[message.shard]
+            self._rows[message.shard] = message.rows
+            if not self._missing:
+                self._callback(self._rows)
+
+    def on_refused(self, message: SnapshotRefused) -> None:
+        self._callback(None)
+
+    def tick(self) -> None:
+        if self._host.now >= self._times_out_at:
+            self._callback(None)

@@ -1,0 +1,312 @@
+"""Reads all shards of a read-only request at one timestamp, without locks (docs/architecture/5-shard-transactions.md).
+
+The timestamp is fresh from the oracle, or a past one that the oracle is known to have reached. Replicas serve a past
+timestamp if it is closed. Otherwise the leaders do, and after a leader change the read is resent at the same timestamp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import (
+    FAILED,
+    NOT_LEADER,
+    STALE,
+    CancelRead,
+    ClosedTimestampResponse,
+    SnapshotRead,
+    SnapshotRefused,
+    SnapshotRows,
+)
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.tasks import Canceller, Future
+from nodes.gateway.dispatch.as_of import AsOf
+from nodes.gateway.dispatch.follower_reads import ClosedTimestamp, ClosedTimestamps, FollowerRead, StalenessBound
+from nodes.sql.schema import Fragment
+from txstore.errors import BadRequest, StoreError, Unavailable
+
+RESEND_TICKS = 20
+Rows = dict[str, msgspec.Raw]  # each shard's rows, encoded as in SnapshotRows
+AddCanceller = Callable[[Canceller], None]  # receives the function that stops a read
+Parts = dict[str, list[Fragment]]
+ReadCallback = Callable[[int, Rows, StoreError | None, int], None]
+
+
+class _ShardRead:
+    __slots__ = ("fragments", "rows", "sent_at", "sent_to")
+
+    def __init__(self, fragments: list[Fragment]) -> None:
+        self.fragments = fragments
+        self.rows: msgspec.Raw | None = None
+        self.sent_to = 0
+        self.sent_at = 0
+
+
+def no_followers(ts: int, callback: Callable[[Rows | None], None]) -> bool:
+    """Declines every follower read, so that the run asks only leaders."""
+    return False
+
+
+class LeaderRead:
+    """Calls `callback(ts, rows by shard, error, stale)` once. `stale` is -1, or the catalog version of a shard that
+    refused the plan. `try_followers(ts, callback)` returns True if it tries replicas; it later passes their rows, or
+    None if they failed."""
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        parts: dict[str, list[Fragment]],
+        deadline: int,
+        as_of: AsOf | None,
+        callback: Callable[[int, Rows, StoreError | None, int], None],
+        try_followers: Callable[[int, Callable[[Rows | None], None]], bool] = no_followers,
+        user: int = 0,
+    ) -> None:
+        self.is_over = False
+        self._host = host
+        self._number = number
+        self._parts = {shard: _ShardRead(fragments) for shard, fragments in parts.items()}
+        self._deadline = deadline
+        self._callback = callback
+        self._as_of = as_of
+        self._ts = 0  # the timestamp to read at
+        self._try_followers = try_followers
+        self._user = user
+        self._is_at_followers = False
+
+    def begin(self, newest_ts: int) -> None:
+        """`newest_ts` is the newest timestamp that this gateway has seen."""
+        if self._as_of is not None and 0 < self._as_of.ts <= newest_ts:
+            self._on_timestamp(newest_ts)
+        else:
+            self._host.timestamp(self._on_timestamp)
+
+    def on_rows(self, message: SnapshotRows) -> None:
+        part = self._parts.get(message.shard)
+        if self.is_over or part is None:
+            return
+        part.rows = message.rows
+        if all(p.rows is not None for p in self._parts.values()):
+            self._end(None)
+
+    def on_refused(self, message: SnapshotRefused) -> None:
+        part = self._parts.get(message.shard)
+        if self.is_over or part is None or part.rows is not None:
+            return
+        if message.cause == NOT_LEADER:
+            part.sent_to = 0
+        elif message.cause == STALE:
+            self._end(None, message.version)
+        elif message.cause == FAILED and message.error is not None:
+            self._end(StoreError.of(message.error))
+        else:
+            self._end(Unavailable(f"{message.shard} could not serve the snapshot by the deadline; nothing was changed"))
+
+    def cancel(self) -> None:
+        """Cancels the read at the leaders that have not answered."""
+        self.is_over = True
+        for shard, part in self._parts.items():
+            if part.sent_to and part.rows is None:
+                self._host.send(part.sent_to, shard, CancelRead(self._number, self._host.node))
+
+    def tick(self) -> None:
+        now = self._host.now
+        if now >= self._deadline:
+            self._end(Unavailable(f"{self._explain_timeout()}; it was a read, nothing was changed"))
+        elif self._ts and not self._is_at_followers:
+            for shard, part in self._parts.items():
+                leader = self._host.leader_of(shard)
+                is_due = leader != part.sent_to or now - part.sent_at >= RESEND_TICKS
+                if part.rows is None and leader and is_due:
+                    self._send(shard)
+
+    def _explain_timeout(self) -> str:
+        silent = [shard for shard, part in self._parts.items() if part.rows is None] if self._ts else ["c1"]
+        why = "; ".join(map(self._host.explain_timeout, silent))
+        return f"no {'rows' if self._ts else 'timestamp'} by the deadline: {why}"
+
+    def _on_timestamp(self, newest: int) -> None:
+        if self.is_over:
+            return
+        try:
+            self._ts = self._as_of.at(newest) if self._as_of is not None else newest
+        except BadRequest as error:
+            self._end(error)
+            return
+        self._is_at_followers = (
+            self._as_of is not None
+            and not self._as_of.is_recent
+            and self._try_followers(self._ts, self._on_follower_rows)
+        )
+        if not self._is_at_followers:
+            self._read_from_leaders()
+
+    def _on_follower_rows(self, rows: Rows | None) -> None:
+        self._is_at_followers = False
+        if self.is_over:
+            return
+        if rows is None:
+            self._read_from_leaders()
+            return
+        for shard, part in self._parts.items():
+            part.rows = rows[shard]
+        self._end(None)
+
+    def _read_from_leaders(self) -> None:
+        for shard in self._parts:
+            self._send(shard)
+
+    def _send(self, shard: str) -> None:
+        part = self._parts[shard]
+        left_ms = max(1, self._deadline - self._host.now) * TICK_MS
+        message = SnapshotRead(self._number, self._host.node, self._ts, part.fragments, left_ms, 0, self._user)
+        part.sent_to = self._host.to_leader(shard, message)
+        part.sent_at = self._host.now
+
+    def _end(self, error: StoreError | None, stale: int = -1) -> None:
+        if not self.is_over:
+            self.is_over = True
+            rows = {shard: part.rows for shard, part in self._parts.items() if part.rows is not None}
+            self._callback(self._ts, rows, error, stale)
+
+
+class ReadRouter:
+    """`next_request_id` numbers each read for its answers. `newest_ts` returns the newest timestamp, and `observe`
+    records one."""
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        next_request_id: Callable[[], int],
+        newest_ts: Callable[[], int],
+        observe: Callable[[int], None],
+    ) -> None:
+        self.running: dict[int, LeaderRead | FollowerRead] = {}
+        self._host = host
+        self._next_request_id = next_request_id
+        self._newest_ts = newest_ts
+        self._observe = observe
+        self._closed = ClosedTimestamps(host, observe)
+        self.handlers: dict[type, Callable[[int, Any], None]] = {
+            SnapshotRows: self._on_rows,
+            SnapshotRefused: self._on_refused,
+            ClosedTimestampResponse: lambda sender, message: self._closed.on_closed(message),
+        }
+
+    async def read(
+        self, parts: Parts, deadline: int, as_of: AsOf | None, staleness: StalenessBound | None, user: int
+    ) -> tuple[int, Rows]:
+        """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
+        done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
+
+        def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+            done.resolve((ts, rows, error, stale))
+
+        self.begin(parts, deadline, as_of, ended, done.cancellers.append, staleness, user)
+        ts, rows, error, stale = await done
+        if stale >= 0:
+            raise StalePlan(stale)
+        if error is not None:
+            raise error
+        return ts, rows
+
+    def begin(
+        self,
+        parts: Parts,
+        deadline: int,
+        as_of: AsOf | None,
+        callback: ReadCallback,
+        add_canceller: AddCanceller,
+        staleness: StalenessBound | None = None,
+        user: int = 0,
+    ) -> None:
+        """Reads from replicas if they have the `staleness` snapshot, or else from leaders. See LeaderRead for
+        `callback`."""
+        closed = None if staleness is None else self._closed.find(parts, staleness)
+        if not closed:
+            self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user)
+            return
+        ts = min(closed.values()).ts
+
+        def ended(rows: Rows | None) -> None:
+            if rows is None:
+                self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user)
+            else:
+                callback(ts, rows, None, -1)
+
+        self._read_from_replicas(parts, closed, deadline, ended, add_canceller, user)
+
+    def tick(self) -> None:
+        for read in list(self.running.values()):
+            read.tick()
+        self._closed.tick()
+
+    def _read_from_replicas(
+        self,
+        parts: Parts,
+        closed: dict[str, ClosedTimestamp],
+        deadline: int,
+        callback: Callable[[Rows | None], None],
+        add_canceller: AddCanceller,
+        user: int,
+    ) -> None:
+        number = self._next_request_id()
+
+        def ended(rows: Rows | None) -> None:
+            if self.running.pop(number, None) is not None:
+                callback(rows)
+
+        add_canceller(partial(self._cancel, number))
+        self.running[number] = FollowerRead(self._host, number, parts, closed, deadline, ended, user)
+
+    def _read_from_leaders(
+        self,
+        parts: Parts,
+        deadline: int,
+        as_of: AsOf | None,
+        callback: ReadCallback,
+        add_canceller: AddCanceller,
+        user: int,
+    ) -> None:
+        """Starts a LeaderRead. It still tries replicas first for a past time that all shards have closed."""
+        number = self._next_request_id()
+
+        def try_followers(ts: int, ended: Callable[[Rows | None], None]) -> bool:
+            closed = self._closed.find_past(parts, ts)
+            if closed is not None:
+                self._read_from_replicas(parts, closed, deadline, ended, add_canceller, user)
+            return closed is not None
+
+        def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+            self.running.pop(number, None)
+            self._observe(ts)
+            callback(ts, rows, error, stale)
+
+        add_canceller(partial(self._cancel, number))
+        run = LeaderRead(self._host, number, parts, deadline, as_of, ended, try_followers, user)
+        self.running[number] = run
+        run.begin(self._newest_ts())
+
+    def _cancel(self, number: int) -> None:
+        """Cancels a read at its shards."""
+        if (read := self.running.pop(number, None)) is not None:
+            read.cancel()
+
+    def _on_rows(self, sender: int, message: SnapshotRows) -> None:
+        read = self.running.get(message.number)
+        if read is not None:
+            read.on_rows(message)
+
+    def _on_refused(self, sender: int, message: SnapshotRefused) -> None:
+        if message.cause == NOT_LEADER:
+            self._host.on_leader_hint(message.shard, sender, message.leader)
+        read = self.running.get(message.number)
+        if read is not None:
+            read.on_refused(message)

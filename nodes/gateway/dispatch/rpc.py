@@ -1,0 +1,530 @@
+"""Sends RPCs to group leaders: transaction status, fences, idempotency keys, the catalog and admin commands.
+
+A transaction's commit group reports its status. If the commit group has no decision, the gateway that generated the id
+is asked next. Only that gateway knows its open transactions, its aborts that were never proposed, and its read-only
+commits.
+
+A fence goes to that gateway first, so that an open transaction ends at once and a read-only commit is not aborted. If
+the gateway is unreachable, the commit group decides alone. That is safe, because a read-only commit has no visible
+effect.
+
+*Invariant*: a decision that the commit group made before the request arrived overrides the gateway's answer.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import Any, ClassVar
+
+from nodes.core.host import GATEWAY
+from nodes.core.membership import ClusterMembership, MembershipCommand
+from nodes.core.txn.messages import (
+    CatalogVersionRequest,
+    CatalogVersionResponse,
+    KeyStatusRequest,
+    KeyStatusResponse,
+    TableChanged,
+    TxnStatusRequest,
+    TxnStatusResponse,
+    WatchTable,
+)
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.ownership import SYSTEM_USER, key_of, ownership_error
+from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.dispatch.idempotency import status_of_key
+from nodes.messages import (
+    AdminRequest,
+    AdminResponse,
+    GatewayStatusRequest,
+    GatewayStatusResponse,
+    MoveLeaderRequest,
+    MoveLeaderResponse,
+)
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Leadership, NodeRemovals, TxnStatus
+
+RESEND_TICKS = 10
+
+RpcCallback = Callable[[Any, StoreError | None], None]
+
+OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}
+GATEWAY_TICKS = 20  # a connected gateway has this long to answer
+GATEWAY_SHARE = (
+    0.25  # a fence spends at most this share of its time on the gateway, because it must reach the commit group
+)
+RESPONSES = (
+    TxnStatusResponse,
+    KeyStatusResponse,
+    CatalogVersionResponse,
+    MoveLeaderResponse,
+    AdminResponse,
+    GatewayStatusResponse,
+    TableChanged,
+)
+
+
+class Rpc(ABC):
+    """Asks the leader of `group` for a message of type `response_type`, and calls `callback(answer, error)` once."""
+
+    response_type: ClassVar[type[Any]]
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        group: str,
+        message: Any,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self.group = group
+        self.is_over = False
+        self._host = host
+        self._message = message
+        self._deadline = deadline
+        self._callback = callback
+        self._sent_to = 0
+        self._sent_at = 0
+        self._send()
+
+    def _send(self) -> None:
+        self._sent_to = self._host.to_leader(self.group, self._message)
+        self._sent_at = self._host.now
+
+    def tick(self) -> None:
+        now = self._host.now
+        leader = self._host.leader_of(self.group)
+        if now >= self._deadline:
+            self.end(None, self.timeout_error())
+        elif leader and (leader != self._sent_to or now - self._sent_at >= RESEND_TICKS):
+            self._send()
+
+    def end(self, answer: Any, error: StoreError | None) -> None:
+        if not self.is_over:
+            self.is_over = True
+            self._callback(answer, error)
+
+    def is_from_leader(self, message: Any) -> bool:
+        """Returns False if the sender is not the leader. Its message then carries a leader hint."""
+        return True
+
+    @abstractmethod
+    def on_response(self, message: Any) -> None:
+        """Handles the leader's answer."""
+
+    def on_not_leader(self) -> None:
+        self._sent_to = 0
+
+    def timeout_error(self) -> StoreError:
+        return Unavailable(f"no answer by the deadline: {self._host.explain_timeout(self.group)}; ask again")
+
+
+class CatalogRpc(Rpc):
+    """Asks `s0` for its catalog version, and ends when `when(version, callback)` reports that this node has it."""
+
+    response_type = CatalogVersionResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        when: Callable[[int, Callable[[], None]], None],
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._when = when
+        self._is_answered = False
+        super().__init__(host, "s0", CatalogVersionRequest(number, host.node), deadline, callback)
+
+    def on_response(self, message: CatalogVersionResponse) -> None:
+        if not self._is_answered:
+            self._is_answered = True
+            self._when(message.version, lambda: self.end(message.version, None))
+
+
+class WatchRpc(Rpc):
+    """Ends when the shard has a commit to the table above `ts`."""
+
+    response_type = TableChanged
+
+    def __init__(
+        self, host: GatewayHost, number: int, shard: str, table: int, ts: int, deadline: int, callback: RpcCallback
+    ) -> None:
+        super().__init__(host, shard, WatchTable(number, host.node, table, ts), deadline, callback)
+
+    def on_response(self, message: TableChanged) -> None:
+        self.end(message, None)
+
+
+class TransferLeaderRpc(Rpc):
+    """Asks for node `to` to lead `group`, and ends with a Leadership once it does."""
+
+    response_type = MoveLeaderResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        group: str,
+        to: int,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._to = to
+        super().__init__(host, group, MoveLeaderRequest(number, host.node, to), deadline, callback)
+
+    def is_from_leader(self, message: MoveLeaderResponse) -> bool:
+        return message.leads or message.refusal != ""
+
+    def on_response(self, message: MoveLeaderResponse) -> None:
+        if message.leads:
+            self.end(Leadership(message.group, message.leader, message.epoch), None)
+        else:
+            self.end(None, Unavailable(f"{message.refusal}; the leader has not changed"))
+
+    def timeout_error(self) -> StoreError:
+        message = f"{ids.node_name(self._to)} was not seen to lead {self.group} by the deadline, and may do so later"
+        return OutcomeUnknown(f"{message}; ask again, or look at the status", retryable=True)
+
+
+class AdminRpc(Rpc):
+    """Asks `s0` to record an admin command, and ends with a Membership that includes it."""
+
+    response_type = AdminResponse
+
+    def __init__(
+        self, host: GatewayHost, number: int, order: MembershipCommand, deadline: int, callback: RpcCallback
+    ) -> None:
+        super().__init__(host, "s0", AdminRequest(number, host.node, order), deadline, callback)
+
+    def is_from_leader(self, message: AdminResponse) -> bool:
+        return message.leads
+
+    def on_response(self, message: AdminResponse) -> None:
+        if message.error is not None:
+            self.end(None, StoreError.of(message.error))
+        else:
+            self.end(message.membership, None)
+
+    def timeout_error(self) -> StoreError:
+        message = "the leader of s0 did not confirm the order by the deadline, but may have recorded it"
+        return OutcomeUnknown(f"{message}; ask again, or look at the members", retryable=True)
+
+
+class IdempotencyKeyRpc(Rpc):
+    """Looks up or fences an idempotency key, and ends with a KeyStatusResponse."""
+
+    response_type = KeyStatusResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        text: str,
+        key: bytes,
+        fence: bool,
+        since: int,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._text = text  # the user knows the key by this name only
+        commit_group = ids.commit_group_of_key(key, host.coordinators)
+        super().__init__(host, commit_group, KeyStatusRequest(number, key, host.node, fence, since), deadline, callback)
+
+    def is_from_leader(self, message: KeyStatusResponse) -> bool:
+        return message.leads
+
+    def on_response(self, message: KeyStatusResponse) -> None:
+        self.end(message, None)
+
+    def timeout_error(self) -> StoreError:
+        message = f"the home of this key ({self.group}) did not answer by the deadline; ask again"
+        return OutcomeUnknown(message, transaction=self._text, retryable=True)
+
+
+class TxnStatusRpc(Rpc):
+    """Looks up or fences a transaction id, and ends with a Status."""
+
+    response_type = TxnStatusResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        txn: bytes,
+        fence: bool,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._txn = txn
+        message = TxnStatusRequest(number, txn, host.node, fence)
+        super().__init__(host, ids.commit_group_of(txn), message, deadline, callback)
+
+    def is_from_leader(self, message: TxnStatusResponse) -> bool:
+        return message.state != ""
+
+    def on_response(self, message: TxnStatusResponse) -> None:
+        text, outcome = ids.to_text(message.txn), OUTCOMES.get(message.state, UNKNOWN)
+        status = TxnStatus(
+            text, message.state, outcome, message.commit_ts, message.reason, known_since=message.known_since
+        )
+        self.end(status, None)
+
+    def timeout_error(self) -> StoreError:
+        message = f"the home of this transaction ({self.group}) did not answer by the deadline; ask again"
+        return OutcomeUnknown(message, transaction=ids.to_text(self._txn), retryable=True)
+
+
+class GatewayStatusRpc(Rpc):
+    """Asks the gateway that generated an id for its state. It always ends with a GatewayStatusResponse, never with an
+    error."""
+
+    response_type = GatewayStatusResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        number: int,
+        txn: bytes,
+        fenced: bool,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._origin = ids.node_of(txn)
+        super().__init__(host, "", GatewayStatusRequest(number, host.node, txn, fenced), deadline, callback)
+
+    def _send(self) -> None:
+        self._host.send(self._origin, GATEWAY, self._message)
+        self._sent_at = self._host.now
+
+    def tick(self) -> None:
+        host, origin = self._host, ids.node_name(self._origin)
+        if not host.is_connected(self._origin):
+            self._end_undecided(f"{origin}, which minted the id, is not connected to {ids.node_name(host.node)}")
+        elif host.now >= self._deadline:
+            self._end_undecided(f"{origin}, which minted the id, does not answer")
+        elif host.now - self._sent_at >= RESEND_TICKS:
+            self._send()
+
+    def _end_undecided(self, why: str) -> None:
+        self.end(GatewayStatusResponse(0, UNDECIDED, f"{why}: it may be open there; ask again, or fence it"), None)
+
+    def on_response(self, message: GatewayStatusResponse) -> None:
+        self.end(message, None)
+
+
+class RpcClient:
+    """Repeats each open request until it is answered or times out. `number` returns a fresh request number."""
+
+    def __init__(self, host: GatewayHost, catalog: Catalog, number: Callable[[], int]) -> None:
+        self._host = host
+        self._catalog = catalog
+        self._next_request_id = number
+        self._open: dict[int, Rpc] = {}
+
+    # -- requests
+
+    def txn_status(
+        self,
+        text: str,
+        fence: bool,
+        timeout_ms: int,
+        callback: Callable[[TxnStatus | StoreError], None],
+        since: int = 0,
+        user: int = SYSTEM_USER,
+    ) -> None:
+        """Finds the status of an id or of the user's key. For a key, `since` is a timestamp before its first use."""
+        if ids.is_key(text):
+            self._status_of_key(text, user, fence, since, timeout_ms, callback)
+            return
+        try:
+            txn = ids.from_text(text)
+        except ValueError as error:
+            callback(NotFound(f"no such transaction: {error}"))
+            return
+        if not ids.belongs_to(txn, self._host.cluster_id):
+            callback(NotFound("no such transaction: the id was minted by another cluster"))
+            return
+        if fence and (refusal := ownership_error(txn, user)) is not None:
+            callback(refusal)
+            return
+
+        deadline = self._deadline(timeout_ms)
+        if fence:
+            ticks = min(GATEWAY_TICKS, int((deadline - self._host.now) * GATEWAY_SHARE))
+            self._query_gateway(
+                txn, True, ticks, lambda gateway_status, _: self._fence(txn, gateway_status, deadline, callback)
+            )
+        else:
+            self._query_commit_group(txn, False, deadline, callback, partial(self._on_undecided, txn, callback))
+
+    def _on_undecided(self, txn: bytes, callback: Callable[[TxnStatus | StoreError], None], status: TxnStatus) -> None:
+        self._query_gateway(txn, False, GATEWAY_TICKS, lambda response, _: callback(_combine_status(status, response)))
+
+    def _fence(
+        self,
+        txn: bytes,
+        gateway_status: GatewayStatusResponse,
+        deadline: int,
+        callback: Callable[[TxnStatus | StoreError], None],
+    ) -> None:
+        """Fences at the commit group, unless the originating gateway `gateway_status` that the transaction has
+        committed."""
+        is_known = gateway_status.state == COMMITTED
+        self._query_commit_group(
+            txn, not is_known, deadline, callback, lambda status: callback(_combine_status(status, gateway_status))
+        )
+
+    def _query_commit_group(
+        self,
+        txn: bytes,
+        fence: bool,
+        deadline: int,
+        callback: Callable[[TxnStatus | StoreError], None],
+        undecided: Callable[[TxnStatus], None],
+    ) -> None:
+        """Calls `undecided(status)` instead of `callback` if the commit group has no decision."""
+
+        def answered(status: TxnStatus | None, error: StoreError | None) -> None:
+            if status is None:
+                callback(error or Unavailable("the fate was not asked for"))
+            elif status.state == UNDECIDED:
+                undecided(status)
+            else:
+                callback(status)
+
+        self._start(TxnStatusRpc, (txn, fence), deadline, answered)
+
+    def _query_gateway(self, txn: bytes, fenced: bool, ticks: int, callback: RpcCallback) -> None:
+        self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, callback)
+
+    def _status_of_key(
+        self,
+        text: str,
+        user: int,
+        fence: bool,
+        since: int,
+        timeout_ms: int,
+        callback: Callable[[TxnStatus | StoreError], None],
+    ) -> None:
+        try:
+            key = key_of(text, user)
+        except ValueError as error:
+            callback(NotFound(f"no such transaction: {error}"))
+            return
+
+        def ended(known: KeyStatusResponse | None, error: StoreError | None) -> None:
+            if known is None:
+                callback(error or Unavailable("the key was not asked for"))
+            else:
+                callback(status_of_key(text, known, since))
+
+        self.lookup_key(text, key, fence, since, self._deadline(timeout_ms), ended)
+
+    def lookup_key(
+        self,
+        text: str,
+        key: bytes,
+        fence: bool,
+        since: int,
+        deadline: int,
+        callback: Callable[[KeyStatusResponse | None, StoreError | None], None],
+    ) -> None:
+        """Asks a key's commit group for its record. The commit group answers at a read index that it takes after this
+        call."""
+        self._start(IdempotencyKeyRpc, (text, key, fence, since), deadline, callback)
+
+    def refresh_catalog(self, deadline: int, callback: Callable[[StoreError | None], None]) -> None:
+        """Calls `callback` when the catalog here has every DDL that was committed before this call, or with an
+        error."""
+        self._start(CatalogRpc, (self._catalog.when,), deadline, lambda version, error: callback(error))
+
+    def watch(self, table: int, ts: int, deadline: int, callback: Callable[[], None]) -> Callable[[], None]:
+        """Calls `callback` when some shard has a commit to the table above `ts`, or at the deadline. Returns the
+        function that ends the wait without that call."""
+        rpcs: list[Rpc] = []
+
+        def stop() -> None:
+            others = rpcs[:]
+            rpcs.clear()
+            for rpc in others:
+                rpc.end(None, None)
+
+        def ended(answer: Any, error: StoreError | None) -> None:
+            if rpcs:
+                stop()
+                callback()
+
+        shards = [f"s{number}" for number in range(1, self._host.shards + 1)]
+        rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, ended) for shard in shards])
+        return stop
+
+    def transfer_leader(
+        self, group: str, to: int, timeout_ms: int, callback: Callable[[Leadership | StoreError], None]
+    ) -> None:
+        """Makes node `to` the group's leader. Calls `callback` once it leads, or with an error."""
+        members = self._host.members_of(group)
+        if not members:
+            callback(NotFound(f"there is no group {group}"))
+        elif to not in members:
+            held = ", ".join(map(ids.node_name, members))
+            callback(NotFound(f"{ids.node_name(to)} has no replica of {group}: it is on {held}"))
+        else:
+            self._start(TransferLeaderRpc, (group, to), self._deadline(timeout_ms), _single_argument(callback))
+
+    def change_nodes(
+        self, order: MembershipCommand, timeout_ms: int, callback: Callable[[NodeRemovals | StoreError], None]
+    ) -> None:
+        """Records an admin command, and calls `callback` with the new membership. Replicas move in the background."""
+
+        def ended(membership: ClusterMembership | None, error: StoreError | None) -> None:
+            if membership is None:
+                callback(error or Unavailable("the order was not given"))
+            else:
+                callback(NodeRemovals(dict(membership.leaving), list(membership.removed)))
+
+        self._start(AdminRpc, (order,), self._deadline(timeout_ms), ended)
+
+    def _start(self, kind: Callable[..., Rpc], arguments: tuple[Any, ...], deadline: int, callback: RpcCallback) -> Rpc:
+        number = self._next_request_id()
+
+        def ended(answer: Any, error: StoreError | None) -> None:
+            self._open.pop(number, None)
+            callback(answer, error)
+
+        rpc = self._open[number] = kind(self._host, number, *arguments, deadline, ended)
+        return rpc
+
+    def _deadline(self, timeout_ms: int) -> int:
+        return deadline_after(self._host.now, timeout_ms)
+
+    # -- messages and time
+
+    def receive(self, sender: int, message: Any) -> None:
+        rpc = self._open.get(message.number)
+        if rpc is None or type(message) is not rpc.response_type:
+            return
+        if rpc.is_from_leader(message):
+            rpc.on_response(message)
+        else:
+            self._host.on_leader_hint(rpc.group, sender, message.leader)
+            rpc.on_not_leader()
+
+    def tick(self) -> None:
+        for rpc in list(self._open.values()):
+            rpc.tick()
+
+
+def _single_argument(callback: Callable[[Any], None]) -> RpcCallback:
+    """Adapts a callback that takes the answer or the error as its only argument."""
+    return lambda answer, error: callback(answer if error is None else error)
+
+
+def _combine_status(status: TxnStatus, gateway_status: GatewayStatusResponse) -> TxnStatus:
+    """Combines the commit group's undecided status with the originating gateway's answer."""
+    state = gateway_status.state if gateway_status.state in (ACTIVE, ABORTED, COMMITTED) else UNDECIDED
+    outcome = OUTCOMES.get(state, status.outcome)
+    return TxnStatus(status.id, state, outcome, 0, gateway_status.reason, known_since=status.known_since)

@@ -1,0 +1,135 @@
+"""Gives a statement that needs several rounds its access to the shards: one snapshot, or steps under locks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Protocol, TypeVar
+
+from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
+from nodes.core.txn.messages import StepResponse
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.dispatch.as_of import AsOf
+from nodes.gateway.dispatch.follower_reads import StalenessBound
+from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.execution.statements import Rows
+from nodes.recorders.trace import AttemptRecord
+from nodes.sql.gather.constraints import ConstraintCheck, merged
+from nodes.sql.gather.reads import FragmentsByShard
+from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+
+_STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
+# No table has the id 0. A shard refuses this step, and does so only after a read index
+# (nodes/core/txn/participant/execution.py).
+_LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
+
+T = TypeVar("T")
+
+
+class ShardAccess(Protocol):
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        """Returns each shard's rows. Raises StalePlan or a StoreError."""
+
+
+class SnapshotAccess:
+    """Reads every round at the timestamp `ts` of the first one. `shards` collects the shards that were read."""
+
+    def __init__(
+        self, reads: ReadRouter, user: int, as_of: AsOf | None = None, staleness: StalenessBound | None = None
+    ) -> None:
+        self.ts = 0
+        self.shards: set[str] = set()
+        self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
+
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        as_of, staleness = self._as_of, self._staleness
+        if self.ts:
+            as_of, staleness = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None), None
+        self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user)
+        self.shards.update(rows)
+        return rows
+
+
+class LockingAccess:
+    """Runs each round as a step of a transaction, and collects the checks that wait for its commit."""
+
+    def __init__(self, session: TxnSession, record: AttemptRecord | None) -> None:
+        self.session = session
+        self._record = record
+        # These two are replaced, never modified, so that a savepoint can keep them.
+        self.deferred: list[ConstraintCheck] = []
+        self._modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
+        self._saved: dict[str, tuple[list[ConstraintCheck], dict[str, bool]]] = {}  # by savepoint
+
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        answer: Future[tuple[Rows, StepResponse | None]] = Future()
+        answer.cancellers.append(self.session.roll_back)
+        if self.session.state != DONE:
+            self.session.run(parts, deadline, lambda rows, refusal: answer.resolve((rows, refusal)))
+        if self._record is not None:
+            self._record.shards = sorted(self.session.shards)
+            self._record.add_locks(parts)
+        rows, refusal = await answer
+        if refusal is None:
+            self.session.keep()
+            return rows
+        if refusal.version < 0 and refusal.error is not None:
+            raise StoreError.of(refusal.error)
+        raise StalePlan(refusal.version)
+
+    async def confirming_errors(self, work: Awaitable[T], deadline: int) -> T:
+        """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,
+        which otherwise only the commit would notice. So every shard must first confirm that it still has its locks."""
+        try:
+            return await work
+        except (BadRequest, ConstraintViolation, ExpectationFailed) as error:
+            failure: StoreError = error
+        if self.session.state == OPEN and self.session.shards:
+            with suppress(StalePlan):
+                await self.run({shard: [_LEADERSHIP_PROBE] for shard in self.session.shards}, deadline)
+        raise failure
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Undoes all steps of the block if it fails."""
+        self.save(_STATEMENT_SAVEPOINT)
+        try:
+            yield
+        except (StalePlan, StoreError):
+            self.back_to(_STATEMENT_SAVEPOINT)
+            raise
+        finally:
+            self.session.savepoints.pop(_STATEMENT_SAVEPOINT, None)
+
+    def save(self, name: str) -> None:
+        self.session.save(name)
+        self._saved = {each: kept for each, kept in self._saved.items() if each in self.session.savepoints}
+        self._saved[name] = self.deferred, self._modes
+
+    def back_to(self, name: str) -> None:
+        """Also restores the checks that have passed since then, because the rows that they found may be gone."""
+        self.session.rollback_to(name)
+        self.deferred, self._modes = self._saved[name]
+
+    def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
+        """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
+        self._modes = {**self._modes, **dict.fromkeys(names, defers)} if "" not in names else {"": defers}
+        due = [check for check in self.deferred if not self._is_deferred(check)]
+        self.deferred = [check for check in self.deferred if self._is_deferred(check)]
+        return due
+
+    def defer(self, checks: Iterable[ConstraintCheck]) -> list[ConstraintCheck]:
+        """Keeps the checks that wait for the commit, and returns the others."""
+        due = []
+        for check in checks:
+            if self._is_deferred(check):
+                self.deferred = merged(self.deferred, check)
+            else:
+                due.append(check)
+        return due
+
+    def _is_deferred(self, check: ConstraintCheck) -> bool:
+        usual = self._modes.get("", check.timing == DEFERRED)
+        return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, usual)

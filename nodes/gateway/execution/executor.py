@@ -1,0 +1,137 @@
+"""Runs the statements of a request one after the other, for those requests that need more than one round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import groupby
+
+import msgspec
+
+from nodes.core.limits import MAX_BYTES
+from nodes.core.txn.gateway.session import DONE
+from nodes.gateway.base.errors import StalePlan, table_changed
+from nodes.gateway.execution import explain
+from nodes.gateway.execution.access import LockingAccess, ShardAccess
+from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
+from nodes.gateway.execution.statements import parts_of
+from nodes.sql.plan import BoundStatement
+from nodes.workers.tasks import results_too_large
+from txstore.errors import LockLost, StoreError, TooLarge
+from txstore.protocol.requests import Result, Results, Statement
+
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class Executor:
+    """Runs statements for `user` until the tick `deadline`. `past` is as in `Statements.plan`."""
+
+    def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, past: int = 0) -> None:
+        self._gateway, self._access, self._user, self._deadline, self._past = gateway, access, user, deadline, past
+
+    async def run(self, bounds: list[BoundStatement]) -> Results:
+        """Returns one result for each statement. Raises StalePlan or a StoreError."""
+        if all(bound.is_direct for bound in bounds):
+            return await self._direct(bounds)
+        results: list[Result | msgspec.Raw] = []
+        size = 0
+        for is_direct, some in groupby(bounds, lambda bound: bound.is_direct):
+            for group in [list(some)] if is_direct else [[bound] for bound in some]:
+                number = len(results)
+                try:
+                    found = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
+                except StoreError as error:
+                    error.info.statement = error.info.statement if len(group) > 1 else number
+                    raise
+                results += _split(found) if isinstance(found, msgspec.Raw) else found
+                size += sum(len(msgspec.msgpack.encode(each)) for each in results[number:]) if len(bounds) > 1 else 0
+                if size > MAX_BYTES:
+                    raise results_too_large()
+        return results
+
+    async def _direct(self, bounds: list[BoundStatement]) -> Results:
+        rows = await self._access.run(parts_of(bounds), self._deadline)
+        return await self._gateway.statements.merge(bounds, rows, self._user, self._deadline)
+
+    async def _indirect(self, number: int, bound: BoundStatement) -> Results:
+        if bound.description is not None:
+            return [Result(list(bound.columns), description=bound.description)]
+        call, access = bound.call, self._access
+        entries = [] if call is None else [(id, version) for _, id, version in call.entries]
+        reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
+        reads.log = [] if bound.is_explained else None
+        if bound.constraints is not None and isinstance(access, LockingAccess):
+            await reads.check(access.set_constraints(*bound.constraints))
+        if call is not None:
+            with suppress(IndexUnusable):
+                kind = GatherExecutor if call.page is None else PageExecutor
+                result = await kind(self._gateway, reads, number, bound, call, self._past).run()
+                self._gateway.statistics.touched([(int(shard[1:]), each) for (_, shard), each in reads.touched.items()])
+                return [explain.gathered(reads, result) if bound.is_explained else result]
+            self._gateway.statistics.touched(bound.fragments.items())
+        if bound.is_explained:
+            return [await explain.direct(reads, bound)]
+        return await self._direct([bound]) if bound.fragments else [Result()]
+
+    async def in_steps(
+        self,
+        statements: list[Statement],
+        now_us: int,
+        planned: Callable[[list[BoundStatement]], None],
+        bounds: list[BoundStatement] | None = None,
+    ) -> Results:
+        """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `planned`
+        gets each plan before it runs. `bounds` is the first one, if the caller has it."""
+        steps, planner = self._access, self._gateway.statements
+        assert isinstance(steps, LockingAccess), "only steps can be undone"
+        steps.session.lock_timeout_ms = statements[0].lock_timeout_ms
+        while True:
+            bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
+            planned(bounds)
+            try:
+                if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
+                    return await self._direct(bounds)
+                with steps.atomic():
+                    return await steps.confirming_errors(self.run(bounds), self._deadline)
+            except StalePlan as stale:
+                version = stale.version
+            except TooLarge as error:
+                if not needs_pages(error, statements, bounds) or steps.session.state == DONE:
+                    raise
+                version, statements = -1, in_pages(statements)
+            if version >= 0:
+                await planner.catch_up(version, self._deadline)
+            bounds = None
+
+    async def check(self, conditions: list[Statement], now_us: int) -> None:
+        """Checks the deferred constraints and then the conditions. Raises a StoreError unless it may commit."""
+        steps = self._access
+        assert isinstance(steps, LockingAccess), "only writes are checked"
+        reads = ShardReads(self._gateway.statements, steps, self._user, self._deadline)
+        try:
+            await steps.confirming_errors(reads.check(steps.deferred), self._deadline)
+        except StalePlan:  # the locks of the statements keep their tables from changing
+            raise table_changed() from None
+        try:
+            if conditions:
+                await self.in_steps(conditions, now_us, lambda bounds: None)
+        except StoreError as error:
+            failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
+            error.info.statement = -1
+            raise LockLost.from_lease_check(error, str(next(iter(failed.params), ""))) from None
+
+
+def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:
+    """Returns whether the shards have refused an UPDATE or a DELETE that may succeed page by page."""
+    has_write = any(bound.kind in ("update", "delete") and bound.fragments for bound in bounds)
+    return (
+        ("changes" in error.info.detail or error.info.sqlstate == OUT_OF_MEMORY)
+        and has_write
+        and not statements[0].in_pages
+    )
+
+
+def in_pages(statements: list[Statement]) -> list[Statement]:
+    return [msgspec.structs.replace(each, in_pages=True) for each in statements]

@@ -1,0 +1,106 @@
+"""Runs a transaction of several steps that no client holds open: from its first step to its commit."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from nodes.core.txn import priorities
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Validator
+from nodes.core.txn.gateway.session import TxnSession
+from nodes.core.txn.messages import ENDED, FAILED, TOO_LATE, WOUNDED, Refused
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.tasks import Future, Task
+from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP, AttemptRegistry
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.services import Services
+from nodes.recorders.trace import AttemptRecord
+from nodes.sql.schema import Fragment
+from txstore.errors import StoreError, Unavailable
+
+CANCELLED = "57014"  # the time is up, or nobody waits for the work any more
+NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
+TxnBody = Callable[[LockingAccess], Awaitable[None]]
+
+
+def last_steps(session: TxnSession) -> dict[str, FinalStep]:
+    """Ends the session, and returns the step with which an Attempt commits it on each shard."""
+    return {shard: FinalStep(asked.number + 1, asked.keep, asked.incarnation) for shard, asked in session.end().items()}
+
+
+async def attempt_in_steps(
+    gateway: Services,
+    txn: bytes,
+    priority: bytes,
+    commit_group: str,
+    record: AttemptRecord | None,
+    deadline: int,
+    work: TxnBody,
+    accept: Validator,
+) -> Any:
+    """Runs `work` and commits. Returns the end of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work`
+    is an abort. Raises StalePlan after rolling back."""
+    attempts, worked = gateway.attempts, Future[Refused | StalePlan | None]()
+    session = attempts.in_steps[txn] = TxnSession(txn, priority, commit_group, gateway.host, on_lost=worked.resolve)
+
+    async def run() -> Refused | StalePlan | None:
+        try:
+            await work(steps)
+            if not session.shards:  # a commit needs a participant
+                await steps.run({"s1": [NO_OP]}, deadline)
+        except StoreError as error:
+            return Refused(txn, commit_group, FAILED, error=error.info)
+        except StalePlan as stale:
+            return stale
+        return None
+
+    steps = LockingAccess(session, record)
+    task = Task(run(), worked.resolve)
+    worked.cancellers.append(lambda: None)
+    failure: Refused | StalePlan | None
+    try:
+        failure = await worked
+    except StoreError as cancelled:
+        failure = Refused(txn, commit_group, ENDED, error=cancelled.info)
+    del attempts.in_steps[txn]
+    if failure is not None:
+        session.roll_back()
+        task.cancel(Unavailable("the attempt has ended", sqlstate=CANCELLED))
+        if isinstance(failure, StalePlan):
+            raise failure
+        return Aborted(failure)
+    last, ended = last_steps(session), Future[Any]()
+    attempts.begin(
+        Attempt(txn, priority, {shard: [] for shard in last}, deadline, gateway.host, accept, ended.resolve, last)
+    )
+    end = await ended
+    del attempts.running[txn]
+    return end
+
+
+async def run_internal_txn(gateway: Services, user: int, deadline: int, work: TxnBody, priority: bytes = b"") -> None:
+    """Runs `work` in a transaction of its own, and again after a conflict. Raises StalePlan or a StoreError, which says
+    that nothing happened, because no caller shows the effects of such a transaction to a client.
+
+    A caller that holds locks meanwhile must pass its `priority`. Otherwise `work` could wait behind a transaction that
+    waits for the caller, and no wound would end that cycle."""
+    attempts = gateway.attempts
+    while True:
+        await attempts.fetch_timestamp(deadline)
+        txn = attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
+        priority = priority or priorities.timestamp_priority(attempts.newest_ts, txn)
+        end = await attempt_in_steps(
+            gateway, txn, priority, DEFAULT_COMMIT_GROUP, None, deadline, work, partial(_accept, attempts, txn)
+        )
+        if isinstance(end, Committed):
+            return
+        if not isinstance(end, Aborted):
+            raise Unavailable("a part of the schema change was not done by the deadline; nothing happened")
+        is_cancelled = end.refusal.error is not None and end.refusal.error.sqlstate == CANCELLED
+        if is_cancelled or end.refusal.cause not in (WOUNDED, ENDED, TOO_LATE):
+            raise attempts.failure(end)[0]
+
+
+def _accept(attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]) -> None:
+    callback(attempts.refuse_outdated(txn))

@@ -1,0 +1,273 @@
+"""Carries out the DDL of a request, including its backfills of existing rows (nodes/sql/ddl/planner.py).
+
+    plan ── stage hidden entries ── fill new indexes ── lock, check and copy rows ── commit the new entries
+
+Only the last two steps belong to the request's transaction. The others are transactions of their own, whose effects
+nobody sees. If the change fails, the staged entries are dropped. If that fails too, or the gateway dies, the leader
+of `s0` drops them when the request's time is up.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.errors import StalePlan, table_changed
+from nodes.gateway.base.tasks import Task
+from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
+from nodes.gateway.execution.multi_step import NO_OP, TxnBody, run_internal_txn
+from nodes.gateway.execution.sequences import stored_state
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
+from nodes.postgres.ddl import BackfillPage, PlanDdl
+from nodes.postgres.evaluation import GatherResult
+from nodes.sql.ddl.passes import TablePass
+from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, has_expired
+from nodes.sql.gather import reads
+from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter
+from nodes.sql.gather.rows import PackedRows
+from nodes.sql.gather.steps import RereadRows
+from nodes.sql.plan import IndexedTable
+from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
+from nodes.sql.schema import TableDef
+from nodes.sql.sequences import SequenceState, initial
+from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.protocol.requests import Statement
+
+UNIQUE_VIOLATION = "23505"
+PAGE_ROWS = 400  # on each shard; it locks each of them
+CLEAN_UP_TICKS, CATALOG_WAIT_TICKS = 200, 40
+
+
+class SchemaChanger:
+    """Serves one attempt. Its coroutines raise the StoreError that the client should get."""
+
+    def __init__(self, gateway: Services, statements: list[Statement], user: int, deadline: int, now_us: int) -> None:
+        host = gateway.host
+        self._gateway, self._statements, self._user, self._deadline = gateway, gateway.statements, user, deadline
+        self._is_trusted = all(each.is_internal for each in statements)
+        self._read_context = ReadContext(0, host.shards)
+        until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
+        builder = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
+        texts = [each.sql for each in statements]
+        first = statements[0]
+        self._request = DdlRequest(texts, host.shards, now_us, builder, times=first.times, session=first.session)
+        self._request.is_qualified = first.is_qualified
+        self._request.is_restore = first.is_restore
+        self._lock_timeout_ms = first.lock_timeout_ms
+        self._has_staged = False
+        self._begun: set[int] = set()  # the tables that backfills have begun to write
+        self._done: list[TablePass] = []
+
+    async def plan(self, is_current: bool = False) -> DdlPlan:
+        """Reports an error only if this node's catalog is current."""
+        change: DdlPlan | None = None
+        try:
+            change = await self._statements.compute(PlanDdl(self._request), self._user, self._deadline)
+        except StoreError as error:
+            if is_current or not may_be_stale(error):
+                raise
+        if change is None:
+            await self._statements.refresh_catalog(self._deadline)
+            return await self.plan(is_current=True)
+        if change.unread:
+            await self._read_last_values(change.unread)
+            return await self.plan(is_current)
+        for name in change.changed:
+            if self._request.is_restore or (name.startswith(RESERVED_PREFIX) and not self._is_trusted):
+                check_reserved_table(name, self._user)
+        return change
+
+    async def run(self, change: DdlPlan, steps: LockingAccess) -> None:
+        """Does everything that must come before the commit of `steps`."""
+        steps.session.lock_timeout_ms = self._lock_timeout_ms
+        while True:
+            version = -1
+            try:
+                if change.stages and steps.session.shards:  # staging would wait for this transaction's own locks
+                    raise table_changed()
+                if change.stages:
+                    await self._stage(change.commit)
+                elif not await steps.confirming_errors(self._read_rows(change, steps), self._deadline):
+                    return await _define(change.commit, self._deadline, steps)
+            except StalePlan as stale:
+                version = stale.version
+            except ConstraintViolation as error:
+                if not change.has_not_valid or error.info.sqlstate == UNIQUE_VIOLATION:
+                    raise
+                message = f"NOT VALID while existing rows violate a constraint ({error}): correct these rows first"
+                raise NotSupported(message) from None
+            if version >= 0:
+                await self._statements.catch_up(version, self._deadline)
+            change = await steps.confirming_errors(self.plan(), self._deadline)
+
+    async def wait_for_catalog(self) -> None:
+        """Lets this node's catalog get the committed change. Otherwise the client's next statement would be planned
+        twice, and its first run would use up values of sequences."""
+        with suppress(StoreError):
+            await self._statements.refresh_catalog(min(self._deadline, self._gateway.host.now + CATALOG_WAIT_TICKS))
+
+    def clean_up(self) -> None:
+        """Drops the staged entries of an attempt that did not commit, in the background."""
+        if self._has_staged:
+            Task(_drop_staged(self._gateway, self._request.builder), lambda _: None)
+
+    async def _read_last_values(self, sequences: list[TableDef]) -> None:
+        with suppress(StalePlan):
+            for each in sequences:
+                state = await self._gateway.sequences.take(each, 0, self._deadline, self._lock_timeout_ms)
+                self._request.last_values[each.id] = state.last_value
+            return
+        await self._statements.refresh_catalog(self._deadline)
+
+    async def _read_rows(self, change: DdlPlan, steps: LockingAccess) -> bool:
+        """Runs the backfills, and locks the sequences that get new limits. Returns whether it must be planned again."""
+        if await self._run_backfills(change.passes, steps):
+            return True
+        planned = dict(self._request.last_values)
+        for each in change.limited:
+            self._request.last_values[each.id] = (
+                await stored_state(each, self._reads(steps), self._read_context)
+            ).last_value
+        return planned != self._request.last_values
+
+    async def _stage(self, commit: CatalogCommit) -> None:
+        self._has_staged = True
+        self._done = [each for each in self._done if each.indexes]  # an index without entries may have missed writes
+        await self._run_internal_txn(partial(_define, commit, self._deadline))
+        await self._statements.catch_up(commit.catalog[0].catalog + 1, self._deadline)
+
+    async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
+        async def limited(steps: LockingAccess) -> None:
+            steps.session.lock_timeout_ms = self._lock_timeout_ms
+            await work(steps)
+
+        await run_internal_txn(self._gateway, self._user, self._deadline, limited, priority)
+
+    # -- backfills
+
+    async def _run_backfills(self, passes: list[TablePass], steps: LockingAccess) -> bool:
+        """Runs the backfills that an earlier plan has not. Returns whether they have changed what must be planned."""
+        counters = dict(self._request.counters)
+        converted = list(self._request.converted)
+        for backfill in passes:
+            if any(_is_same(backfill, each) for each in self._done):
+                continue
+            if backfill.copies and backfill.target.id in self._begun:
+                raise table_changed()
+            self._begun.add(backfill.target.id)
+            await self._backfill(backfill, steps)
+            self._done.append(backfill)
+        return counters != self._request.counters or converted != self._request.converted
+
+    async def _backfill(self, backfill: TablePass, steps: LockingAccess) -> None:
+        """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
+        counters = [self._request.counters.get(each.name, initial(each)) for each in backfill.sequences]
+        pages = TablePages(backfill.source, range(1, self._read_context.shards + 1), PAGE_ROWS)
+        while pages.after:
+            access = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else steps
+            read_plan = reads.find(
+                self._read_context, IndexedTable(backfill.source), RowFilter(limit=pages.rows, after=pages.after)
+            )
+            try:
+                (page,) = await self._reads(access).fetch([read_plan])
+                counters = await self._backfill_page(backfill, page, counters, steps) if page.packed else counters
+                pages.advance(page)
+            except TooLarge as error:
+                pages.shrink(error)
+        self._request.counters |= {each.name: value for each, value in zip(backfill.sequences, counters, strict=True)}
+
+    async def _backfill_page(
+        self, backfill: TablePass, page: Fetched, counters: list[SequenceState], steps: LockingAccess
+    ) -> list[SequenceState]:
+        """Returns the states of the backfill's sequences. A page that fails has written nothing."""
+        if backfill.is_online:
+            await self._run_internal_txn(partial(self._index, backfill, page))
+            return counters
+        found = await self._convert(backfill, page, counters)
+        await self._reads(steps).check(found.checks)
+        if found.steps:
+            copy = partial(self._copy, backfill, page, counters, found)
+            await self._run_internal_txn(copy, steps.session.priority)
+        if found.is_converted and backfill.source.id not in self._request.converted:
+            self._request.converted.append(backfill.source.id)
+        return [new or old for new, old in zip(found.counters, counters, strict=True)]
+
+    async def _index(self, backfill: TablePass, page: Fetched, steps: LockingAccess) -> None:
+        """Reads the rows of a page again, with a lock on each, and writes their entries."""
+        parts = await self._reads(steps).compute(RereadRows(self._read_context, backfill.source, page.packed))
+        (current,) = await self._reads(steps).fetch([ReadPlan(self._read_context, backfill.source, parts, "by key")])
+        if current.packed:
+            await self._reads(steps).write((await self._convert(backfill, current, [])).steps)
+
+    async def _copy(
+        self,
+        backfill: TablePass,
+        page: Fetched,
+        counters: list[SequenceState],
+        found: GatherResult,
+        steps: LockingAccess,
+    ) -> None:
+        """Writes a converted page, unless it has the unique key of a row that was copied before."""
+        fetched = await self._reads(steps).fetch(found.dependent_reads)
+        if conflicts := [packed for each in fetched for packed in each.packed]:
+            await self._convert(backfill, page, counters, conflicts)
+        await self._reads(steps).write(found.steps)
+
+    async def _convert(
+        self, backfill: TablePass, page: Fetched, counters: list[SequenceState], conflicts: PackedRows | None = None
+    ) -> GatherResult:
+        work = BackfillPage(self._request, backfill, page.packed, counters, self._statements.seed(), conflicts or [])
+        found: GatherResult = await self._statements.compute(work, self._user, self._deadline)
+        if found.is_stale:
+            raise StalePlan(0)
+        return found
+
+    def _reads(self, access: ShardAccess) -> ShardReads:
+        return ShardReads(self._statements, access, self._user, self._deadline)
+
+
+class StagedEntrySweeper:
+    """Drops the staged entries that their requests have left behind. A unique index would otherwise go on refusing
+    rows, although nobody can see it."""
+
+    def __init__(self, gateway: Services) -> None:
+        self._gateway, self._catalog = gateway, gateway.catalog
+        self._due_at = 0
+
+    def tick(self) -> None:
+        host = self._gateway.host
+        if host.now >= self._due_at and host.leader_of("s0") == host.node:
+            expired = [each for each in self._catalog.builders if has_expired(each, host.clock_ms() * 1000)]
+            if expired:
+                self._due_at = host.now + CLEAN_UP_TICKS
+                Task(_drop_staged(self._gateway, host.rng.choice(expired)), lambda _: None)
+
+
+async def _drop_staged(gateway: Services, builder: str) -> None:
+    request, deadline = (
+        DdlRequest([], gateway.host.shards, 0, builder),
+        gateway.host.now + CLEAN_UP_TICKS,
+    )
+    while True:
+        await gateway.statements.refresh_catalog(deadline)
+        change: DdlPlan = await gateway.statements.compute(PlanDdl(request), 0, deadline)
+        with suppress(StalePlan):
+            return await run_internal_txn(gateway, 0, deadline, partial(_define, change.commit, deadline))
+
+
+async def _define(commit: CatalogCommit, deadline: int, steps: LockingAccess) -> None:
+    """`s0` comes last, so that a change which waits for its table does not delay changes of other tables. A shard
+    commits the change of its last step, even of a failed one, so a change that does nothing must reach it too."""
+    parts = {shard: [NO_OP] for shard in steps.session.shards} | commit.parts
+    catalog = {"s0": parts.pop("s0")}
+    for each in (parts, catalog) if parts else (catalog,):
+        await steps.run(each, deadline)
+
+
+def _is_same(one: TablePass, other: TablePass) -> bool:
+    """Writers maintain an index that is being filled, so only the other backfills depend on the table's version."""
+    is_same_table = one.source.id == other.source.id and (one.is_online or one.source.version == other.source.version)
+    is_same_work = (one.is_online, one.copies, len(one.checks)) == (other.is_online, other.copies, len(other.checks))
+    return is_same_table and is_same_work and [each.id for each in one.indexes] == [each.id for each in other.indexes]

@@ -1,0 +1,255 @@
+"""Takes values from sequences. Each sequence is one row, which a transaction of its own advances.
+
+So, as in PostgreSQL, no transaction waits for another one's values, and values that are not used leave gaps. A node
+takes exactly as many values as its statements need, so they rise in the order of the statements. With CACHE it takes
+more, and keeps them.
+
+*Invariant*: a sequence's transaction inherits the priority of the oldest transaction that needs its values. Otherwise
+it could wait behind a schema change which waits for that transaction, and no wound would end that cycle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from nodes.core.txn import priorities
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed
+from nodes.core.txn.messages import FAILED, STALE
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.tasks import Deadlines, Future, Task
+from nodes.gateway.dispatch.attempts import AttemptRegistry
+from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.sql import sequences
+from nodes.sql.binding import KeyLocator, placeholders
+from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.rows import unpack
+from nodes.sql.plan import GatherStatement
+from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.sequences import SequenceState, SequenceUpdate, after, definition_of
+from txstore.errors import StoreError, Unavailable
+
+_Waiters = list[tuple[int, int, Future[SequenceState | None]]]  # the count, deadline and result of each statement
+
+
+class SequenceAllocator:
+    """The statements that ask while a sequence is being advanced share the next transaction, if they have the same
+    lock timeout."""
+
+    def __init__(self, host: GatewayHost, attempts: AttemptRegistry, deadlines: Deadlines) -> None:
+        self._host, self._attempts, self._deadlines = host, attempts, deadlines
+        self._waiting: dict[tuple[int, int, int], _Waiters] = {}  # by id, version and lock timeout
+        self._cached: dict[int, tuple[int, SequenceState, int]] = {}  # maps an id to its version, state and values left
+        self._inherited: list[tuple[Collection[int], bytes]] = []
+        self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
+
+    @contextmanager
+    def inherit_priority(self, ids: Collection[int], priority: bytes) -> Iterator[None]:
+        """Makes the transactions of the sequences with these ids inherit this priority while the block runs."""
+        for attempt, id in self._running.items():
+            if id in ids and priority < attempt.priority:
+                attempt.set_priority(priority)
+        self._inherited.append((ids, priority))
+        try:
+            yield
+        finally:
+            self._inherited.remove((ids, priority))
+
+    async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
+        """Takes `count` consecutive values, and returns the state before them. Raises StalePlan or a StoreError."""
+        version, state, left = self._cached.get(sequence.id, (0, SequenceState(0, False), 0))
+        if version == sequence.version and 0 < count <= left:
+            self._cached[sequence.id] = version, after(sequence, state, count), left - count
+            return state
+        shard = _locate(sequence, self._host.shards)[1]
+        taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
+        taken.cancellers.append(lambda: None)
+        key = sequence.id, sequence.version, lock_timeout_ms
+        is_idle = key not in self._waiting
+        self._waiting.setdefault(key, []).append((count, deadline, taken))
+        if is_idle:
+            self._serve(sequence, lock_timeout_ms)
+        found: SequenceState | None = await taken
+        if found is None:
+            raise StalePlan(0)
+        return found
+
+    async def set(
+        self, sequence: TableDef, state: SequenceState, seen: SequenceState | None, deadline: int, lock_timeout_ms: int
+    ) -> None:
+        """A statement that has `seen` the state and moves it ahead does not undo what others took since then."""
+        self._cached.pop(sequence.id, None)
+        is_ahead = seen is not None and sequences.is_ahead(sequence, state, seen)
+        update = sequences.update_to_set(sequence, state, is_ahead)
+        if await self._commit(sequence, update, deadline, lock_timeout_ms) is None:
+            raise StalePlan(0)
+
+    def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
+        key, counter = (sequence.id, sequence.version, lock_timeout_ms), definition_of(sequence)
+        waiters, self._waiting[key] = self._waiting[key], []
+        if not waiters:
+            del self._waiting[key]
+            return
+        needed = sum(count for count, _, _ in waiters)
+        taken = max(needed, counter.cache) if needed else 0
+        deadline = max(deadline for _, deadline, _ in waiters)
+        Task(
+            self._commit(sequence, sequences.update_to_advance(sequence, taken), deadline, lock_timeout_ms),
+            partial(self._on_taken, sequence, lock_timeout_ms, waiters, taken),
+        )
+
+    def _on_taken(self, sequence: TableDef, lock_timeout_ms: int, waiters: _Waiters, taken: int, state: Any) -> None:
+        needed = sum(count for count, _, _ in waiters)
+        if isinstance(state, SequenceState) and taken > needed:
+            self._cached[sequence.id] = sequence.version, after(sequence, state, needed), taken - needed
+        for count, _, future in waiters:
+            if isinstance(state, SequenceState):
+                future.resolve(state)
+                state = after(sequence, state, count)
+            else:
+                future.resolve(state and StoreError.of(state.info))
+        self._serve(sequence, lock_timeout_ms)
+
+    async def _commit(
+        self, sequence: TableDef, update: SequenceUpdate, deadline: int, lock_timeout_ms: int
+    ) -> SequenceState | None:
+        """Returns the state before the update, or None if the sequence has changed."""
+        attempts, host = self._attempts, self._host
+        shard, fragments = _fragments(sequence, update, host.shards)
+        while host.now < deadline:
+            if not attempts.has_recent_timestamp():
+                await attempts.fetch_timestamp(deadline)
+            txn, ended = attempts.new_txn_id(shard, 0), Future[Any]()
+            priority = min(
+                [
+                    priorities.provisional_priority(txn),
+                    *(inherited for ids, inherited in self._inherited if sequence.id in ids),
+                ]
+            )
+            attempt = Attempt(
+                txn,
+                priority,
+                {shard: fragments},
+                deadline,
+                host,
+                lambda rows, callback: None,
+                ended.resolve,
+                lock_timeout_ms=lock_timeout_ms,
+            )
+            self._running[attempt] = sequence.id
+            attempts.begin(attempt)
+            end = await ended
+            del attempts.running[txn], self._running[attempt]
+            if isinstance(end, Committed):
+                return sequences.from_row(sequence, end.rows[shard][1].rows[0])
+            if isinstance(end, Aborted) and end.refusal.cause == STALE:
+                return None
+            if isinstance(end, Aborted) and end.refusal.error is not None and end.refusal.cause == FAILED:
+                raise StoreError.of(end.refusal.error)
+            await attempts.fetch_timestamp(deadline)
+        raise Unavailable(
+            f"no value of {sequence.name} by the deadline: {host.explain_timeout(shard)}; nothing happened"
+        )
+
+
+async def stored_state(sequence: TableDef, reads: ShardReads, read_context: ReadContext) -> SequenceState:
+    """Reads the row within the caller's transaction: at its snapshot, or under a lock."""
+    (found,) = await reads.fetch(
+        [ReadPlan(read_context, sequence, by_keys(read_context, sequence, [(sequence.id,)]), "by key")]
+    )
+    stored = unpack(sequence, found.packed)
+    return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
+
+
+def _locate(sequence: TableDef, shards: int) -> tuple[list[bytes], str]:
+    """Returns the lock path of the sequence's row, and its shard."""
+    path, shard = KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)
+    return path, f"s{shard}"
+
+
+def _fragments(sequence: TableDef, update: SequenceUpdate, shards: int) -> tuple[str, list[Fragment]]:
+    """The fragments create the row if it is missing, read it, and update it."""
+    keys, name, tables = KeyLocator(sequence, (0,), 1), sequence.physical, [(sequence.id, sequence.version)]
+    path, shard = _locate(sequence, shards)
+    locks = keys.locks(Lock(sequence.id, b"", "IX"), path, "IX", "X")
+    columns = ", ".join([each.sql for each in sequence.columns[1:]])
+    row = [sequence.id, *sequences.to_row(sequence, sequences.initial(sequence))]
+    marks = placeholders(len(row), 1, 0)[1:-1]
+    create = f'INSERT INTO {name} ("one", {columns}) SELECT {marks} WHERE NOT EXISTS (SELECT 1 FROM {name})'
+    head = f"UPDATE {name} SET {update.assignments}"
+    sql, values = f'{head} WHERE "one" = ?1 AND ({update.condition})', [sequence.id, *update.values]
+    return shard, [
+        Fragment(0, create, row, tables, locks, writes=True, point=True),
+        Fragment(0, f"SELECT {columns} FROM {name}", [], tables, locks, writes=False, point=True),
+        Fragment(0, sql, values, tables, locks, writes=True, point=True, condition=(len(head), len(sql))),
+    ]
+
+
+class SequenceRanges:
+    """Holds the values that one evaluation may take from its sequences, which follow the states `starts`.
+
+    If their number is not known, a first run with arbitrary values shows it. A run that `is_dry_run` takes nothing.
+    """
+
+    def __init__(self, source: SequenceAllocator, call: GatherStatement, deadline: int, is_dry_run: bool) -> None:
+        plan = call.plan
+        self._lock_timeout_ms = call.lock_timeout_ms
+        self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry_run
+        counters = [definition_of(sequence) for sequence, _ in plan.sequences]
+        # Rows are unlikely to have these values. Every setval shows on a sequence that is called (`counters`).
+        self.starts = [
+            SequenceState(each.min_value + (each.max_value - each.min_value) * 5 // 7, plan.sets_sequences)
+            for each in counters
+        ]
+        self._counts = [0] * len(counters)
+        self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
+
+    async def begin(self, snapshot: ShardReads | None, read_context: ReadContext) -> None:
+        """A statement that was planned in the catalog of its `snapshot` passes that."""
+        for at, (sequence, count) in enumerate(self._plan.sequences):
+            if count == 0:
+                self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, read_context)
+            elif count > 0 and not self._is_dry:
+                await self._take(at, count)
+            else:
+                self.starts[at] = self._seen.get(sequence.id, self.starts[at])
+
+    async def _read(self, sequence: TableDef, snapshot: ShardReads | None, read_context: ReadContext) -> SequenceState:
+        """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""
+        try:
+            return await self._source.take(sequence, 0, self._deadline, self._lock_timeout_ms)
+        except StalePlan:
+            if snapshot is None:
+                raise
+        return await stored_state(sequence, snapshot, read_context)
+
+    async def extend_if_exhausted(self, ends: list[SequenceState | None]) -> bool:
+        """Takes more values if the evaluation, which has left these states, needed them."""
+        counts = list(self._counts)
+        for at, sequence, end in self._changed(ends) if not self._plan.sets_sequences else ():
+            if (used := sequences.distance(sequence, self.starts[at], end)) > counts[at]:
+                await self._take(at, used)
+        return counts != self._counts
+
+    async def store_setval(self, ends: list[SequenceState | None]) -> None:
+        """Stores what `setval` has done, even if its statement has failed afterwards."""
+        for _, sequence, end in self._changed(ends) if self._plan.sets_sequences else ():
+            if end != (seen := self._seen.get(sequence.id)):
+                await self._source.set(sequence, end, seen, self._deadline, self._lock_timeout_ms)
+
+    def _changed(self, ends: list[SequenceState | None]) -> list[tuple[int, TableDef, SequenceState]]:
+        pairs = enumerate(zip(self._plan.sequences, ends, strict=False))
+        return [(at, sequence, end) for at, ((sequence, count), end) in pairs if count and end and not self._is_dry]
+
+    async def _take(self, at: int, count: int) -> None:
+        """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
+        sequence, held = self._plan.sequences[at][0], self._counts[at]
+        start = await self._source.take(sequence, count - held, self._deadline, self._lock_timeout_ms)
+        if not held:
+            self.starts[at] = start
+        elif start != after(sequence, self.starts[at], held):
+            self.starts[at] = await self._source.take(sequence, count, self._deadline, self._lock_timeout_ms)
+        self._counts[at] = count

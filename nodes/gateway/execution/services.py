@@ -1,0 +1,31 @@
+"""Lists what the gateway provides to the code that runs statements, so that this code need not import the gateway."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.statistics import StatementStatistics
+from nodes.gateway.dispatch.attempts import AttemptRegistry
+from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.dispatch.rpc import RpcClient
+from nodes.gateway.execution.sequences import SequenceAllocator
+from nodes.gateway.execution.statements import StatementProcessor
+from txstore.protocol.requests import Request
+
+
+class Services(ABC):
+    """`Gateway` inherits this. It is not a Protocol, whose attributes compiled code would look up by name."""
+
+    host: GatewayHost
+    catalog: Catalog
+    attempts: AttemptRegistry
+    rpc: RpcClient
+    reads: ReadRouter
+    sequences: SequenceAllocator
+    statements: StatementProcessor
+    statistics: StatementStatistics
+
+    @abstractmethod
+    def admit(self, request: Request, user: int = 0) -> None: ...

@@ -1,0 +1,218 @@
+"""Carries out the read plans, writes and checks of one gathered statement or schema change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import Any, NamedTuple
+
+import msgspec
+
+from nodes.gateway.execution.access import ShardAccess
+from nodes.gateway.execution.statements import StatementProcessor, decoded
+from nodes.sql.gather import reads, rows
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
+from nodes.sql.gather.rows import PackedRows
+from nodes.sql.gather.steps import IndexLookup, TakeTopN
+from nodes.sql.schema import CATALOG_TABLE, Fragment, Lock, ShardRows, TableDef
+from txstore.errors import SnapshotTooOld, TooLarge
+
+CHECKED_BYTES = 32 << 10  # of keys, in one round
+SHRINK_FACTOR = 8  # the factor by which a page gets fewer rows, when it had too many bytes
+OUT_OF_MEMORY = "53200"
+
+_decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
+
+
+class RowBatch(NamedTuple):
+    """Holds what one fragment found. `last` has the key of its last row, if it reads a page."""
+
+    shard: str
+    found: int
+    packed: bytes
+    last: bytes | None
+
+
+class Fetched(NamedTuple):
+    """Holds the rows of a read plan. It `is_cut` if a limit has left some out. `uncut` has what the shards sent, if
+    that was more."""
+
+    batches: list[RowBatch]
+    is_cut: bool = False
+    uncut: Sequence[bytes] = ()
+
+    @property
+    def packed(self) -> PackedRows:
+        return [batch.packed for batch in self.batches if batch.found]
+
+    def rest(self, table: TableDef, limit: int) -> dict[str, list[Any]]:
+        """Returns the key after which each shard that may have more rows continues."""
+        lasts = [(batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.found >= limit]
+        return {shard: list(rows.key_of(table, rows.unpack(table, [last])[0])) for shard, last in lasts}
+
+
+class TablePages:
+    """Tracks a walk through a table in pages of `rows` rows on each shard. After a page with too many bytes they have
+    fewer, down to one row of one shard, which always fits. Then they grow back."""
+
+    def __init__(self, table: TableDef, shards: Iterable[int], max_rows: int) -> None:
+        self.rows = self._max_rows = max_rows
+        self.is_first_try = True
+        self._table = table
+        self._left: dict[str, list[Any]] = {f"s{shard}": [] for shard in shards}
+
+    @property
+    def after(self) -> dict[str, list[Any]]:
+        """Maps the shards of the next page to the keys after which it begins. It is empty at the end."""
+        return self._left if self.rows > 1 or self.is_first_try else dict(islice(self._left.items(), 1))
+
+    def left_after(self, page: Fetched) -> dict[str, list[Any]]:
+        asked = self.after
+        return {shard: key for shard, key in self._left.items() if shard not in asked} | page.rest(
+            self._table, self.rows
+        )
+
+    def advance(self, page: Fetched) -> None:
+        self._left = self.left_after(page)
+        self.rows, self.is_first_try = min(2 * self.rows, self._max_rows), False
+
+    def shrink(self, error: TooLarge) -> None:
+        """Raises the error if a smaller page cannot help."""
+        if self.rows == 1 or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
+            raise error
+        self.rows, self.is_first_try = max(1, self.rows // SHRINK_FACTOR), False
+
+
+class ShardReads:
+    """`entries` are the (id, version) pairs that the statement relies on. Its first round has a shard check them.
+    `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
+    table id and shard, for the statistics; it is a write if there was one."""
+
+    def __init__(
+        self,
+        statements: StatementProcessor,
+        access: ShardAccess,
+        user: int,
+        deadline: int,
+        entries: Sequence[tuple[int, int]] = (),
+    ) -> None:
+        self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
+        self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
+        self.touched: dict[tuple[int, str], Fragment] = {}
+        self._unconfirmed = tuple([each for each in entries if each[0] != CATALOG_TABLE])
+
+    async def compute(self, work: Any) -> Any:
+        return await self.statements.compute(work, self.user, self.deadline)
+
+    async def confirm(self) -> None:
+        """Makes sure that a shard has checked the plan. Raises StalePlan."""
+        if self._unconfirmed:
+            await self._run({})
+
+    async def _run(self, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
+        for shard, fragments in parts.items():
+            for each in fragments:
+                if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
+                    self.touched[each.tables[0][0], shard] = each
+        if self._unconfirmed:
+            shard = next((shard for shard in parts if shard != "s0"), "s1")
+            locks = [Lock(id, b"", "IS") for id, _ in self._unconfirmed]
+            check = Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=self._unconfirmed)
+            parts, self._unconfirmed = {**parts, shard: [check, *parts.get(shard, [])]}, ()
+            found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
+            return {**found, shard: found[shard][1:]}
+        return {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
+
+    async def write(self, steps: list[msgspec.Raw]) -> None:
+        for step in steps:
+            await self._run(_decode_parts(step))
+
+    async def fetch(self, read_plans: Sequence[ReadPlan], may_scan: bool = True) -> list[Fetched]:
+        """Returns the rows of each read plan. If an index is of no use, it scans the table or raises IndexUnusable."""
+        try:
+            found = await self._read(read_plans)
+            later = {at: await self._after_index(each, found[at]) for at, each in enumerate(read_plans) if each.index}
+        except SnapshotTooOld:  # an index may be younger than the snapshot
+            if all(each.fallback is None for each in read_plans):
+                raise
+            found, later = (
+                [Fetched([])] * len(read_plans),
+                {at: each.fallback or each for at, each in enumerate(read_plans)},
+            )
+        if not may_scan and any(read_plan is read_plans[at].fallback for at, read_plan in later.items()):
+            raise IndexUnusable
+        for (at, read_plan), fetched in zip(later.items(), await self._read(list(later.values())), strict=True):
+            found[at] = (
+                fetched
+                if read_plan is read_plans[at].fallback
+                else Fetched(fetched.batches, fetched.is_cut or found[at].is_cut)
+            )
+        return found
+
+    async def _after_index(self, read_plan: ReadPlan, entries: Fetched) -> ReadPlan:
+        """Returns the read plan of the rows to which the entries point."""
+        assert read_plan.index is not None, "the reading has read an index"
+        if entries.is_cut and read_plan.limit > reads.MAX_ENTRIES and read_plan.fallback is not None:
+            return read_plan.fallback
+        parts = await self.compute(
+            IndexLookup(read_plan.read_context, read_plan.table, read_plan.index, entries.packed, read_plan.only)
+        )
+        return ReadPlan(read_plan.read_context, read_plan.table, parts, "by key")
+
+    async def _read(self, read_plans: Sequence[ReadPlan]) -> list[Fetched]:
+        """Reads in one round."""
+        together: FragmentsByShard = {}
+        for read_plan in read_plans:
+            for shard, fragments in read_plan.parts.items():
+                together.setdefault(shard, []).extend(fragments)
+        begun = self.statements.clock_us()
+        try:
+            answers = {shard: iter(each) for shard, each in (await self._run(together) if together else {}).items()}
+        except TooLarge as error:
+            raise (
+                too_many_rows([each.table for each in read_plans]) if error.info.sqlstate == "54000" else error
+            ) from None
+        found = []
+        for read_plan in read_plans:
+            answered = [(shard, next(answers[shard])) for shard, own in read_plan.parts.items() for _ in own]
+            batches = [RowBatch(shard, *row[:3]) for shard, answer in answered for row in answer.rows]
+            if self.log is not None:
+                self.log.append((read_plan, batches, self.statements.clock_us() - begun))
+            found.append(await self._cut(read_plan, batches))
+        return found
+
+    async def _cut(self, read_plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
+        """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
+        counts = [len(batches)] if read_plan.read_context.peeks else [batch.found for batch in batches]
+        fetched = Fetched(batches, any(0 < read_plan.limit <= count for count in counts))
+        if not read_plan.order or not (fetched.is_cut or 0 < read_plan.limit < sum(batch.found for batch in batches)):
+            return fetched
+        cut = TakeTopN(
+            read_plan.index or read_plan.table, fetched.packed, read_plan.order, read_plan.is_whole, read_plan.limit
+        )
+        return Fetched(
+            [RowBatch("", read_plan.limit, await self.compute(cut), None)], is_cut=True, uncut=fetched.packed
+        )
+
+    async def check(self, checks: Sequence[ConstraintCheck]) -> None:
+        """Raises ConstraintViolation unless all checks hold."""
+        left = list(checks)
+        while left:
+            asked, size = [], 0
+            while left and size < CHECKED_BYTES:
+                size += len(left[-1].keys)
+                asked += [step] if (step := await self.compute(left.pop())) is not None else []
+            for (check, _), fetched in zip(asked, await self.fetch([read_plan for _, read_plan in asked]), strict=True):
+                left.append(msgspec.structs.replace(check, found=fetched.packed))
+
+
+class IndexUnusable(Exception):
+    """An index finds too many rows, or is younger than the snapshot."""
+
+
+def too_many_rows(tables: list[TableDef]) -> TooLarge:
+    names = ", ".join(dict.fromkeys(table.name for table in tables))
+    message = f"this statement needs too many rows of {names} in one place; nothing happened. Restrict these tables by"
+    advice = "comparisons with their columns, or join them by an indexed column to a table that is restricted"
+    return TooLarge(f"{message} {advice}. EXPLAIN shows what is read")

@@ -1,0 +1,228 @@
+"""The gateway plans the statements of a request, and merges the rows of its shards into results.
+
+The event loop binds known plans and merges few rows, in a few milliseconds at most. A worker process handles the rest,
+and has PostgreSQL analyse every new text. So a known text costs microseconds, and never waits for PostgreSQL.
+
+*Invariant*: an error such as "no such table" is reported only after this node's catalog has caught up with `s0`.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec import Raw, msgpack
+from msgspec.structs import replace
+
+from nodes.core.limits import MAX_BYTES, bytes_of
+from nodes.core.work import Work
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.statistics import StatementStatistics
+from nodes.gateway.base.tasks import Deadlines, Future
+from nodes.gateway.dispatch.as_of import AsOf
+from nodes.gateway.dispatch.attempts import AttemptRegistry
+from nodes.gateway.dispatch.rpc import RpcClient
+from nodes.postgres.worker import PlanStatements
+from nodes.sql.binding import LONG_KEY, Binder
+from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
+from nodes.sql.prepare import PlanCache, check_reserved_table, has_long_values, key_of, prepare
+from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
+from nodes.storage.merge import results_of
+from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
+from txstore.errors import StoreError, Unavailable, internal_error
+from txstore.protocol.requests import Results, Statement
+
+MAX_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
+MAX_CHARACTERS = 50_000  # the same for the texts, whose constants also have to be bound
+MAX_COMPUTED = 8 << 10  # the size of a gathered statement's step that the loop runs itself; measured: 2 ms
+MAX_MERGED_BYTES = 32 << 10  # the loop merges this many bytes of rows; measured: 2 ms
+TIME_BUDGET_MS = 5.0  # the time budget of SQL functions on the loop
+
+_encode = msgpack.Encoder().encode
+_decode_plan = msgpack.Decoder(Plan).decode
+
+Rows = Mapping[str, list[ShardRows] | Raw]
+"""Maps each shard to the rows of its fragments. Rows of a snapshot stay encoded, because there may be many."""
+
+
+class StatementProcessor:
+    """Deadlines are ticks. The coroutines raise the StoreError that the client should get."""
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        catalog: Catalog,
+        rpc: RpcClient,
+        attempts: AttemptRegistry,
+        deadlines: Deadlines,
+    ) -> None:
+        self.plans = PlanCache()
+        self.statistics = StatementStatistics(host.node, host.boot, catalog.table_of)
+        self._host = host
+        self._catalog = catalog
+        self._rpc = rpc
+        self._attempts = attempts
+        self._deadlines = deadlines
+        self._seeds = 0
+
+    async def plan(
+        self, statements: list[Statement], now_us: int, user: int, deadline: int, past: int = 0
+    ) -> list[BoundStatement]:
+        """Returns the statements bound to their parameters. With `past`, it uses the catalog of that timestamp."""
+        if any(each.appends_timestamp for each in statements):
+            await self._attempts.fetch_timestamp(deadline)
+            statements = [_with_time(each, self._attempts.newest_ts) for each in statements]
+        is_current = False
+        while True:
+            found = None if past else self._bind_inline(statements, now_us)
+            if found is None:
+                found = await self._in_worker(
+                    PlanStatements(statements, self._host.shards, now_us, past), user, deadline
+                )
+                found.unpack()
+                for number, plan in found.plans.items():
+                    self.plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
+            if found.error is not None and LONG_KEY in found.error.detail:
+                sql = statements[found.error.statement].sql
+                statements = [replace(each, in_pages=True) if each.sql == sql else each for each in statements]
+                continue
+            is_unchecked = (
+                found.may_be_stale if found.error is not None else any(each.catalog >= 0 for each in found.bounds)
+            )
+            if is_current or not is_unchecked:
+                break
+            await self.refresh_catalog(deadline)
+            is_current = True
+        if found.error is not None:
+            raise StoreError.of(found.error)
+        for bound in found.bounds:
+            check_reserved_table(bound.reserved_table, user)
+        return found.bounds
+
+    async def wait_for(self, time: AsOf, deadline: int) -> int:
+        """Returns the newest timestamp once the oracle has reached that time, or at once if it is far in the future."""
+        attempts = self._attempts
+        if not 0 < time.ts <= attempts.newest_ts:
+            await attempts.fetch_timestamp(deadline)
+        while time.is_near_future(attempts.newest_ts):
+            if self._host.now >= deadline:
+                raise Unavailable(f"the oracle had not reached {time.ts} by the deadline; nothing was changed")
+            await self._deadlines.until(self._host.now + 1)
+            await attempts.fetch_timestamp(deadline)
+        return attempts.newest_ts
+
+    async def compute(self, work: Any, user: int, deadline: int) -> Any:
+        """Runs work on the event loop if it has a small `size`, and in a worker process otherwise."""
+        if getattr(work, "size", MAX_COMPUTED) < MAX_COMPUTED:
+            try:
+                with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
+                    return work.run()
+            except BudgetExceeded:
+                pass
+            except StoreError:
+                raise
+            except Exception as error:  # a statement that triggers a bug must not crash the node
+                raise internal_error(error) from error
+        return await self._in_worker(work, user, deadline)
+
+    def clock_us(self) -> int:
+        return self._host.env.clock_us()
+
+    def seed(self) -> bytes:
+        """Returns 14 bytes that no other call returns, and that rise with the time."""
+        host, self._seeds = self._host, self._seeds + 1
+        return struct.pack(">QHHI", host.clock_ms(), host.node, host.boot & 0xFFFF, self._seeds & 0xFFFFFFFF)[2:]
+
+    async def catch_up(self, version: int, deadline: int) -> None:
+        """Waits until planning again makes sense, after a shard with that catalog version has refused a plan."""
+        if version > self._catalog.version:
+            arrived = self._deadlines.until(deadline, "fresh catalog", "s0")
+            self._catalog.when(version, arrived.resolve)
+            await arrived
+        else:  # the shard may be the one that is behind, so it gets a tick
+            await self._deadlines.until(self._host.now + 1)
+            await self.refresh_catalog(deadline)
+
+    async def merge(self, bounds: list[BoundStatement], rows: Rows, user: int, deadline: int) -> Results:
+        """Returns one result for each statement."""
+        results = _merge_inline(bounds, rows)
+        if results is None:
+            if not any(each.merge.sql for each in bounds) and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
+                raise results_too_large()  # this saves the event loop from copying them for a worker
+            encoded = {shard: each if isinstance(each, Raw) else Raw(_encode(each)) for shard, each in rows.items()}
+            results, counts = await self._in_worker(MergeRows(bounds, encoded), user, deadline)
+        else:
+            counts = [result.row_count for result in results]
+        for number, bound in enumerate(bounds):
+            bound.row_count = counts[number]
+        return results
+
+    def refresh_catalog(self, deadline: int) -> Future[None]:
+        """Ends when this node's catalog has everything that was committed before the call."""
+        refreshed: Future[None] = Future()
+        self._rpc.refresh_catalog(deadline, refreshed.resolve)
+        return refreshed
+
+    def _in_worker(self, work: Work, user: int, deadline: int) -> Future[Any]:
+        done: Future[Any] = Future()
+        done.cancellers.append(self._host.work(work, user, deadline, done.resolve))
+        return done
+
+    def _bind_inline(self, statements: Sequence[Statement], now_us: int) -> PreparedRequest | None:
+        """Returns None if a plan is missing, or if binding takes too long for the event loop."""
+        binders: list[Binder] = []
+        characters = parameters = 0
+        for statement in statements:
+            binder = self.plans.get(key_of(statement), self._catalog)
+            if binder is None or has_long_values(statement):
+                return None
+            binders.append(binder)
+            characters += len(statement.sql)
+            parameters += len(statement.params) + (_elements(statement) if binder.has_lists else 0)
+        if characters > MAX_CHARACTERS or parameters > MAX_PARAMETERS:
+            return None
+        try:
+            with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
+                return prepare(statements, binders.__getitem__, self._host.shards, now_us)
+        except BudgetExceeded:
+            return None
+
+
+def _elements(statement: Statement) -> int:
+    """Estimates the number of values within arrays and JSON."""
+    return len(_encode(statement.params)) // 4
+
+
+def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
+    """Returns None if merging takes too long for the event loop."""
+    if sum(map(_bytes_of, rows.values())) > MAX_MERGED_BYTES:
+        return None
+    try:
+        with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
+            return results_of(bounds, {shard: decoded(each) for shard, each in rows.items()})
+    except BudgetExceeded:
+        return None
+
+
+def _bytes_of(rows: list[ShardRows] | Raw) -> int:
+    return memoryview(rows).nbytes if isinstance(rows, Raw) else sum(map(bytes_of, rows))
+
+
+def decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
+    return decode_rows(rows) if isinstance(rows, Raw) else rows
+
+
+def parts_of(bounds: Sequence[BoundStatement]) -> dict[str, list[Fragment]]:
+    """Returns the fragments that each shard runs, in order."""
+    parts: dict[str, list[Fragment]] = {}
+    for bound in bounds:
+        for shard, fragment in bound.fragments.items():
+            parts.setdefault(f"s{shard}", []).append(fragment)
+    return parts
+
+
+def _with_time(statement: Statement, ts: int) -> Statement:
+    return replace(statement, params=[*statement.params, ts]) if statement.appends_timestamp else statement

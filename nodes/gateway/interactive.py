@@ -1,0 +1,418 @@
+"""Holds this gateway's open interactive transactions (docs/architecture/5-shard-transactions.md).
+
+Any node forwards a call to the gateway that generated the id. That gateway runs one call at a time, and keeps the last
+answer so that a client can repeat a numbered call.
+
+As in PostgreSQL, a failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. A
+transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `interactive_lives_ms`. Recent outcomes
+are remembered for late calls; a read-only commit has no other record.
+
+*Invariants*: a transaction that ends with any error but OutcomeUnknown never commits. This gateway never reports both a
+successful fence and a commit for a read-only transaction.
+*Left out*: DDL and idempotency keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.entries import FENCED
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
+from nodes.core.txn.gateway.session import DONE, TxnSession
+from nodes.gateway.base.errors import IDLE, ROLLED_BACK
+from nodes.gateway.base.ownership import ownership_error
+from nodes.gateway.base.tasks import Task, deadline_after
+from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
+from nodes.gateway.dispatch.forwarding import Forwarder
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.multi_step import last_steps
+from nodes.gateway.execution.services import Services
+from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
+from nodes.recorders import activity
+from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
+from nodes.sql.plan import BoundStatement
+from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.schema import CATALOG_TABLE
+from txstore.errors import (
+    DID_NOT_HAPPEN,
+    HAPPENED,
+    UNKNOWN,
+    BadRequest,
+    Conflict,
+    NotFound,
+    NotSupported,
+    StoreError,
+    TooLarge,
+    TooManyRequests,
+    TransactionAborted,
+    Unavailable,
+)
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.requests import (
+    ABORTED,
+    ACTIVE,
+    COMMITTED,
+    UNDECIDED,
+    OpenTxnInfo,
+    Reply,
+    Request,
+    Results,
+    Statement,
+)
+
+MAX_SAVEPOINTS = 100
+CallResult = Reply | Results | StoreError
+Respond = Callable[[CallResult], None]
+MAX_OPEN = 1_000
+MAX_OPEN_PER_USER = 50  # user 0, a program that holds the cluster secret, has no limit of its own
+OUTCOMES_KEPT = 1_000
+BEGIN_MS = 10_000
+
+
+class InteractiveTxn:
+    """Runs one call of its client at a time. `seq` and `verb` belong to the last call that the client numbered."""
+
+    def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes) -> None:
+        self._registry = registry
+        self._host = host = registry.host
+        self.txn, self.id, self.priority, self.user = txn, ids.to_text(txn), priority, ids.owner_of(txn)
+        self.session = TxnSession(
+            txn, priority, DEFAULT_COMMIT_GROUP, host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
+        )
+        self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
+        self._steps = LockingAccess(self.session, self.record)
+        self.begun_at = self.used_at = host.now
+        self.last: list[Statement] = []  # the beginning of its current or last statements
+        self.seq, self.verb = 0, RUN
+        self.is_busy = self.is_over = False
+        self._is_failed = self._is_numbered = False
+        self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
+        self._task: Task | None = None
+        self._last_answer: CallResult | None = None
+        self._waiting: list[Respond] = []
+
+    # -- calls of the client
+
+    @property
+    def may_roll_back(self) -> bool:
+        """Returns True until a commit may have been proposed or, for a read-only transaction, reported."""
+        attempt = self._registry.attempts.running.get(self.txn)
+        return self.session.state != DONE if attempt is None else attempt.may_be_withdrawn
+
+    def call(self, message: TxnRequest, callback: Respond) -> None:
+        if self.is_busy:  # the client rolls back because a statement takes too long
+            self._answer(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
+        self.is_busy, self._is_numbered, self._waiting = True, message.seq > 0, [callback]
+        if message.seq:
+            self.seq, self.verb, self._last_answer = message.seq, message.verb, None
+        try:
+            self._dispatch(message, deadline_after(self._host.now, message.timeout_ms))
+        except StoreError as error:
+            self._answer(error)
+
+    def repeat_call(self, callback: Respond) -> None:
+        """Answers a repeat of the last numbered call, without running it again."""
+        if self._last_answer is not None:
+            callback(self._last_answer)
+        else:
+            self._waiting.append(callback)
+
+    def _dispatch(self, message: TxnRequest, deadline: int) -> None:
+        if message.verb == RUN:
+            self._refuse_if_failed("go back to a savepoint, or roll back")
+            self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
+            self.record.add_statements(message.statements)
+            self.last = [Statement(each.sql[:STATEMENT_CHARACTERS]) for each in message.statements[:STATEMENTS_KEPT]]
+            begun_us = self._host.env.clock_us()
+            for each in message.statements:
+                each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
+            on_ran = partial(self._on_ran, begun_us)
+            self._task = Task(
+                self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned), on_ran
+            )
+        elif message.verb == COMMIT:
+            self._check_and_commit(message.statements, deadline)
+        elif message.verb == ROLLBACK:
+            self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, answer=[])
+        elif message.verb == SAVEPOINT:
+            self._save(message.name)
+        elif message.verb == ROLLBACK_TO:
+            self._rollback_to(message.name)
+        else:
+            raise BadRequest(f"{message.verb} is not a known operation of a transaction")
+
+    def _refuse_if_failed(self, advice: str) -> None:
+        if self._is_failed:
+            raise TransactionAborted(f"a statement of the transaction failed: {advice}", sqlstate="25P02")
+
+    def _answer(self, answer: CallResult) -> None:
+        if isinstance(answer, StoreError):
+            answer.info.transaction = answer.info.transaction or self.id
+        self.is_busy = False
+        if self._is_numbered:
+            self._last_answer, self._is_numbered = answer, False
+        self.used_at = self._host.now
+        waiting, self._waiting = self._waiting, []
+        for callback in waiting:
+            callback(answer)
+
+    # -- statements
+
+    def _execution(self, deadline: int) -> Executor:
+        return Executor(self._registry.gateway, self._steps, self.user, deadline)
+
+    def _on_planned(self, bounds: list[BoundStatement]) -> None:
+        _refuse_catalog_locks(bounds)
+        refuse_locks_on_system_tables(bounds, self.user)
+        self._registry.gateway.statistics.current[self.txn] = bounds
+
+    def _on_ran(self, begun_us: int, results: Results | StoreError) -> None:
+        """After a failure, only a rollback can follow, so the statements have changed nothing."""
+        statistics = self._registry.gateway.statistics
+        bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
+        statistics.ran(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
+        if isinstance(results, StoreError):
+            statistics.aborted(bounds, self.user)
+        if self.is_over:
+            return
+        if isinstance(results, StoreError):
+            self._is_failed, results.info.retryable = not _may_ask_for_pages(results, bounds), False
+        self._answer(results)
+
+    # -- savepoints
+
+    def _save(self, name: str) -> None:
+        self._refuse_if_failed("no savepoint is made")
+        if not name or len(name) > 63:
+            raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
+        if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
+            raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
+        self._steps.save(name)
+        self._answer([])
+
+    def _rollback_to(self, name: str) -> None:
+        if name not in self.session.savepoints:
+            raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
+        self._steps.back_to(name)
+        self._is_failed = False
+        self._answer([])
+
+    # -- the end
+
+    def _check_and_commit(self, conditions: list[Statement], deadline: int) -> None:
+        if self._is_failed:
+            reason = "a statement of the transaction failed, so it was rolled back"
+            self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
+        elif conditions or self._steps.deferred:
+            checking = self._execution(deadline).check(conditions, self._now_us)
+            self._task = Task(checking, partial(self._on_checked, deadline))
+        else:
+            self._commit(deadline)
+
+    def _on_checked(self, deadline: int, error: StoreError | None) -> None:
+        if not self.is_over:
+            self._commit(deadline) if error is None else self._roll_back(error, ROLLED_BACK)
+
+    def _commit(self, deadline: int) -> None:
+        attempts, shards = self._registry.attempts, last_steps(self.session)
+        if not shards:
+            self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
+            return
+        attempt = Attempt(
+            self.txn,
+            self.priority,
+            parts={shard: [] for shard in shards},
+            deadline=deadline,
+            sender=self._host,
+            validate=lambda rows, callback: callback(attempts.refuse_outdated(self.txn)),
+            callback=self._on_outcome,
+            last=shards,
+            read_only=not self.session.may_have_written,
+        )
+        attempts.begin(attempt)
+
+    def _on_outcome(self, end: Committed | Aborted | Unknown | Unreachable) -> None:
+        if isinstance(end, Committed):
+            self._host.counts.add(activity.COMMITTED)
+            self._end(Reply(self.id, COMMITTED, end.commit_ts, 1, self.record.shards, results=[], ts=end.seen_ts))
+            return
+        error, cause = self._registry.attempts.failure(end)
+        if error.info.outcome == DID_NOT_HAPPEN and cause != FENCED:  # a retry can keep this priority
+            error.info.detail = {**error.info.detail, "age": self.priority.hex()}
+        self._end(error, cause)
+
+    def expire(self, why: str, sqlstate: str = "25P03") -> None:
+        assert self.may_roll_back, "a commit has a deadline of its own"
+        self._roll_back(TransactionAborted(f"the transaction was rolled back: {why}", sqlstate=sqlstate), IDLE)
+
+    def end_fenced(self) -> None:
+        assert self.may_roll_back, "a commit learns of a fence from its home"
+        reason = "the transaction was fenced while it was open: it is rolled back and will never be committed"
+        self._roll_back(TransactionAborted(reason), FENCED)
+
+    def _roll_back(self, end: StoreError, cause: str, answer: Results | None = None) -> None:
+        if (attempt := self._registry.attempts.running.get(self.txn)) is not None:
+            attempt.withdraw()
+        self.session.roll_back()
+        self._end(end, cause, answer)
+
+    def _end(self, end: Reply | StoreError, cause: str = "", answer: Results | None = None) -> None:
+        """An abort has a `cause`. The current call gets `answer` if there is one, and all other calls get `end`."""
+        self.is_over = True
+        self._registry.attempts.running.pop(self.txn, None)
+        if isinstance(end, Reply):
+            self._host.trace.end(self.record, COMMITTED, end.commit_ts)
+        else:
+            info = end.info
+            info.transaction = info.transaction or self.id
+            self._host.trace.end(self.record, ABORTED if cause else UNDECIDED, code=info.code, cause=info.message)
+            if self._task is not None:
+                self._task.cancel(end)
+        if cause:
+            self._host.counts.abort(cause)
+        seconds = (self.record.ended_us - self.record.begun_us) / 1e6
+        self._host.counts.finished("interactive", self.record.code or COMMITTED, seconds)
+        self._registry.on_ended(self.txn, end)
+        self._answer(end if answer is None else answer)
+
+
+def _may_ask_for_pages(error: StoreError, bounds: list[BoundStatement]) -> bool:
+    """The server for PostgreSQL's protocol repeats a read page by page if its result is too large."""
+    return isinstance(error, TooLarge) and len(bounds) == 1 and bounds[0].as_text and bounds[0].reads_only
+
+
+def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
+    """A lock on the catalog would block all changes of tables for as long as the transaction is open."""
+    if any(bound.kind == "ddl" for bound in bounds):
+        raise NotSupported(
+            "a schema change within an interactive transaction: send it, or several, as a request of its own"
+        )
+    for number, bound in enumerate(bounds):
+        if 0 in bound.fragments or (bound.call and any(id == CATALOG_TABLE for _, id, _ in bound.call.entries)):
+            reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
+            raise NotSupported(f"{reason}: ask in a request of its own", statement=number)
+
+
+class InteractiveTxns:
+    """Each call ends with one `callback`, which gets the result or a StoreError."""
+
+    def __init__(self, gateway: Services) -> None:
+        self.gateway = gateway
+        self.host = host = gateway.host
+        self.attempts = gateway.attempts
+        self.open: dict[bytes, InteractiveTxn] = {}
+        self.forwarder = Forwarder(host, self.handle)
+        self._outcomes: dict[bytes, Reply | StoreError] = {}  # recent outcomes, oldest first
+
+    # -- calls of clients
+
+    def begin(self, user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None]) -> None:
+        Task(self._begin(user, priority), callback)
+
+    async def _begin(self, user: int, priority: bytes) -> OpenTxnInfo:
+        await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
+        node, constants = ids.node_name(self.host.node), self.host.constants
+        if len(self.open) >= MAX_OPEN:
+            raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
+        if user and sum(each.user == user for each in self.open.values()) >= MAX_OPEN_PER_USER:
+            reason = (
+                f"this user has {MAX_OPEN_PER_USER} transactions open at {node}, which is the limit: end one of them"
+            )
+            raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
+        txn = self.attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
+        self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
+        return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.interactive_lives_ms)
+
+    def handle(self, message: TxnRequest, callback: Respond) -> None:
+        host = self.host
+        try:
+            txn = ids.from_text(message.id)
+        except ValueError as error:
+            callback(NotFound(f"no such transaction: {error}"))
+            return
+        if not ids.belongs_to(txn, host.cluster_id):
+            callback(NotFound("no such transaction: the id was minted by another cluster"))
+        elif (refusal := ownership_error(txn, message.user)) is not None:
+            callback(refusal)
+        elif ids.node_of(txn) != host.node:
+            self.forwarder.forward(ids.node_of(txn), message, callback)
+        elif txn in self.open:
+            self._handle_open(self.open[txn], message, callback)
+        else:
+            callback(self._late_answer(txn, message.verb))
+
+    def abandon(self, message: TxnRequest) -> None:
+        """Handles a client that left before its answer: asks for a rollback, unless the call was the commit."""
+        if message.verb != COMMIT:
+            self.handle(replace(message, verb=ROLLBACK, statements=[]), lambda end: None)
+
+    def _handle_open(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
+        if message.seq and message.seq == transaction.seq and message.verb == transaction.verb:
+            transaction.repeat_call(callback)
+        elif message.seq and message.seq <= transaction.seq:
+            callback(
+                BadRequest(f"calls must be numbered in order: {message.seq} does not come after {transaction.seq}")
+            )
+        elif transaction.is_busy and not (message.verb == ROLLBACK and transaction.may_roll_back):
+            reason = "something else is under way in the transaction: send one call at a time; this was not done"
+            callback(Conflict(reason, sqlstate="55006", retryable=False))
+        else:
+            transaction.call(message, callback)
+
+    def _late_answer(self, txn: bytes, verb: int) -> CallResult:
+        """Answers a call for a transaction that is not open. Repeating its commit or rollback is harmless."""
+        end = self._outcomes.get(txn)
+        if isinstance(end, Reply):
+            reason = "the transaction is committed: it is not open any more"
+            return end if verb == COMMIT else self._not_open(txn, reason, HAPPENED)
+        if isinstance(end, StoreError):
+            return [] if verb == ROLLBACK and end.info.outcome == DID_NOT_HAPPEN else end
+        return self._not_open(txn, "no such transaction is open: it ended, or its node was started again", UNKNOWN)
+
+    def _not_open(self, txn: bytes, reason: str, outcome: str) -> StoreError:
+        reason = f"{reason}; ask for its fate to learn more"
+        return TransactionAborted(reason, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
+
+    def on_ended(self, txn: bytes, end: Reply | StoreError) -> None:
+        del self.open[txn]
+        self._outcomes[txn] = end
+        if len(self._outcomes) > OUTCOMES_KEPT:
+            del self._outcomes[next(iter(self._outcomes))]
+
+    def on_fenced(self, txn: bytes) -> None:
+        """Rolls back a fenced transaction. Once a transaction that wrote is committing, only its commit group can stop
+        it."""
+        transaction = self.open.get(txn)
+        if transaction is not None and transaction.may_roll_back:
+            transaction.end_fenced()
+
+    def state_of(self, txn: bytes) -> GatewayStatusResponse | None:
+        """Returns the state of an open or recent transaction (with request number 0), or None if it is unknown."""
+        if txn in self.open:
+            return GatewayStatusResponse(0, ACTIVE, f"it is open at {ids.node_name(self.host.node)}")
+        end = self._outcomes.get(txn)
+        if isinstance(end, StoreError) and end.info.outcome == DID_NOT_HAPPEN:
+            return GatewayStatusResponse(0, ABORTED, end.info.message)
+        if isinstance(end, Reply) and not end.commit_ts:
+            return GatewayStatusResponse(0, COMMITTED, CHANGED_NOTHING)
+        return None
+
+    # -- time
+
+    def tick(self) -> None:
+        host = self.host
+        idle_ticks = host.constants.interactive_idle_ms // TICK_MS
+        age_ticks = host.constants.interactive_lives_ms // TICK_MS
+        for transaction in list(self.open.values()):
+            transaction.session.tick()
+            if transaction.may_roll_back and host.now - transaction.begun_at >= age_ticks:
+                transaction.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, which is the limit", "25P04")
+            elif not transaction.is_busy and not transaction.is_over and host.now - transaction.used_at >= idle_ticks:
+                transaction.expire(f"it was idle for {idle_ticks * TICK_MS // 1000} s")
+        self.forwarder.tick()

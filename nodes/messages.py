@@ -1,0 +1,293 @@
+"""Defines the union of all messages between nodes, and the union of all journal records.
+
+A frame between nodes is a list of (target code, message). The code is an `ids.group_code`, GATEWAY_CODE or NODE_CODE.
+"""
+
+from __future__ import annotations
+
+import logging
+import typing
+from typing import Any
+
+import msgspec
+
+from nodes.core import bootstrap, consistency_check, snapshot_transfer
+from nodes.core.membership import ClusterMembership, Members, MembershipCommand, ReplicaRemoved
+from nodes.core.paxos import messages as paxos
+from nodes.core.raft import messages as raft
+from nodes.core.txn import messages as txn
+from txstore.errors import ErrorInfo
+from txstore.protocol.capabilities import Capabilities, fields_of
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import MAX_NODE_BYTES
+from txstore.protocol.messages import FromClient, ToClient, TxnRequest, WorkloadRequest, WorkloadResponse
+from txstore.protocol.requests import CommitsPage, DecisionInfo, Reply, Result, TraceStep, TxnSummary
+from txstore.protocol.samples import Sample
+from txstore.protocol.workload import TxnSearch
+
+_log = logging.getLogger("txstore.node")
+
+GATEWAY_CODE = 0xFFFF
+NODE_CODE = 0xFFFE
+
+
+class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=69):
+    """Marks a journal as having the formats of version 0.3.0. A peer that lacks this message is older than that.
+
+    Early builds of 0.3.0 counted the steps of their upgrade in `step`, of which 2 was the last.
+    """
+
+    step: int = 2
+
+
+class SegmentBoundary(msgspec.Struct, array_like=True, frozen=True):
+    """Segments of the journal before `segment` hold nothing above `slots` (by group code)."""
+
+    segment: int
+    slots: dict[int, int]
+
+
+class SegmentBoundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
+    """This journal record lists all known boundaries, oldest first. It replaces earlier ones."""
+
+    known: list[SegmentBoundary]
+
+
+class LogReset(msgspec.Struct, array_like=True, frozen=True, tag=195):
+    """This journal record starts a rewrite of a group's log. The group's earlier records are void, and may be
+    incomplete because their segments were deleted."""
+
+
+class NodeStatusRequest(msgspec.Struct, array_like=True, tag=65):
+    """Asks another node for its status (nodes/reports/status.py)."""
+
+    number: int
+
+
+class NodeStatusResponse(msgspec.Struct, array_like=True, tag=66):
+    number: int
+    status: dict[str, Any]
+
+
+class NodeMetricsRequest(msgspec.Struct, array_like=True, tag=67):
+    """Asks another node for its samples (nodes/reports/metrics.py)."""
+
+    number: int
+
+
+class NodeMetricsResponse(msgspec.Struct, array_like=True, tag=68):
+    number: int
+    samples: list[Sample]
+
+
+class NodeTransactionsRequest(msgspec.Struct, array_like=True, tag=70):
+    """Asks another node for its recorded or in-doubt transactions (nodes/reports/transactions.py)."""
+
+    number: int
+    filter: str
+    limit: int
+    after: str
+    search: TxnSearch | None = None
+
+
+class NodeTransactionsResponse(msgspec.Struct, array_like=True, tag=71):
+    """Holds one transaction more than `limit` if more follow."""
+
+    number: int
+    transactions: list[TxnSummary]
+    since_us: int
+
+
+class NodeTraceRequest(msgspec.Struct, array_like=True, tag=72):
+    """Asks another node for its steps of a transaction."""
+
+    number: int
+    txn: bytes
+
+
+class NodeTraceResponse(msgspec.Struct, array_like=True, tag=73):
+    number: int
+    transaction: TxnSummary | None
+    steps: list[TraceStep]
+    since_us: int
+
+
+class NodeInDoubtRequest(msgspec.Struct, array_like=True, tag=87):
+    """Asks another node what it knows about these transactions in doubt (nodes/reports/in_doubt.py)."""
+
+    number: int
+    txns: list[bytes]
+
+
+class InDoubtDetails(msgspec.Struct, array_like=True, frozen=True):
+    """The transaction's gateway knows the participating `shards`, and a replica of its commit group knows the
+    `decision`."""
+
+    txn: bytes
+    shards: list[str]
+    decision: DecisionInfo | None
+
+
+class NodeInDoubtResponse(msgspec.Struct, array_like=True, tag=88):
+    number: int
+    details: list[InDoubtDetails]
+
+
+class NodeCommitsRequest(msgspec.Struct, array_like=True, tag=120):
+    """Asks the leader of `commit_group` for one page of its commits (nodes/reports/commits.py)."""
+
+    number: int
+    commit_group: str
+    first_ts: int
+    last_ts: int
+    cursor: bytes
+
+
+class NodeCommitsResponse(msgspec.Struct, array_like=True, tag=121):
+    """`page` is None unless the node leads the group, which it does in `epoch`."""
+
+    number: int
+    epoch: int = 0
+    page: CommitsPage | None = None
+
+
+class MoveLeaderRequest(msgspec.Struct, array_like=True, tag=74):
+    """Asks a group's leader to hand over to node `to`. The new leader answers `gateway` with MoveLeaderResponse, and so
+    does a node that does not lead or refuses."""
+
+    number: int
+    gateway: int
+    to: int
+
+
+class MoveLeaderResponse(msgspec.Struct, array_like=True, tag=75):
+    """With `leads`, the sender is the requested leader in `epoch`. Otherwise `leader` is its hint, or 0. If the hint is
+    the sender itself, `refusal` says why it will not hand over."""
+
+    number: int
+    group: str
+    leader: int
+    epoch: int = 0
+    leads: bool = False
+    refusal: str = ""
+
+
+class MembersAnnouncement(msgspec.Struct, array_like=True, tag=76):
+    """A group's leader announces to every node the members chosen at `slot`. It knows the membership up to
+    `membership_slot` of `s0`."""
+
+    slot: int
+    members: Members
+    membership_slot: int = 0
+
+
+class AdminRequest(msgspec.Struct, array_like=True, tag=77):
+    """A gateway repeats an admin command to the leader of `s0` until it is answered."""
+
+    number: int
+    gateway: int
+    order: MembershipCommand
+
+
+class AdminResponse(msgspec.Struct, array_like=True, tag=78):
+    """With `leads`, the chosen `membership` includes the command, or `error` refuses it. Otherwise `leader` is a
+    hint."""
+
+    number: int
+    leader: int
+    leads: bool = False
+    membership: ClusterMembership = ClusterMembership()
+    error: ErrorInfo | None = None
+
+
+class ForwardRequest(msgspec.Struct, array_like=True, tag=79):
+    """`node` forwards a client's call to the node that holds the interactive transaction. It may be repeated."""
+
+    number: int
+    node: int
+    call_request: TxnRequest
+
+
+class ForwardResponse(msgspec.Struct, array_like=True, tag=80):
+    """Answers a ForwardRequest with an error, the reply to a commit, or results."""
+
+    number: int
+    error: ErrorInfo | None = None
+    reply: Reply | None = None
+    results: list[Result] = []
+
+
+class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):
+    """`node` asks the gateway that generated `txn` for its state, possibly repeatedly. With `fenced`, that gateway also
+    ends the transaction if it is open."""
+
+    number: int
+    node: int
+    txn: bytes
+    fenced: bool = False
+
+
+class LockWaited(msgspec.Struct, array_like=True, tag=146):
+    """A shard's leader reports a finished lock wait to the transaction's gateway, for its statistics."""
+
+    txn: bytes
+    statement: int
+    waited_ms: int
+
+
+CHANGED_NOTHING = "it changed nothing"
+
+
+class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
+    """`state` is ACTIVE, ABORTED (the commit group said so, or no commit will ever be proposed), COMMITTED (it changed
+    nothing, so there may be no other record), or UNDECIDED if the gateway does not know."""
+
+    number: int
+    state: str
+    reason: str = ""
+
+
+NodeRpc = (
+    NodeStatusRequest | NodeStatusResponse | NodeTransactionsRequest | NodeTransactionsResponse | NodeTraceRequest
+    | NodeTraceResponse | NodeInDoubtRequest | NodeInDoubtResponse | NodeCommitsRequest | NodeCommitsResponse
+    | NodeMetricsRequest | NodeMetricsResponse | MoveLeaderRequest | MoveLeaderResponse | MembersAnnouncement
+    | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
+    | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker
+)  # fmt: skip
+NodeMessage = (
+    raft.Message
+    | paxos.Message
+    | txn.Message
+    | snapshot_transfer.Message
+    | consistency_check.Message
+    | bootstrap.Message
+    | NodeRpc
+)
+Record = raft.Record | paxos.Record | bootstrap.Record | SegmentBoundaries | LogReset | ReplicaRemoved | FormatMarker
+
+LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))
+TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # "lead in my place"
+SNAPSHOT_MESSAGES: frozenset[type] = frozenset(typing.get_args(snapshot_transfer.Message))
+CONSISTENCY_MESSAGES: frozenset[type] = frozenset(typing.get_args(consistency_check.Message))
+
+CAPABILITIES = Capabilities(fields_of(NodeMessage), fields_of(FromClient))
+
+peer_codec: Codec[Any] = Codec(list[tuple[int, NodeMessage]])
+request_codec: Codec[Any] = Codec(FromClient)
+response_codec: Codec[Any] = Codec(ToClient)
+
+
+def payloads(items: list[tuple[int, Any]]) -> list[bytes]:
+    """Encodes the messages for one peer, and splits them if they do not fit in one frame."""
+    payload = peer_codec.encode(items)
+    if len(payload) <= MAX_NODE_BYTES:
+        return [payload]
+    if len(items) == 1:  # the peer would close the connection, which all groups share
+        _log.error("a %s of %d bytes is not sent: it exceeds the frame limit", type(items[0][1]).__name__, len(payload))
+        return []
+    half = len(items) // 2
+    return payloads(items[:half]) + payloads(items[half:])
+
+
+encode_record = msgspec.msgpack.Encoder().encode
+decode_record: Any = msgspec.msgpack.Decoder(tuple[int, Record]).decode

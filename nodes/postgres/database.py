@@ -1,0 +1,321 @@
+"""Keeps a database of the embedded PostgreSQL in step with the catalog.
+
+The database is only a cache. It gets an entry when a statement needs it, and loses the entry when that has changed. So
+neither the number of tables nor the history of the schema makes a statement or a start slower.
+
+*Invariants*: between two tasks every table is empty. Everything that the database holds is as the catalog says.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import NamedTuple
+
+import xxhash
+
+from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.postgres.rewriting import script_with_calls, script_with_keywords
+from nodes.sql.catalog import Catalog, closure
+from nodes.sql.ddl.introspection import name_in_catalog
+from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TYPE, VIEW, TableDef
+from nodes.sql.values import types
+from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID
+
+LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
+MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
+MAX_DEAD_ENTRIES = 300
+
+_SEES_CATALOGS = re.compile(
+    r"\bpg_(?!sleep)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description"
+)
+_CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
+
+
+class LoadedEntry(NamedTuple):
+    """Describes an entry that the database holds, so that it can be dropped when the catalog no longer has it."""
+
+    digest: str
+    kind: str
+    sql_name: str
+    needs: list[str]
+
+
+class ObjectName(NamedTuple):
+    """Describes an object of the database. `name` is as in the catalog, and `table` owns an index or a foreign key."""
+
+    kind: str
+    name: str
+    short_name: str
+    table: str
+
+
+ObjectNames = dict[str, ObjectName]  # by PostgreSQL's id
+
+
+class EmbeddedDatabase:
+    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree.
+
+    `maintenance` encloses the work that serves all tasks. A database that `is_for_tools` never gets rows. Its catalogs
+    leave out the store's own tables, which no dump should have.
+    """
+
+    def __init__(
+        self,
+        connection: PostgresConnection,
+        maintenance: Callable[[], AbstractContextManager[None]],
+        is_for_tools: bool,
+    ) -> None:
+        self.connection = connection
+        self._is_for_tools = is_for_tools
+        # These kinds get their `type_id`. Dropping one costs a new connection, as each query of a tool does.
+        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW] if is_for_tools else [TYPE, DOMAIN]
+        self._maintenance = maintenance
+        self._is_vacuuming = False
+        self.entries = Catalog()
+        self.times = DEFAULT_TIMES  # of the statement that is being analysed
+        self._loaded = {
+            name: LoadedEntry(*json.loads(loaded)) for name, loaded in connection.rows("TABLE txstore_held")
+        }
+        self._objects: ObjectNames | None = None
+        self._names: dict[tuple[str, str], str] = {}
+        self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._loaded.values()), MAX_DEAD_ROWS))
+        self._dead_entries = 0
+        if not is_for_tools:  # the last worker may have been killed while it was writing
+            connection.send("CALL txstore_shrink(NULL)")
+
+    # -- following the catalog
+
+    def follow(self, entries: Catalog) -> bool:
+        """Drops what differs from `entries`, which must not change until the next call. Returns whether this database
+        can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
+        it."""
+        self.entries = entries
+        stale = {name for name, loaded in self._loaded.items() if loaded.digest != self._digest(entries.table(name))}
+        names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
+        drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY)]
+        script = [f"DROP {loaded.kind} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
+        if names:
+            self._commit(
+                [f"UPDATE txstore_held SET held = jsonb_set(held, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
+            )
+            for at in range(0, len(script), LOAD_BATCH_SIZE):
+                self._commit(script[at : at + LOAD_BATCH_SIZE])
+            self._commit([f"DELETE FROM txstore_held WHERE name IN ({_list(names)})"])
+        for name in names:
+            del self._dead_rows[self._loaded.pop(name).sql_name]
+        return not any(each.kind in self._renumbered for each in drops)
+
+    def _dropped_with(self, stale: set[str]) -> set[str]:
+        """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
+        sequences that a table needs may be its own."""
+        loaded, dependents = self._loaded, dict[str, list[str]]()
+        for name, each in loaded.items():
+            for need in each.needs:
+                dependents.setdefault(need, []).append(name)
+        parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE)]
+        left = [*stale, *(need for part in parts for need in part.needs[:1] if need in loaded)]
+        found = set[str]()
+        while left:
+            if (name := left.pop()) not in found:
+                found.add(name)
+                left += dependents.get(name, [])
+                left += [need for need in loaded[name].needs if need in loaded and loaded[need].kind == SEQUENCE]
+        return found
+
+    def referenced(self, identifiers: set[str]) -> list[TableDef]:
+        """Returns the entries that a statement with these identifiers may refer to."""
+        named = self.with_needs(self.entries.mentioned(identifiers))
+        if self.sees_catalogs(identifiers, named):
+            found = [entry for entry in self.entries.named.values() if not entry.builder]
+            hidden = {
+                each.name for each in found if self._is_for_tools and each.name.startswith(RESERVED_PREFIX)
+            } - identifiers
+            return [each for each in found if each.name not in hidden]
+        return named
+
+    def sees_catalogs(self, identifiers: set[str], entries: list[TableDef]) -> bool:
+        return any(map(_SEES_CATALOGS.fullmatch, identifiers)) or any(map(_sees_catalogs, entries))
+
+    def with_needs(self, entries: list[TableDef]) -> list[TableDef]:
+        return closure(entries, lambda entry: [*self.entries.needs(entry), *self.entries.parts(entry)])
+
+    def load(self, entries: Iterable[TableDef]) -> None:
+        """Creates the entries, after those that they need."""
+        missing: dict[str, TableDef] = {}
+
+        def add(entry: TableDef, path: tuple[str, ...]) -> None:
+            if entry.name not in path and entry.name not in missing:
+                for need in self.entries.needs(entry) if entry.name not in self._loaded else ():
+                    add(need, (*path, entry.name))
+                if entry.name not in self._loaded:
+                    missing[entry.name] = entry
+                for part in self.entries.parts(entry):
+                    add(part, (entry.name,))
+
+        for entry in entries:
+            add(entry, ())
+        listed = list(missing.values())
+        for at in range(0, len(listed), LOAD_BATCH_SIZE):
+            with self._maintenance():
+                self._create(listed[at : at + LOAD_BATCH_SIZE])
+
+    def staging(self, tables: Iterable[TableDef]) -> str:
+        """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
+        transaction of a write has them, so that neither DDL nor a query of the catalogs sees them."""
+        staged = [each for table in tables for each in self.entries.staged(table)]
+        for each in staged:
+            self.load(self.entries.needs(each))
+            self._dead_entries += 1
+        return "; ".join([self._without_domain_checks(each, each.script) for each in staged])
+
+    def _create(self, entries: list[TableDef]) -> None:
+        loaded = {
+            each.name: LoadedEntry(self._digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries
+        }
+        rows = ", ".join(f"({quote_literal(name)}, {quote_literal(json.dumps(each))})" for name, each in loaded.items())
+        has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
+        disarm = ["CALL txstore_disarm()"] if has_checks else []
+        scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
+        self._commit(
+            [*map(self._without_domain_checks, entries, scripts), *disarm, f"INSERT INTO txstore_held VALUES {rows}"]
+        )
+        self._loaded |= loaded
+
+    def _script(self, entry: TableDef) -> str:
+        if entry.kind not in self._renumbered:
+            return entry.script
+        procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
+        return f"{entry.script}; CALL {procedure}({quote_literal(entry.sql_name)}, {type_id(entry)})"
+
+    def _digest(self, entry: TableDef | None) -> str:
+        if entry is None:
+            return "none"
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{self._script(entry)}".encode())
+
+    def _without_domain_checks(self, entry: TableDef, script: str) -> str:
+        """A domain would validate the constant arrays and records in a script again, and might refuse them by now."""
+        has_constant = "}'::" in script or ")'::" in script
+        if not has_constant or all(each.kind != DOMAIN for each in closure([entry], self.entries.needs)):
+            return script
+        return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
+
+    def _commit(self, statements: list[str]) -> None:
+        self._objects = None
+        self._dead_entries += len(statements)
+        self.connection.run(";\n".join(statements))
+
+    # -- cleaning up
+
+    def roll_back(self, filled: dict[str, int] | None = None) -> None:
+        """Ends the transaction, which has `filled` this many rows into each table, or else has changed the schema."""
+        if not self.connection.is_open:
+            return
+        self.connection.send("ROLLBACK")
+        self._dead_rows.update(filled or {})
+        self._dead_entries += 10 if filled is None else 0
+        for name in [name for name in filled or () if self._dead_rows[name] > MAX_DEAD_ROWS]:
+            del self._dead_rows[name]
+            self._dead_entries += 1
+            self.connection.send(f"CALL txstore_shrink({quote_literal(name)})")
+            self.connection.send(f"VACUUM {name}")
+            # Without statistics, PostgreSQL plans as it does for a new table.
+            self.connection.send(
+                "SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class JOIN pg_namespace AS n"
+                f" ON n.oid = relnamespace WHERE pg_class.oid = {quote_literal(name)}::regclass"
+            )
+        if self._dead_entries > MAX_DEAD_ENTRIES:
+            self._dead_entries = 0
+            self._is_vacuuming = True
+            self.connection.send(f"VACUUM {_CATALOGS}, txstore_held")
+
+    def wait_for_vacuum(self) -> None:
+        """Waits for the VACUUM that an earlier task has started."""
+        if self._is_vacuuming:
+            self._is_vacuuming = False
+            with self._maintenance():
+                self.connection.run("")
+
+    # -- ids
+
+    def objects(self) -> ObjectNames:
+        if self._objects is None:
+            self._objects = self.read_objects()
+        return self._objects
+
+    def read_objects(self) -> ObjectNames:
+        """Lists them in the order of their creation, in which new entries then get their ids."""
+        rows = self.connection.rows("TABLE txstore_objects ORDER BY id")
+        names = {id: name_in_catalog(kind, schema, short_name) for id, kind, schema, short_name, _ in rows}
+        return {
+            id: ObjectName(
+                kind,
+                f"{names[owner]}/{short_name}" if kind == FOREIGN_KEY else names[id],
+                short_name,
+                names.get(owner, ""),
+            )
+            for id, kind, _, short_name, owner in rows
+        }
+
+    def entry_of(self, id: str) -> TableDef | None:
+        found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
+        return None if found is None else self.entries.table(found.name)
+
+    def operator(self, id: str) -> str:
+        return self._name("SELECT oprname FROM pg_operator WHERE oid = ", id)
+
+    def function(self, id: str) -> str:
+        return self._name("SELECT proname FROM pg_proc WHERE oid = ", id)
+
+    def type(self, id: str) -> str:
+        """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
+        return self.result_type(id)[0]
+
+    def result_type(self, id: str) -> tuple[str, int]:
+        """Returns the `type` and the `type_id` of a `Column`."""
+        if int(id) in types.NATIVE:
+            return types.NATIVE[int(id)], 0
+        own, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
+        name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
+        if int(own) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
+            stable_id = int(own)
+        else:
+            stable_id = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
+        return f"{name}[]" if is_array == "t" else name, stable_id
+
+    def is_enum(self, id: str) -> bool:
+        return self._name("SELECT count(*) FROM pg_type WHERE typtype = 'e' AND oid = ", id) == "1"
+
+    def field_types(self, type: str) -> list[str]:
+        """Returns our names of the types of a composite type's fields, or [] for another type."""
+        fields = f"pg_attribute JOIN pg_type ON typrelid = attrelid WHERE pg_type.oid = {quote_literal(type)}::regtype"
+        return [self.type(id) for (id,) in self.connection.rows(f"SELECT atttypid FROM {fields} ORDER BY attnum")]
+
+    def _name(self, query: str, id: str) -> str:
+        if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
+            self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]
+        return self._names[query, id]
+
+
+_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
+    format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
+    pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
+    WHERE given.oid = """
+
+
+def _sees_catalogs(entry: TableDef) -> bool:
+    """Returns whether a view or a default may look at objects that it does not depend on."""
+    return bool(_SEES_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
+
+
+def type_id(entry: TableDef) -> int:
+    """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
+    return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
+
+
+def _list(names: list[str]) -> str:
+    return ", ".join(map(quote_literal, names))

@@ -1,0 +1,321 @@
+"""Has the embedded PostgreSQL run schema changes.
+
+`PlanDdl` makes a dry run, and describes the objects before and after it. `BackfillPage` applies the change to one page
+of existing rows, which it thereby converts, checks and indexes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.postgres import loader
+from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
+from nodes.postgres.connection import quote_literal
+from nodes.postgres.database import EmbeddedDatabase, ObjectNames
+from nodes.postgres.evaluation import GatherResult, counters, encoded_steps, set_sequences_sql
+from nodes.postgres.loader import report_damage, reset_times, set_clock_sql, suspend_rules_sql, time_settings_sql
+from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_calls
+from nodes.postgres.worker import with_database
+from nodes.sql import text
+from nodes.sql.catalog import Catalog, closure
+from nodes.sql.ddl.diff import DryRun
+from nodes.sql.ddl.introspection import PgObject
+from nodes.sql.ddl.passes import TablePass
+from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up
+from nodes.sql.gather import changes, rows
+from nodes.sql.gather.changes import TableDelta
+from nodes.sql.gather.planner import without_ddl
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.schema import (
+    DOMAIN,
+    FOREIGN_KEY,
+    IMMEDIATE,
+    INDEX,
+    SCHEMA,
+    SEQUENCE,
+    TABLE,
+    TYPE,
+    VIEW,
+    IndexDef,
+    TableDef,
+)
+from nodes.sql.sequences import SequenceState, definition_of
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
+
+# With these keywords, ALTER can change the limits of a sequence.
+_CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
+
+
+class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
+    """Plans the DDL statements of one request together. Without any, it drops the request's staged entries."""
+
+    answer: ClassVar[Any] = DdlPlan
+
+    request: DdlRequest
+
+    def run(self, evaluator: Evaluator) -> DdlPlan:
+        return with_database(evaluator, 0, self._plan)
+
+    def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
+        if not self.request.statements:
+            return plan_clean_up(self.request, database.entries)
+        identifiers = identifiers_of(self.request)
+        if "txstore_held" in identifiers:
+            raise BadRequest("permission denied for table txstore_held", sqlstate="42501")
+        while True:
+            affected = load_affected(database, identifiers)
+            unread = [each for each in affected if each.kind == SEQUENCE and each.id not in self.request.last_values]
+            if unread and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
+                return DdlPlan(CatalogCommit([]), [], unread=[without_ddl(each) for each in unread])
+            names = {entry.name for entry in affected}
+            try:
+                dry_run = self._try(database, names, init_sequences_sql(self.request, affected))
+                # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
+                others = [each for each in dry_run.after.values() if each.name not in names]
+                taken = {each.short_name for each in others if database.entries.table(each.name)}
+                if taken <= identifiers:
+                    return plan_change(self.request, database.entries, dry_run, database)
+            finally:
+                database.roll_back()
+            identifiers |= taken
+
+    def _try(self, database: EmbeddedDatabase, names: set[str], started: str) -> DryRun:
+        known = objects = database.objects()
+        # A table of version 0.2.0 has no entry for the index of its primary key.
+        ids = [id for id, each in known.items() if each.name in names or (each.kind == INDEX and each.table in names)]
+        database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {started}")
+        before, shard_by = _describe(database, known, ids), dict[str, tuple[str, ...]]()
+        is_restore = self.request.is_restore
+        if is_restore:  # a domain may refuse a constant by now
+            database.connection.run(suspend_rules_sql([]))
+        for number, sql in enumerate(self.request.statements):
+            with _without_search_path(database) if self.request.is_qualified else nullcontext():
+                given = run_ddl(database, number, sql, self.request.times)
+            earlier, objects = objects, database.read_objects()
+            if given.listed is not None:
+                shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
+        if is_restore:
+            database.connection.run("CALL txstore_resume_constraints()")
+        after = _describe(database, objects, [id for id in objects if id in before or id not in known])
+        if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY]):
+            database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
+        for view in (
+            each for id, each in after.items() if each.kind == VIEW and each != before.get(id) and not is_restore
+        ):
+            _refuse_unreadable(database, view)
+        return DryRun(self.request.statements, before, after, shard_by, is_restore)
+
+
+def _refuse_unreadable(database: EmbeddedDatabase, view: PgObject) -> None:
+    """PostgreSQL prints a few views in a form that it does not accept. No embedded database could load or drop such a
+    view."""
+    script = script_with_calls(view.script).replace("CREATE", "CREATE OR REPLACE", 1)
+    try:
+        with suppress(ConstraintViolation):  # loading does not validate a constant by its domain
+            database.connection.run(f"SAVEPOINT trial; {script}")
+    except BadRequest as error:
+        message = f'the view "{view.short_name}", because PostgreSQL cannot read its own text of it ({error})'
+        raise NotSupported(f"{message}: write it differently, for example CYCLE without TO and DEFAULT") from None
+    database.connection.run("ROLLBACK TO trial")
+
+
+def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
+    """Returns the statements that give the sequences their last values, if those matter, against which PostgreSQL
+    checks new limits. All count as called, so that a RESTART shows."""
+    sequences = [each for each in affected if each.kind == SEQUENCE]
+    values = [request.last_values.get(each.id, definition_of(each).first) for each in sequences]
+    return set_sequences_sql(sequences, [SequenceState(value, True) for value in values])
+
+
+@contextmanager
+def _without_search_path(database: EmbeddedDatabase) -> Iterator[None]:
+    """After an error, the rollback restores the path."""
+    database.connection.run("SET LOCAL search_path = ''")
+    yield
+    database.connection.run("SET LOCAL search_path = DEFAULT")
+
+
+def identifiers_of(request: DdlRequest) -> set[str]:
+    return {short_name for sql in request.statements for short_name in text.identifiers_in(sql)}
+
+
+def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
+    """Loads and returns everything that DDL with these identifiers may change, together with what that needs."""
+    neighbours = partial(_affected, database.entries, "truncate" in identifiers)
+    affected = database.with_needs(closure(database.entries.mentioned(identifiers), neighbours))
+    database.load(affected)
+    return affected
+
+
+def _affected(entries: Catalog, truncates: bool, entry: TableDef) -> list[TableDef]:
+    """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part."""
+    needs = entries.needs(entry)
+    is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
+    found = [*entries.dependents(entry), *(each for each in needs if each.kind == SEQUENCE), *needs[: int(is_part)]]
+    return [each for each in found if not each.builder and each.kind != SCHEMA]
+
+
+def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
+    try:
+        given = with_calls(database.connection, text.read(sql, text.NUMBERED))
+        if times != DEFAULT_TIMES:
+            database.connection.send(time_settings_sql(times))
+        given = given.edited(ddl_time_literals(database.connection, given.sql))
+        with client_error_positions(given):
+            database.connection.execute(given.sql)
+        reset_times(database.connection, times)
+        refuse_physical_conversion(given.sql)
+    except StoreError as error:
+        error.info.statement = number
+        raise
+    return given
+
+
+def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) -> dict[str, PgObject]:
+    values = ", ".join(f"({id}::oid, {quote_literal(objects[id].kind)})" for id in ids)
+    rows = (
+        database.connection.rows(f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v") if ids else []
+    )
+    found = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
+    for id, each in found.items():
+        each.kind, each.name, each.short_name, _ = objects[id]
+        tables = [objects[str(other)].name for other in each.tables]
+        others = {objects[str(other)].name for other in each.needs if str(other) in objects}
+        each.needed = tables + sorted(others - {each.name, *tables})
+    return found
+
+
+class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
+    """Returns the steps that write a page to the new table and the new indexes, and the checks of new foreign keys.
+    `seed` makes hidden keys, and `counters` has the states of the pass's sequences.
+
+    The engine does not enforce every unique index. So the answer says which rows of the new table are
+    `dependent_reads`, and another run compares the page with these `conflicting_rows`.
+    """
+
+    answer: ClassVar[Any] = GatherResult
+
+    request: DdlRequest
+    table_pass: TablePass
+    packed: PackedRows
+    counters: list[SequenceState]
+    seed: bytes
+    conflicting_rows: PackedRows = []
+
+    def run(self, evaluator: Evaluator) -> GatherResult:
+        return with_database(evaluator, 0, self._convert)
+
+    def _convert(self, database: EmbeddedDatabase) -> GatherResult:
+        table_pass, source = self.table_pass, self.table_pass.source
+        current = database.entries.table(source.name)
+        if current is None or (current.id, current.version) != (source.id, source.version):
+            return GatherResult(is_stale=True)
+        stored = rows.unpack(source, self.packed)
+        database.load(named := loader.named_in(database.entries, source, stored))
+        try:
+            self._fill_and_change(database, stored)
+            with loader.refusing_virtual_errors([table_pass.target]):
+                (result,) = database.connection.run(loader.select_all_sql(table_pass.target, table_pass.indexes))
+            taken = counters(database, table_pass.sequences) if table_pass.sequences else []
+            self._refuse_older_sequences(database)
+            loader.refuse_unreadable(database.connection, table_pass.target)
+            if self.conflicting_rows:
+                self._load_conflicting_rows(database)
+        finally:
+            database.roll_back({source.sql_name: len(stored)})
+            database.roll_back()
+        found = loader.parse_rows(result, table_pass.target, table_pass.indexes, set())
+        loader.refuse_new_names(database.entries, table_pass.target, [each.row for each in found], named)
+        if table_pass.target.has_hidden_key and table_pass.copies:
+            loader.assign_hidden_keys(table_pass.target, found, self.seed)
+        elif table_pass.target.has_hidden_key and table_pass.indexes:
+            loader.restore_hidden_keys(table_pass.target, found, stored)
+        written = self._written(found, taken)
+        written.is_converted = table_pass.copies and not loader.is_same(table_pass.target, found, stored)
+        return written
+
+    def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
+        table_pass, connection = self.table_pass, database.connection
+        started = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
+        clock = loader.set_clock_sql(self.request.now_us, self.request.session)
+        connection.run(f"BEGIN; {started}; CALL txstore_distrust(); {clock}")
+        existing_rules = self._existing_rules(database)
+        if table_pass.names is None:
+            script, data = loader.copy_in(table_pass.source, stored)
+            try:
+                connection.run(
+                    f"{loader.suspend_rules_sql([table_pass.source])}; {script}; {loader.resume_rules_sql()}", [data]
+                )
+            except (BadRequest, TooLarge):
+                report_damage(database, table_pass.source, stored)
+                raise
+        for number, sql in enumerate(self.request.statements):
+            run_ddl(database, number, sql, self.request.times)
+        times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
+        connection.run(f"{times}; CALL txstore_validate('{existing_rules}')")
+        if table_pass.names is not None:
+            settings = set_sequences_sql(table_pass.sequences, self.counters)
+            table = table_pass.source if table_pass.copies else table_pass.target
+            added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
+            script, data = loader.copy_in(
+                table, [row + added for row in stored], table_pass.target.sql_name, table_pass.names
+            )
+            suspending = f"CALL txstore_suspend('{existing_rules}')"
+            connection.run("; ".join(["CALL txstore_disarm()", suspending, settings, script]), [data])
+        loader.reset_times(connection, self.request.times)
+
+    def _existing_rules(self, database: EmbeddedDatabase) -> str:
+        """Returns the rules that the rows have passed before. A domain that the change names may be new to them."""
+        named = [
+            each for each in database.entries.mentioned(identifiers_of(self.request)) if each.kind in (TYPE, DOMAIN)
+        ]
+        excluded = [each for each in database.with_needs(named) if each.kind == DOMAIN]
+        return database.connection.rows(f"SELECT {loader.rules_sql([self.table_pass.source], excluded)}")[0][0]
+
+    def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
+        """Only the unique indexes validate these rows."""
+        target = self.table_pass.target
+        script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows))
+        others = f"SELECT unnest({loader.rules_sql([target])}) EXCEPT SELECT indexrelid FROM pg_index WHERE indisunique"
+        ((ids,),) = database.connection.rows(f"SELECT ARRAY({others})")
+        prelude = f"CALL txstore_disarm(); CALL txstore_suspend('{ids}'); SET CONSTRAINTS ALL IMMEDIATE"
+        database.connection.run(f"{prelude}; {script}", [data])
+
+    def _refuse_older_sequences(self, database: EmbeddedDatabase) -> None:
+        """The embedded database does not know which values an existing sequence has given out."""
+        used = "SELECT seqrelid::regclass FROM pg_sequence WHERE txstore_last_value(seqrelid) IS NOT NULL"
+        for (name,) in database.connection.rows(used):
+            if all(name != each.sql_name for each in self.table_pass.sequences):
+                raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
+
+    def _written(self, found: list[loader.FetchedRow], taken: list[SequenceState | None]) -> GatherResult:
+        table_pass, read_context = self.table_pass, ReadContext(0, self.request.shards)
+        new_rows = TableDelta(table_pass.target, added=[each.row for each in found])
+        entries = [each.entries(table_pass.target, table_pass.indexes) for each in found]
+        changed = [new_rows] if table_pass.copies else []
+        for at, index in enumerate(table_pass.indexes):
+            own = [entry for each in entries if (entry := each[at]) is not None]
+            # A writer may have added the entry already.
+            changed.append(TableDelta(index, [] if table_pass.copies else own, own))
+        checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
+        dependent_reads = [
+            changes.with_same_keys(read_context, table_pass.target, each)
+            for each in changed
+            if _is_compared(each.table)
+        ]
+        return GatherResult(
+            steps=encoded_steps(read_context, changed), dependent_reads=dependent_reads, checks=checks, counters=taken
+        )
+
+
+def _is_compared(entry: TableDef) -> bool:
+    index = entry.detail
+    return isinstance(index, IndexDef) and index.is_unique and (index.timing != IMMEDIATE or not index.is_exact)

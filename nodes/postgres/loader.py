@@ -1,0 +1,307 @@
+"""Moves rows into the embedded database's tables, and reads them back together with their index entries.
+
+*Invariant*: loading never validates a stored row. It may have aged, passed its CHECK in another time zone, or be too
+long for an index that did not see it. COPY always applies these rules, so they are suspended where that matters.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from nodes.postgres.connection import PostgresConnection, Result, quote_literal
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.sql.catalog import Catalog, closure
+from nodes.sql.ddl.legacy import may_be_unreadable
+from nodes.sql.gather import indexes
+from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.schema import BYTEA, TableDef, quote
+from nodes.sql.text import identifiers_in
+from nodes.sql.values import datetimes, types
+from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings, Value
+from txstore.protocol.zones import rules_of
+
+ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
+
+STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")
+_GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
+
+
+class FetchedRow(NamedTuple):
+    """Holds a row with all columns of its table. `keys` has the values of each index's keys, or None if a partial
+    index leaves the row out. `position` is its ctid."""
+
+    row: Row
+    keys: list[list[Value] | None]
+    position: bytes
+
+    def entries(self, table: TableDef, listed: Sequence[TableDef]) -> list[Row | None]:
+        key = key_of(table, self.row)
+        return [
+            None if own is None else indexes.entry(index, own, key)
+            for index, own in zip(listed, self.keys, strict=True)
+        ]
+
+
+def set_clock_sql(now_us: int, session: str, statement_us: int = 0) -> str:
+    """Returns the statements that set what the functions for the clock and the session show (setup.sql)."""
+    now, statement = (datetimes.timestamptz_to_text(each) for each in (now_us, max(now_us, statement_us)))
+    times = f"SET LOCAL txstore.now = '{now}'; SET LOCAL txstore.statement_time = '{statement}'"
+    return f"{times}; SET LOCAL txstore.session = {quote_literal(session or '{}')}"
+
+
+def time_settings_sql(times: TimeSettings) -> str:
+    """Returns the statements that apply a session's settings, or "" if it has the default ones. Raises BadRequest."""
+    if times.zone:
+        rules_of(times.zone)
+    values = {"TimeZone": times.zone, "DateStyle": times.date_style, "IntervalStyle": times.interval_style}
+    return "; ".join([f"SET LOCAL {name} = {quote_literal(value)}" for name, value in values.items() if value])
+
+
+def reset_times(connection: PostgresConnection, times: TimeSettings) -> None:
+    """Undoes `time_settings_sql`, because rows are stored under the default settings."""
+    if times != DEFAULT_TIMES:
+        connection.run(time_settings_sql(STORED_TIMES))
+
+
+def avoid_indexes_sql(entries: Catalog, tables: Iterable[TableDef]) -> str:
+    """Returns the statements that turn off index scans if a table may have a GiST index over shapes, or else "". One
+    NaN makes such an index lose other rows, even after it was rolled back."""
+    for table in tables:
+        for index in [each for each in entries.dependents(table) if "gist (" in each.script]:
+            if _GEOMETRIC_INDEX.search(" ".join([index.script, *(each.type for each in table.columns)])):
+                return "SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off"
+    return ""
+
+
+def rules_sql(tables: Iterable[TableDef], excluded: Iterable[TableDef] = ()) -> str:
+    """Returns an expression for the ids of the tables' CHECKs and indexes, and of the constraints of all domains but
+    the `excluded` ones."""
+    return f"txstore_rules({_array(tables)}::regclass[], {_array(excluded)}::regtype[])"
+
+
+def suspend_rules_sql(tables: Iterable[TableDef]) -> str:
+    """Returns the statement after which the tables take any stored row."""
+    return f"CALL txstore_suspend({rules_sql(tables)})"
+
+
+def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool = False) -> str:
+    """Returns the statement after which new rows of the `written` tables are validated again."""
+    return f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts})"
+
+
+def _array(entries: Iterable[TableDef]) -> str:
+    return f"ARRAY[{', '.join([quote_literal(each.sql_name) for each in entries])}]"
+
+
+def copy_in(
+    table: TableDef, rows: Sequence[Row], sql_name: str = "", names: dict[int, str] | None = None
+) -> tuple[str, bytes]:
+    """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table
+    itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`."""
+    if names is None:
+        names = {at: table.columns[at].name for at in table.visible if not table.columns[at].is_generated}
+    sql_name = sql_name or table.sql_name
+    printed = [_printed(table.columns[at].type, [row[at] for row in rows]) for at in names]
+    data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
+    listed = f" ({', '.join(map(quote, names.values()))})" if names else ""
+    return f"COPY {sql_name}{listed} FROM STDIN" + (
+        f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
+    ), data.encode()
+
+
+def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
+    """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
+    positions = [
+        at for at in table.visible if table.columns[at].type.startswith(("REGCLASS", "REGTYPE", "REGNAMESPACE"))
+    ]
+    identifiers = {short_name for at in positions for row in rows for short_name in identifiers_in(row[at] or "")}
+    for at in [at for at in table.visible if _has_identifier_field(entries, table.columns[at].type)]:
+        pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[at] or "")}  # each level adds quotes
+        identifiers |= pieces | identifiers_in(" ".join(pieces))
+    return entries.mentioned(identifiers)
+
+
+def _has_identifier_field(entries: Catalog, type: str) -> bool:
+    """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
+    parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.needs)
+    return any(re.search(r" reg(class|type|namespace)\b", each.script) for each in parts)
+
+
+def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], known: list[TableDef]) -> None:
+    """Raises NotSupported for a row that would become unreadable if an object were dropped or renamed."""
+    for entry in named_in(entries, table, rows):
+        if entry not in known:
+            raise NotSupported(
+                f'storing an object identifier such as regclass for "{entry.short_name}": store it as text'
+            )
+
+
+def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
+    """Raises NotSupported for a value that PostgreSQL prints but does not read, such as an overloaded REGPROC."""
+    for column in (table.columns[at] for at in table.visible):
+        if column.type.startswith(("REGPROC", "REGOPER", "PG_")):
+            try:
+                connection.run(f"SELECT count({quote(column.name)}::text::{column.type}) FROM {table.sql_name}")
+            except (BadRequest, NotSupported) as error:
+                raise NotSupported(f"storing this value of the type {column.type.lower()}: store it as text") from error
+
+
+@contextmanager
+def refusing_virtual_errors(tables: list[TableDef]) -> Iterator[None]:
+    """Encloses the reading of new rows. PostgreSQL computes a virtual column only then, so it takes unreadable rows."""
+    try:
+        yield
+    except BadRequest as error:
+        if not any(column.is_generated for table in tables for column in table.columns):
+            raise
+        raise NotSupported(f"a row whose virtual column cannot be computed ({error}): correct the row") from None
+
+
+def _printed(type: str, values: list[Value]) -> list[str]:
+    to_text: Callable[[Value], str] = types.printer(type)
+    if type in types.NATIVE.values() and type not in (*types.TEXTS, BYTEA):
+        return ["\\N" if value is None else to_text(value) for value in values]
+    texts = [value if value is None else to_text(value) for value in values]
+    return [
+        "\\N"
+        if text is None
+        else text.replace("\\", "\\\\").replace("\n", "\\n").replace("\r", "\\r").replace("\t", "\\t")
+        for text in texts
+    ]
+
+
+def select_all_sql(table: TableDef, listed: Sequence[TableDef]) -> str:
+    """Returns the query for all rows of the table, each with its ctid and its keys in these indexes."""
+    items = ["ctid", *(quote(table.columns[at].name) for at in table.visible)]
+    for index in map(indexes.detail_of, listed):
+        computed = [key.expression for key in index.keys if key.column < 0]
+        if index.condition:
+            items += [
+                f"({index.condition}) IS TRUE",
+                *(f"CASE WHEN {index.condition} THEN {each} END" for each in computed),
+            ]
+        else:
+            items += computed
+    return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+
+
+def parse_rows(
+    result: Result, table: TableDef, listed: Sequence[TableDef], skipped: set[bytes | None]
+) -> list[FetchedRow]:
+    """Converts the result of a `select_all_sql`, except for the rows at the `skipped` places. Hidden columns are
+    NULL."""
+    get = result.get_value
+    numbers = [at for at in range(result.ntuples) if get(at, 0) not in skipped]
+    positions = iter(range(1, result.nfields))
+
+    def column(type: str) -> list[Value]:
+        position, parse = next(positions), types.parser(type)
+        return [None if (cell := get(at, position)) is None else parse(cell.decode()) for at in numbers]
+
+    columns = [[None] * len(numbers) if each.is_hidden else column(each.type) for each in table.columns]
+    keys = []
+    for index in map(indexes.detail_of, listed):
+        holds = column("BOOLEAN") if index.condition else [True] * len(numbers)
+        values = [columns[key.column] if key.column >= 0 else column(key.type) for key in index.keys]
+        keys.append([own if is_held else None for is_held, *own in zip(holds, *values, strict=True)])
+    return [
+        FetchedRow(list(row), [each[at] for each in keys], get(numbers[at], 0) or b"")
+        for at, row in enumerate(zip(*columns, strict=True))
+    ]
+
+
+def ctids_in(result: Result) -> set[bytes | None]:
+    return {result.get_value(at, 0) for at in range(result.ntuples)}
+
+
+def restore_hidden_keys(table: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> None:
+    """Gives rows their hidden keys, which PostgreSQL does not have. Rows with the same values are interchangeable."""
+    (position,), visible = table.primary_key, [at for at in table.visible if not table.columns[at].is_generated]
+    keys: dict[str, list[Value]] = {}
+    for row in stored:
+        keys.setdefault(_content(row, visible), []).append(row[position])
+    for each in found:
+        each.row[position] = keys[_content(each.row, visible)].pop()
+
+
+def _content(row: Row, visible: list[int]) -> str:
+    return repr([int(row[at]) if row[at] is True or row[at] is False else row[at] for at in visible])
+
+
+def is_same(copy: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> bool:
+    """Returns whether the rows of a copy are the `stored` ones of its origin, with one value in each new column."""
+    if copy.origin is None or copy.origin.columns is None:
+        return False
+    positions, visible = list(zip(copy.origin.columns, copy.columns, strict=True)), copy.visible
+    expected = [[column.missing_value if at < 0 else row[at] for at, column in positions] for row in stored]
+    return sorted(_content(row, visible) for row in expected) == sorted(_content(each.row, visible) for each in found)
+
+
+def keep_hidden_keys(
+    connection: PostgresConnection, table: TableDef, removed: list[FetchedRow], added: list[FetchedRow]
+) -> None:
+    """Gives each updated row the hidden key that it had before. PostgreSQL knows where its new version is."""
+    if removed and added:
+        positions = b" ".join([each.position for each in removed]).decode()
+        ((newest,),) = connection.rows(f"CALL txstore_newest({quote_literal(table.sql_name)}, '{positions}')")
+        (key,), by_ctid = table.primary_key, {each.position: each.row for each in added}
+        for old, position in zip(removed, newest.encode().split(), strict=True):
+            if position in by_ctid:
+                by_ctid[position][key] = old.row[key]
+
+
+def assign_hidden_keys(table: TableDef, found: list[FetchedRow], prefix: bytes) -> None:
+    """Gives rows new hidden keys, which begin with `prefix`."""
+    for at, each in enumerate(found):
+        each.row[table.primary_key[0]] = prefix + at.to_bytes(3, "big")
+
+
+# -- rows that PostgreSQL cannot take even without its rules, from early builds of 0.3.0 (docs/how-to/upgrading.md)
+
+DATA_CORRUPTED = "XX001"
+MAX_SHOWN_COLUMNS = 4  # of a row without a key
+
+
+def report_damage(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Row]) -> None:
+    """Rolls back, and raises BadRequest if one of the rows is damaged."""
+    database.roll_back()
+    while len(rows) > 1:
+        half = len(rows) // 2
+        rows = rows[:half] if _error_of(database, table, rows[:half]) else rows[half:]
+    if rows and (error := _error_of(database, table, rows)):
+        message = f"the table {table.sql_name} has a damaged row where {_condition(table, rows[0])} ({error})"
+        message += f"; the statement had no effect. {_remedy(table, error)}; see docs/how-to/upgrading.md"
+        raise BadRequest(message, sqlstate=DATA_CORRUPTED, detail={"table": table.name})
+
+
+def _error_of(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Row]) -> StoreError | None:
+    script, data = copy_in(table, rows)
+    try:
+        database.connection.run(f"BEGIN; {suspend_rules_sql([table])}; {script}", [data])
+    except BadRequest as error:
+        return error
+    except TooLarge as error:
+        return error if error.info.message.startswith("row is too big") else None
+    finally:
+        database.roll_back({table.sql_name: len(rows)})
+    return None
+
+
+def _condition(table: TableDef, row: Row) -> str:
+    positions = [at for at in table.visible if row[at] is not None][:MAX_SHOWN_COLUMNS]
+    return " AND ".join(
+        f"{quote(table.columns[at].name)} = {quote_literal(types.printer(table.columns[at].type)(row[at]))}"
+        for at in (positions if table.has_hidden_key else list(table.primary_key))
+    )
+
+
+def _remedy(table: TableDef, error: StoreError) -> str:
+    names = [each.name for each in table.columns if not each.is_hidden and may_be_unreadable(each.type)]
+    if isinstance(error, TooLarge) or not names:
+        return "Save it with SELECT * and DELETE it, after dropping the table's secondary indexes and foreign keys"
+    changes = ", ".join([f"ALTER {quote(name)} TYPE text" for name in names])
+    return f"Run `ALTER TABLE {table.sql_name} {changes}`, correct the values, and change the type back"

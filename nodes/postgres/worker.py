@@ -1,0 +1,196 @@
+"""Gives the tasks of a worker process their database, and defines the task that plans a request.
+
+The other tasks that need the database are in evaluation.py and ddl.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any, ClassVar, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.core.engine import Evaluator
+from nodes.postgres.analysis import analyse
+from nodes.postgres.connection import PostgresConnection, PostgresLost
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.sql.binding import Binder
+from nodes.sql.catalog import Catalog
+from nodes.sql.ddl.legacy import adapted
+from nodes.sql.plan import BoundStatement, PreparedRequest
+from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
+from nodes.sql.schema import TableDef
+from txstore.errors import TooLarge
+from txstore.protocol.requests import Statement
+
+# The node's event loop decodes and binds plans up to this size.
+MAX_CACHED_CHARACTERS, MAX_CACHED_BYTES = 10_000, 64 << 10
+MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
+
+T = TypeVar("T")
+
+
+class _WorkerState:
+    """Holds what this process keeps between tasks."""
+
+    def __init__(self) -> None:
+        self.socket_dir = Path()  # of the server; it is set before the first task
+        self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
+        self.on_maintenance: Callable[[bool], None] = lambda begins: None
+        self.database: EmbeddedDatabase | None = None
+        self.database_name = ""  # "" stands for any free one
+        self.entries = Catalog()
+        self.stored: dict[str, TableDef] = {}  # the entries as the store has them
+        self.followed: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `past`
+        self.plans = PlanCache()
+        self._planned_for: tuple[Evaluator, int] | None = None  # the store and `past`
+
+    @contextmanager
+    def maintenance(self) -> Iterator[None]:
+        """Marks work that is not the fault of the task's user."""
+        self.on_maintenance(True)
+        try:
+            yield
+        finally:
+            self.on_maintenance(False)
+
+    @contextmanager
+    def in_database_of(self, user: int, session: str) -> Iterator[None]:
+        """Tools such as psql look up an object's id, and use it in their next query. Each database has other ids, so
+        all workers take turns in the user's own one for such queries. pg_dump gets a second one, in which the user's
+        other sessions do not replace the objects of its snapshot. `session` is as in `Statement`."""
+        self.disconnect()
+        application = msgspec.json.decode(session or "{}").get("settings", {}).get("application_name")
+        self.database_name = f"dump{user}" if application == "pg_dump" else f"catalog{user}"
+        try:
+            yield
+        finally:
+            self.database_name = ""
+            self.disconnect()
+
+    def connected(self) -> EmbeddedDatabase:
+        if self.database is None or not self.database.connection.is_open:
+            self.disconnect()
+            # A user waits only for that user's own queries.
+            with nullcontext() if self.database_name else self.maintenance():
+                connection = PostgresConnection(self.socket_dir, self.database_name)
+                self.on_connected(connection.pid)
+                self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools=bool(self.database_name))
+        return self.database
+
+    def database_for(self, evaluator: Evaluator, past: int) -> EmbeddedDatabase:
+        database, version = self.connected(), evaluator.catalog_version
+        database.wait_for_vacuum()
+        if self.followed != (evaluator, version, past):
+            if self._planned_for != (evaluator, past):
+                self.plans, self._planned_for = PlanCache(), (evaluator, past)
+            self.followed = None
+            with self.maintenance():
+                self._read(version, _tables(evaluator, past))
+                can_go_on = database.follow(self.entries)
+            if not can_go_on:
+                self.disconnect()
+                return self.database_for(evaluator, past)
+            self.followed = evaluator, version, past
+        database.connection.trees.clear()
+        return database
+
+    def _read(self, version: int, tables: dict[str, TableDef]) -> None:
+        for name in self.stored.keys() - tables.keys():
+            self.entries.remove(name)
+        for name, table in tables.items():
+            if self.stored.get(name) is not table:
+                self.entries.put(adapted(table))
+        self.entries.version, self.stored = version, tables
+
+    def disconnect(self) -> None:
+        if self.database is not None:
+            self.database.connection.close()
+        self.database = self.followed = None
+
+
+process = _WorkerState()
+
+
+def with_database(evaluator: Evaluator, past: int, task: Callable[[EmbeddedDatabase], T]) -> T:
+    """Runs the task with a database that has the catalog in this store of `s0`. A nonzero `past` selects the catalog as
+    of that timestamp. If the server dies, the task runs once more when it is back."""
+    try:
+        with suppress(PostgresLost):
+            return task(process.database_for(evaluator, past))
+        process.disconnect()
+        return task(process.database_for(evaluator, past))
+    finally:
+        if process.database is not None and process.database.connection.is_bloated:
+            process.disconnect()
+
+
+def _tables(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
+    return {table.name: table for table in (evaluator.tables_at(past) if past else evaluator.tables())}
+
+
+class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
+    """Plans a request's statements and binds their parameters."""
+
+    answer: ClassVar[Any] = PreparedRequest
+
+    statements: list[Statement]
+    shards: int
+    now_us: int
+    past: int = 0
+
+    def run(self, evaluator: Evaluator) -> PreparedRequest:
+        plans: dict[int, msgspec.Raw] = {}
+        firsts: dict[Any, tuple[int, Binder]] = {}
+        same_plan_as: dict[int, int] = {}
+        planned = 0  # bytes
+
+        def binder_of(number: int) -> Binder:
+            nonlocal planned
+            key = key_of(self.statements[number])
+            if key in firsts:
+                same_plan_as[number], binder = firsts[key]
+                return binder
+            now_us = self.statements[number].now_us or self.now_us
+            binder = with_database(evaluator, self.past, lambda database: _binder(database, key, now_us))
+            firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
+            planned += len(encoded)
+            if planned > MAX_PLANNED_BYTES and number:
+                raise TooLarge(f"the statements' plans have over {MAX_PLANNED_BYTES} bytes together: split the request")
+            is_small = len(encoded) + sum(memoryview(each).nbytes for each in plans.values()) <= MAX_CACHED_BYTES
+            if is_small and len(key[0]) <= MAX_CACHED_CHARACTERS and not self.past:
+                plans[number] = msgspec.Raw(encoded)
+            return binder
+
+        prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
+        if spread := [at for at, bound in enumerate(prepared.bounds) if _spreads_values(self.statements[at], bound)]:
+            statements = [replace(s, in_pages=True) if at in spread else s for at, s in enumerate(self.statements)]
+            return replace(replace(self, statements=statements).run(evaluator), plans={})
+        prepared.plans = plans
+        prepared.pack(same_plan_as if prepared.bounds else {})
+        return prepared
+
+
+def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:
+    """Such an UPDATE is gathered instead, so that only the shards of its rows get the long values."""
+    return bound.kind == "update" and len(bound.fragments) > 1 and has_long_values(statement)
+
+
+class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
+    """Connects a worker to PostgreSQL, so that a node's first statement is not slow."""
+
+    answer: ClassVar[Any] = None
+
+    def run(self, _: object = None) -> None:
+        process.connected()
+
+
+def _binder(database: EmbeddedDatabase, key: Any, now_us: int) -> Binder:
+    binder = process.plans.get(key, database.entries)
+    if binder is None:
+        binder = Binder(analyse(database, key, now_us))
+        process.plans.put(key, binder, len(msgspec.msgpack.encode(binder.plan)))
+    return binder

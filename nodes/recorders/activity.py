@@ -1,0 +1,122 @@
+"""Keeps a node's recent request counts and events for the status, in bounded memory.
+
+A node records its own events (leadership, a stopped replica, low disk space, a clock step) and its connections to other
+nodes. `merged_events` combines the reports of several nodes about the same event.
+
+Times are recorded on the monotonic clock, so that they stay in order when the wall clock is set. Reports convert them
+with `ahead_ms`, the wall clock's current offset from the monotonic one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from txstore.protocol.samples import Histogram
+
+SECONDS_KEPT = 180
+EVENTS_KEPT = 100
+SAME_EVENT_MS = 10_000
+
+COMMITTED, ABORTED, READ = range(3)
+KINDS = ("read", "write", "interactive")
+
+STARTED, BECAME_LEADER, STEPPED_DOWN = "started", "leads", "leads no more"
+REPLICA_STOPPED, REPLICA_REBUILT = "replica stopped", "replica renewed"
+PEER_CONNECTED, PEER_LOST, DISK_LOW, DISK_OK = "reached", "lost", "disk low", "disk ok"
+CLOCK_SET = "clock set"
+
+
+class RequestCounters:
+    """Counts this gateway's commits, aborts and reads, in total and for each recent second."""
+
+    def __init__(self) -> None:
+        self.totals = [0, 0, 0]
+        self._current = [0, 0, 0]
+        self._second = 0
+        self._seconds: deque[list[int]] = deque(maxlen=SECONDS_KEPT)
+        self.causes: Counter[str] = Counter()  # aborts by cause
+        self.outcomes = {kind: {"committed": 0, "unavailable": 0} for kind in KINDS}
+        self.durations = {kind: Histogram() for kind in KINDS}
+        self.lock_waits = Histogram()
+
+    def finished(self, kind: str, outcome: str, seconds: float) -> None:
+        """Counts a request for the metrics. `kind` is one of KINDS; `outcome` is "committed" or an error's code."""
+        outcomes = self.outcomes[kind]
+        outcomes[outcome] = outcomes.get(outcome, 0) + 1
+        if outcome == "committed" and seconds >= 0:  # The clock may have been set back.
+            self.durations[kind].observe(seconds)
+
+    def add(self, kind: int) -> None:
+        self._current[kind] += 1
+
+    def abort(self, cause: str) -> None:
+        """Counts an abort. nodes/gateway/base/errors.py lists the causes."""
+        self.add(ABORTED)
+        self.causes[cause] += 1
+
+    def roll(self, monotonic_ms: int) -> None:
+        """Closes the current second if it is over. Call it several times a second."""
+        second = monotonic_ms // 1_000
+        if second == self._second:
+            return
+        if self._second:
+            self._seconds.append([self._second, *self._current])
+        for kind, count in enumerate(self._current):
+            self.totals[kind] += count
+        self._current = [0, 0, 0]
+        self._second = second
+
+    def series(self, ahead_ms: int) -> list[list[int]]:
+        """Returns [wall-clock second, committed, aborted, read] for each complete second, oldest first."""
+        return [[second + ahead_ms // 1_000, *counts] for second, *counts in self._seconds]
+
+
+class EventLog:
+    """Keeps the latest events that this node saw, beginning with its own start. An event's `node` is its subject."""
+
+    def __init__(self, node: int, boot: int, monotonic_ms: Callable[[], int]) -> None:
+        self._monotonic_ms = monotonic_ms
+        self._events: deque[dict[str, Any]] = deque(maxlen=EVENTS_KEPT)
+        self.record(STARTED, node, message=f"boot {boot}")
+
+    def record(self, kind: str, node: int, group: str = "", message: str = "") -> None:
+        event = {"at_ms": self._monotonic_ms(), "kind": kind, "node": node, "group": group, "words": message}
+        self._events.append(event)
+
+    def listed(self, ahead_ms: int) -> list[dict[str, Any]]:
+        return [{**event, "at_ms": event["at_ms"] + ahead_ms} for event in self._events]
+
+
+def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
+    """Sums the series of all nodes, up to the last second that every node has completed."""
+    listed = [one for one in series if one]
+    if not listed:
+        return []
+    through = min(one[-1][0] for one in listed)
+    sums: dict[int, list[int]] = {}
+    for second, *counts in (entry for one in listed for entry in one if entry[0] <= through):
+        known = sums.setdefault(second, [0, 0, 0])
+        sums[second] = [a + b for a, b in zip(known, counts, strict=True)]
+    return [[second, *sums[second]] for second in sorted(sums)][-SECONDS_KEPT:]
+
+
+def merged_events(events: dict[int, list[dict[str, Any]]]) -> list[dict[str, Any]]:
+    """Returns the events, newest first. `seen_by` lists the nodes that saw one within a few seconds of each other."""
+    every = sorted(
+        ({**event, "seen_by": [node]} for node, listed in events.items() for event in listed),
+        key=lambda event: (event["at_ms"], event["seen_by"]),
+    )
+    merged: list[dict[str, Any]] = []
+    last: dict[tuple[Any, ...], dict[str, Any]] = {}
+    for event in every:
+        key = (event["kind"], event["node"], event["group"], event["words"])
+        same = last.get(key)
+        is_same = same is not None and event["at_ms"] - same["at_ms"] <= SAME_EVENT_MS
+        if same is not None and is_same and event["seen_by"][0] not in same["seen_by"]:
+            same["seen_by"].append(event["seen_by"][0])
+        else:
+            last[key] = event
+            merged.append(event)
+    return merged[::-1][:EVENTS_KEPT]

@@ -1,0 +1,304 @@
+"""Records recent transactions for diagnosis: a ring buffer of events, and a record of each of this gateway's attempts.
+
+State machines write to the ring, and an attempt's own steps go into its record. Slow and aborted attempts are
+*notable*: for some of them, the fan-out copies the shards' steps into the record before the rings overwrite them.
+Records keep statement texts but only the types of parameters, whose values may be personal data. Programs' annotations
+(trace_annotations.py) have their own ring, so that they cannot displace the node's events.
+
+*Invariants*: everything is bounded. No state machine reads these records, and no decision depends on them. An event on
+the hot path costs one tuple and one append (measured: 0.3 us; see docs/reference/admin.md).
+*Left out*: snapshot reads, which have no id, and durability: a restart forgets everything.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections import deque
+from collections.abc import Callable, Iterable
+from operator import itemgetter
+from typing import Any
+
+from nodes.core.paxos.ballots import node_of
+from nodes.core.txn import messages, trace_events
+from nodes.sql.schema import Fragment
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, TraceStep, TxnSummary
+
+LOCKS_KEPT, ROUTINE_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
+RING_EVENTS = RING_ANNOTATIONS = 10_000
+NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
+SLOW_KEPT_US = 3_600_000_000  # the slowest attempts of an hour are kept through the next hour
+STATEMENTS_KEPT, STATEMENT_CHARACTERS, PARAMS_KEPT, STEPS_KEPT = 20, 2_000, 40, 200
+DISTINCT_KEPT = 200
+DECISION_INSERT = "INSERT INTO txstore_decisions"  # the in-doubt page links to these while a database is down
+NOTABLE_KEPT = 16
+NOTABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finished an attempt too
+
+CAUSES = {
+    messages.NOT_LEADER: "it does not lead",
+    messages.WOUNDED: "wounded by an older transaction",
+    messages.TIMED_OUT: "waited too long for a lock",
+    messages.STALE: "planned with other versions of the tables",
+    messages.FAILED: "the statement failed",
+    messages.ENDED: "aborted",
+    messages.BUSY: "too many transactions, or no room on its disk",
+    messages.TOO_LATE: "its id is too old for this shard",
+}
+TYPES: dict[type, str] = {
+    int: "integer", str: "text", bool: "boolean", float: "number", bytes: "bytes", type(None): "null",
+    list: "list", dict: "object",
+}  # fmt: skip
+
+Event = tuple[int, str, bytes, str, Any]  # at_us, step, txn, group, detail
+Rank = tuple[int, bytes]  # an attempt's position in a list: (sort value, id)
+
+
+class AttemptRecord:
+    """Records one attempt of this node's gateway."""
+
+    __slots__ = (
+        "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "left_out", "retried_as",
+        "locks", "searched", "shards", "state", "statements", "steps", "txn",
+    )  # fmt: skip
+
+    def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
+        self.txn = txn
+        self.attempt = attempt
+        self.shards = shards
+        self.begun_us = begun_us
+        self.ended_us = self.commit_ts = self.left_out = 0
+        self.state = ACTIVE
+        self.code = self.cause = ""
+        self.retried_as = b""
+        self.statements: list[tuple[str, tuple[type, ...]]] = []
+        self.searched = ""  # the first search fills it, because lowering a text that is not ASCII is slow
+        self.steps: list[Event] = []
+        self.remote_steps: list[TraceStep] = []
+        self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
+
+    def add_locks(self, parts: dict[str, list[Fragment]]) -> None:
+        for fragments in parts.values():
+            for fragment in fragments:
+                for lock in fragment.locks:
+                    if len(self.locks) >= LOCKS_KEPT:
+                        return
+                    self.locks.append(hash((lock.table, lock.key)))
+
+    def mentions(self, pattern: re.Pattern[str]) -> bool:
+        """Returns whether the beginning of its statements contains `pattern`, which are in lower case."""
+        if pattern.pattern and not self.searched:
+            text = "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED]
+            self.searched = text.lower()[:CHARACTERS_SEARCHED]  # lowering can double the length
+        return pattern.search(self.searched) is not None
+
+    def add_statements(self, statements: Iterable[Statement]) -> None:
+        """Records statement texts. An interactive transaction calls it for each request."""
+        self.searched = ""
+        for statement in statements:
+            if len(self.statements) >= STATEMENTS_KEPT:
+                self.left_out += 1
+                continue
+            params = statement.params
+            values = params.values() if isinstance(params, dict) else params
+            self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
+
+    def rank(self, which: str) -> Rank:
+        """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
+        return (self.ended_us - self.begun_us if which == SLOW else self.begun_us), self.txn
+
+    def summary(self) -> TxnSummary:
+        statements = [
+            StatementText(sql, [TYPES.get(kind, kind.__name__) for kind in kinds]) for sql, kinds in self.statements
+        ]
+        return TxnSummary(
+            ids.to_text(self.txn), ids.node_of(self.txn), self.state, self.begun_us, self.ended_us, self.attempt,
+            self.shards, statements, self.left_out, self.commit_ts, self.code, self.cause,
+            ids.to_text(self.retried_as) if self.retried_as else "",
+        )  # fmt: skip
+
+
+class TraceRecorder:
+    """Holds one node's records since its start. `clock_us` is the node's wall clock in microseconds."""
+
+    def __init__(self, node: int, clock_us: Callable[[], int]) -> None:
+        self.node = node
+        self._clock_us = clock_us
+        self._started_us = clock_us()
+        self._events: deque[Event] = deque(maxlen=RING_EVENTS)
+        self._annotations: deque[tuple[bytes, TraceStep]] = deque(maxlen=RING_ANNOTATIONS)
+        self._records: dict[bytes, AttemptRecord] = {}
+        self._newest: deque[AttemptRecord] = deque()
+        self._routine: deque[AttemptRecord] = deque()  # canaries and leases would displace the newest attempts
+        self._aborted: deque[AttemptRecord] = deque(maxlen=ABORTED_KEPT)
+        self._distinct: dict[tuple[str, ...], AttemptRecord] = {}
+        self._deciding: deque[AttemptRecord] = deque(maxlen=NEWEST_KEPT)
+        self._slow = Slowest()
+        self._notable: deque[AttemptRecord] = deque(maxlen=NOTABLE_KEPT)
+
+    # -- recording
+
+    def add_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+        """Records a step of the local replica of `group`."""
+        self._events.append((self._clock_us(), step, txn, group, detail))
+
+    def record_gateway_event(self, step: str, txn: bytes, group: str, detail: Any = None) -> None:
+        """Records a step of an attempt at this node's gateway."""
+        record = self._records.get(txn)
+        if record is not None and len(record.steps) < STEPS_KEPT:
+            record.steps.append((self._clock_us(), step, txn, group, detail))
+
+    def annotate(self, batch: Iterable[tuple[bytes, TraceStep]]) -> None:
+        """Records the annotations of a program."""
+        self._annotations.extend(batch)
+
+    def begin(
+        self,
+        txn: bytes,
+        attempt: int,
+        shards: list[str],
+        statements: Iterable[Statement],
+        before: AttemptRecord | None,
+        is_routine: bool = False,
+    ) -> AttemptRecord:
+        """Starts the record of an attempt. `before` is the request's previous attempt."""
+        newest = self._routine if is_routine else self._newest
+        if len(newest) >= (ROUTINE_KEPT if is_routine else NEWEST_KEPT):
+            self._retire(newest.popleft())
+        record = self._records[txn] = AttemptRecord(txn, attempt, shards, self._clock_us())
+        newest.append(record)
+        record.add_statements(statements)
+        record.steps.append((record.begun_us, trace_events.BEGUN, txn, "", (attempt, ids.commit_group_of(txn))))
+        if before is not None:
+            before.retried_as = txn
+        return record
+
+    def _retire(self, record: AttemptRecord) -> None:
+        """Keeps the last commit of each sequence of statement texts. An application repeats a few of them, so a change
+        that somebody made by hand stays on record under load."""
+        del self._records[record.txn]
+        if record.commit_ts:
+            texts = tuple([statement[0] for statement in record.statements])
+            if texts and texts[-1].startswith(DECISION_INSERT):
+                self._deciding.append(record)
+            self._distinct.pop(texts, None)
+            self._distinct[texts] = record
+            if len(self._distinct) > DISTINCT_KEPT:
+                del self._distinct[next(iter(self._distinct))]
+
+    def end(self, record: AttemptRecord, state: str, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
+        """Closes the record, before the client is answered or a retry begins. See `TxnSummary` for `state`."""
+        now = record.ended_us = self._clock_us()
+        record.state, record.commit_ts, record.code, record.cause = state, commit_ts, code, cause
+        record.steps.append((now, trace_events.ANSWERED, record.txn, "", state))
+        is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine
+        is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
+        if state == ABORTED:
+            self._aborted.append(record)
+        if is_slow or state == ABORTED:
+            self._notable.append(record)
+
+    def take_notable(self) -> AttemptRecord | None:
+        """Pops the oldest notable attempt if it is time to fetch its steps from the other nodes."""
+        if not self._notable or self._clock_us() - self._notable[0].ended_us < NOTABLE_AFTER_US:
+            return None
+        return self._notable.popleft()
+
+    # -- lookups
+
+    @property
+    def since_us(self) -> int:
+        """Returns the time since which this node has kept every event and every attempt."""
+        events = self._events[0][0] if len(self._events) == RING_EVENTS else self._started_us
+        records = self._newest[0].begun_us if len(self._newest) == NEWEST_KEPT else self._started_us
+        return max(events, records)
+
+    def transactions(
+        self, which: str, limit: int, after: Rank, matches: Callable[[AttemptRecord], bool] | None = None
+    ) -> list[TxnSummary]:
+        """Returns the first newest, slow or aborted attempts behind `after`. A search of the newest looks at all."""
+        found: Iterable[AttemptRecord] = self._newest
+        if which == SLOW:
+            found = self._slow.records()
+        elif which == ABORTED:
+            found = self._aborted
+        elif matches is not None:
+            found = dict.fromkeys([*self._records.values(), *self._deciding, *self._aborted, *self._slow.records()])
+        ranked = ((record.rank(which), record) for record in found if matches is None or matches(record))
+        first = heapq.nlargest(limit, (one for one in ranked if one[0] < after), key=itemgetter(0))
+        return [record.summary() for _, record in first]  # converting is costly, so it comes last
+
+    def shards_of(self, txn: bytes) -> list[str]:
+        """Returns the shards of one of this gateway's attempts, or [] if it has no record."""
+        record = self._records.get(txn)
+        return list(record.shards) if record is not None else []
+
+    def decisions(self, txns: Iterable[bytes]) -> dict[bytes, tuple[str, int]]:
+        """Returns the ballot and slot of each decision that was applied here and is still in the ring."""
+        wanted, found = set(txns), dict[bytes, tuple[str, int]]()
+        for _, step, txn, _, detail in self._events:
+            if step == trace_events.DECISION and txn in wanted:
+                found[txn] = (ballot_text(detail[0]), detail[1])
+        return found
+
+    def find(self, txn: bytes) -> tuple[TxnSummary | None, list[TraceStep]]:
+        """Returns the attempt if it ran at this gateway, and all its steps that this node knows."""
+        record = self._records.get(txn)
+        if record is None:
+            kept = [*self._aborted, *self._slow.records(), *self._distinct.values(), *self._deciding]
+            record = next((one for one in kept if one.txn == txn), None)
+        events = [event for event in self._events if event[2] == txn]
+        own = [self._to_step(event, "") for event in (record.steps if record else [])]
+        found = own + [self._to_step(event, event[3]) for event in events]
+        found += [step for annotated, step in self._annotations if annotated == txn]
+        return record.summary() if record else None, found + (record.remote_steps if record else [])
+
+    def _to_step(self, event: Event, role: str) -> TraceStep:
+        at_us, step, _, group, detail = event
+        values = detail if isinstance(detail, tuple) else (detail,)
+        named = dict(zip(trace_events.DETAILS[step], values, strict=False))
+        if not role and group:
+            named["group"] = group
+        if "epoch" in named:
+            epoch = named.pop("epoch")
+            named = {"ballot": ballot_text(epoch)} | named if role[0] == "c" else {"term": epoch} | named
+        return TraceStep(at_us, self.node, role, step, {name: _plain(name, value) for name, value in named.items()})
+
+
+def ballot_text(ballot: int) -> str:
+    """Formats a ballot: `3.n2` is round 3, begun by n2."""
+    return f"{ballot >> 8}.{ids.node_name(node_of(ballot))}"
+
+
+def _plain(name: str, value: Any) -> Any:
+    """Converts ids and causes to text."""
+    if isinstance(value, bytes):
+        return ids.to_text(value) if value else ""
+    return CAUSES.get(value, value) if name == "cause" else value
+
+
+class Slowest:
+    """Keeps the slowest attempts of the current and the previous hour of activity."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[int, int, AttemptRecord]] = []
+        self._before: list[tuple[int, int, AttemptRecord]] = []
+        self._rotates_at_us = 0
+        self._count = 0
+
+    def offer(self, now_us: int, duration_us: int, record: AttemptRecord) -> bool:
+        """Keeps the record if it is among the slowest, and returns whether it is."""
+        if now_us >= self._rotates_at_us:
+            self._before, self._heap, self._rotates_at_us = self._heap, [], now_us + SLOW_KEPT_US
+        if len(self._heap) == SLOW_KEPT and duration_us <= self._heap[0][0]:
+            return False
+        self._count += 1  # so that records are never compared
+        item = (duration_us, self._count, record)
+        if len(self._heap) < SLOW_KEPT:
+            heapq.heappush(self._heap, item)
+        else:
+            heapq.heapreplace(self._heap, item)
+        return True
+
+    def records(self) -> list[AttemptRecord]:
+        return [record for _, _, record in (*self._before, *self._heap)]

@@ -1,0 +1,52 @@
+"""While a node's disk is full or not writable, it hands over its leaderships, and refuses writes where it still leads.
+
+Reads continue, and started transactions still end. The node accepts writes again as soon as there is room.
+*Left out*: detecting the problem, which nodes/storage/reserve.py, the journal and the stores do.
+"""
+
+from __future__ import annotations
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.recorders.activity import DISK_LOW, DISK_OK
+from nodes.replicas.interfaces import LocalNode
+from txstore.errors import ErrorInfo, Unavailable
+
+HAND_OVER_TICKS = 2_000 // TICK_MS  # if this node still leads after this long, the others have no room either
+RETRY_AFTER_S = 5
+
+
+class DiskMonitor:
+    """`write_error` describes the disk's problem, or is "". `refusal` is the error for new writes."""
+
+    def __init__(self, driver: LocalNode) -> None:
+        self.write_error = ""
+        self.refusal: ErrorInfo | None = None
+        self._driver = driver
+        self._since = 0
+
+    def update(self, write_error: str) -> None:
+        """Updates the state from the `write_error` of the node and its journal, or else from a store's."""
+        driver = self._driver
+        write_error = write_error or next(
+            (
+                group.store.write_error
+                for group in driver.groups.values()
+                if not group.stopped and group.store.write_error
+            ),
+            "",
+        )
+        if bool(write_error) != bool(self.write_error):
+            self._since = driver.now
+            driver.events.record(DISK_LOW if write_error else DISK_OK, driver.node)
+            driver.log.warning(
+                "n%d %s", driver.node, f"refuses writes: {write_error}" if write_error else "takes writes again"
+            )
+            if write_error:
+                driver.transfer_leadership()
+        self.write_error, self.refusal = write_error, self._refusal(write_error) if write_error else None
+
+    def _refusal(self, write_error: str) -> ErrorInfo:
+        """Lets clients retry at once while another node may take over, and asks them to wait after that."""
+        is_lasting = self._driver.now - self._since >= HAND_OVER_TICKS
+        detail = {"retry_after_s": RETRY_AFTER_S} if is_lasting else {}
+        return Unavailable(f"n{self._driver.node} refuses writes: {write_error}", detail=detail).info

@@ -1,0 +1,241 @@
+"""Copies a group's store to replicas that cannot catch up from the log (nodes/core/snapshot_transfer.py has the
+protocol).
+
+For each replica that lags or asks, the leader copies its store in a thread and sends it in chunks. It does so even
+before it serves: if the third replica is gone for good, its first entry may depend on that lagging replica. The lagging
+replica writes the chunks, syncs them in a thread, and then swaps its store and state machine within one turn.
+
+*Invariants*: a store is replaced only by one that has applied more, and never on a leader. The log learns of the new
+store once it is durable. A copy is deleted when its lagging replica has it or is gone for good, or this node stops
+leading.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nodes.core.engine import IncomingSnapshot, Store, StoreBlocked, StoreManager, StoreSnapshot
+from nodes.core.snapshot_transfer import (
+    NOT_STARTED,
+    REQUEST_TICKS,
+    ChunkAck,
+    SnapshotChunk,
+    SnapshotReceiver,
+    SnapshotRequest,
+    SnapshotSender,
+)
+from nodes.replicas.interfaces import Replica
+from txstore.errors import ReplicaStopped
+
+REQUEST_TTL_TICKS = 4 * REQUEST_TICKS  # a peer that has not asked for a store for this long no longer needs one
+COOLDOWN_TICKS = 40  # the pause between two copies for a peer, in which the log learns that the peer has caught up
+
+
+class _Outgoing:
+    """Tracks a copy that is being sent to one peer."""
+
+    def __init__(self, sending: SnapshotSender, copy: StoreSnapshot, epoch: int, slot: int) -> None:
+        self.sending = sending
+        self.copy = copy
+        self.epoch = epoch
+        self.slot = slot
+
+
+class SnapshotTransfer:
+    """Transfers are numbered after `first_number`, which makes the numbers unique across restarts."""
+
+    def __init__(self, group: Replica, stores: StoreManager, first_number: int) -> None:
+        self.group = group
+        self.stores = stores
+        self.installed = 0  # counts the installed copies
+        self._number = first_number
+        self._copying: set[int] = set()
+        self._outgoing: dict[int, _Outgoing] = {}
+        self._cooldown_until: dict[int, int] = {}
+        self._slots: dict[int, int] = {}  # the applied slot of each peer's last copy
+        self._requests: dict[int, tuple[int, int]] = {}  # peer without a store -> (slot it needs, tick it asked)
+        self._receiving: SnapshotReceiver | None = None
+        self._incoming: IncomingSnapshot | None = None
+        self._is_sealing = False
+
+    # -- the leader's side
+
+    def tick(self) -> None:
+        group = self.group
+        if group.log.lacks_store and group.leader and group.now % REQUEST_TICKS == 0:
+            group.send(group.leader, group.group, SnapshotRequest(group.log.first_slot - 1))
+        lagging_peers = self._lagging_peers()
+        if not lagging_peers and not self._outgoing:
+            return
+        for peer in [peer for peer, out in self._outgoing.items() if not self._is_wanted(peer, out, lagging_peers)]:
+            self._outgoing.pop(peer).copy.close()
+        for peer in lagging_peers:
+            if not self._is_busy_with(peer):
+                self._begin(peer)
+        for peer, out in self._outgoing.items():
+            out.sending.tick()
+            self._send_due(peer, out)
+
+    def oldest_slot(self) -> int | None:
+        """Returns the slot after which the log is still needed by peers that are getting a copy or just got one."""
+        slots = [slot for peer, slot in self._slots.items() if self._is_busy_with(peer)]
+        return min(slots, default=None)
+
+    def lacks_store(self, peer: int) -> bool:
+        """Returns whether `peer` has asked for a store recently."""
+        return peer in self._requests and self.group.now - self._requests[peer][1] < REQUEST_TTL_TICKS
+
+    def _lagging_peers(self) -> list[int]:
+        if not self.group.log.leads:
+            return []
+        return list(dict.fromkeys([*self.group.log.lagging_peers(), *filter(self.lacks_store, self._requests)]))
+
+    def _is_busy_with(self, peer: int) -> bool:
+        is_cooling_down = self._cooldown_until.get(peer, 0) > self.group.now
+        return self.group.log.leads and (peer in self._copying or peer in self._outgoing or is_cooling_down)
+
+    def _is_wanted(self, peer: int, out: _Outgoing, lagging_peers: list[int]) -> bool:
+        return peer in lagging_peers and self._is_led_in(out.epoch)
+
+    def _is_led_in(self, epoch: int) -> bool:
+        return self.group.log.leads and self.group.log.epoch == epoch
+
+    def _begin(self, peer: int) -> None:
+        group, store = self.group, self.group.store
+        if self.lacks_store(peer) and store.applied < self._requests[peer][0]:
+            group.flush()
+            if group.stopped or store.applied < self._requests[peer][0]:
+                return  # this store would leave a gap before the peer's log
+        epoch, slot = group.log.epoch, store.applied
+        self._copying.add(peer)
+        self._slots[peer] = slot
+
+        def copied(copy: StoreSnapshot | None, error: BaseException | None) -> None:
+            self._copying.discard(peer)
+            if copy is None:
+                group.driver.log.error("the store of %s could not be copied for n%d: %s", group.group, peer, error)
+                self._cooldown_until[peer] = group.now + COOLDOWN_TICKS
+                group.fail_if_damaged(store, error)
+            elif not self._is_led_in(epoch) or peer not in self._lagging_peers():
+                copy.close()
+            else:
+                self._number += 1
+                sending = SnapshotSender(self._number, copy.size, group.driver.constants.chunk_bytes)
+                out = self._outgoing[peer] = _Outgoing(sending, copy, epoch, slot)
+                group.driver.log.info("%s: sending n%d a store of %d bytes", group.group, peer, copy.size)
+                self._send_due(peer, out)
+
+        group.read(store.copy, copied)
+
+    def _send_due(self, peer: int, out: _Outgoing) -> None:
+        sending = out.sending
+        for offset in sending.due():
+            data = out.copy.read(offset, sending.chunk_bytes)
+            chunk = SnapshotChunk(sending.number, out.epoch, out.slot, sending.size, offset, data)
+            self.group.send(peer, self.group.group, chunk)
+
+    def _on_ack(self, peer: int, message: ChunkAck) -> None:
+        out = self._outgoing.get(peer)
+        if out is None:
+            return
+        out.sending.on_ack(message)
+        if out.sending.is_done:
+            self._outgoing.pop(peer).copy.close()
+            self._cooldown_until[peer] = self.group.now + COOLDOWN_TICKS
+            self._requests.pop(peer, None)
+        else:
+            self._send_due(peer, out)
+
+    def close(self) -> None:
+        """Discards all copies in transit, because the replica is shutting down."""
+        for out in self._outgoing.values():
+            out.copy.close()
+        self._outgoing.clear()
+        if self._incoming is not None and not self._is_sealing:
+            self._incoming.discard()
+
+    # -- the lagging replica's side
+
+    def receive(self, sender: int, message: Any) -> None:
+        if isinstance(message, ChunkAck):
+            self._on_ack(sender, message)
+        elif isinstance(message, SnapshotRequest):
+            self._requests[sender] = (message.slot, self.group.now)
+        elif self._is_useful(message.slot):
+            try:
+                self._on_chunk(sender, message)
+            except OSError as error:  # out of disk space or descriptors; the sender starts over after a timeout
+                self._drop_incoming(error)
+        else:
+            self._acknowledge(sender, message.number, message.size)
+
+    def _is_useful(self, slot: int) -> bool:
+        """Returns whether this replica could install a store at `slot`, and would advance by it."""
+        group = self.group
+        return not group.log.leads and slot > group.delivered_slot and slot >= group.log.first_slot - 1
+
+    def _on_chunk(self, sender: int, message: SnapshotChunk) -> None:
+        receiving = self._receiving
+        if receiving is None or not receiving.matches(sender, message):
+            if self._is_sealing or (receiving is not None and receiving.is_newer_than(message)):
+                return
+            if message.offset:
+                self._acknowledge(sender, message.number, NOT_STARTED)
+                return
+            receiving = self._start(sender, message)
+        assert self._incoming is not None, "a running transfer must have an incoming file"
+        if receiving.accept(message):
+            self._incoming.write(message.offset, message.data)
+        if not receiving.is_complete:
+            self._acknowledge(sender, message.number, receiving.received)
+        elif not self._is_sealing:
+            self._seal(receiving, self._incoming)
+
+    def _drop_incoming(self, error: OSError) -> None:
+        self.group.driver.log.error("a copy of %s could not be saved: %s", self.group.group, error)
+        if self._incoming is not None:
+            self._incoming.discard()
+        self._receiving = self._incoming = None
+
+    def _start(self, sender: int, message: SnapshotChunk) -> SnapshotReceiver:
+        if self._incoming is not None:
+            self._incoming.discard()
+        self._incoming = self.stores.incoming(self.group.group)
+        self._receiving = SnapshotReceiver(sender, message)
+        return self._receiving
+
+    def _seal(self, receiving: SnapshotReceiver, incoming: IncomingSnapshot) -> None:
+        self._is_sealing = True
+
+        def sealed(_: Any, error: BaseException | None) -> None:
+            self._is_sealing = False
+            self._receiving = self._incoming = None
+            group = self.group
+            if error is not None:
+                group.driver.log.error("a copy of %s could not be saved: %s", group.group, error)
+            if error is not None or group.stopped or not self._is_useful(receiving.slot):
+                incoming.discard()
+            else:
+                self._install(incoming, receiving.epoch)
+            self._acknowledge(receiving.sender, receiving.number, receiving.size)
+
+        self.group.read(incoming.seal, sealed)
+
+    def _install(self, incoming: IncomingSnapshot, epoch: int) -> None:
+        try:
+            self._exchange(incoming.install(), epoch)
+        except ReplicaStopped as error:  # the copy was damaged on its way to the disk, and is already the group's store
+            self.group.fail(error)
+        except (StoreBlocked, OSError) as error:  # the leader will send another copy
+            self.group.driver.log.error("a copy of %s could not be installed: %s", self.group.group, error)
+            incoming.discard()
+
+    def _exchange(self, store: Store, epoch: int) -> None:
+        group, old = self.group, self.group.store
+        group.replace(store, epoch)
+        self.installed += 1
+        group.driver.log.info("%s: took over a store at slot %d", group.group, store.applied)
+        group.read(lambda: self.stores.retire(group.group, old), lambda _, error: None)
+
+    def _acknowledge(self, sender: int, number: int, offset: int) -> None:
+        self.group.send(sender, self.group.group, ChunkAck(number, offset))

@@ -1,0 +1,380 @@
+"""Asks all nodes for their status, metrics, workload or transactions on behalf of a client, and merges the answers.
+
+A fan-out waits up to WAIT_S for each connected node, and reports which nodes were silent. Later fan-outs still ask a
+silent node but do not wait for it until it answers again, so that one hanging node does not delay every report.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from nodes.core.membership import Members, NodeDescriptor
+from nodes.messages import (
+    NodeCommitsRequest,
+    NodeCommitsResponse,
+    NodeInDoubtRequest,
+    NodeInDoubtResponse,
+    NodeMetricsRequest,
+    NodeMetricsResponse,
+    NodeStatusRequest,
+    NodeStatusResponse,
+    NodeTraceRequest,
+    NodeTraceResponse,
+    NodeTransactionsRequest,
+    NodeTransactionsResponse,
+)
+from nodes.recorders.trace import STEPS_KEPT
+from nodes.replicas.driver import Driver
+from nodes.reports import commits, in_doubt, status, transactions
+from nodes.reports.workload import WorkloadReport, merged
+from txstore.errors import NotFound, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import CommitsRequest, TransactionSearchRequest, WorkloadRequest, WorkloadResponse
+from txstore.protocol.requests import IN_DOUBT, CommitsPage, Trace, TxnStatus, TxnSummaryPage
+from txstore.protocol.samples import Sample
+from txstore.protocol.workload import TxnSearch, Workload
+
+WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
+NOTABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
+PROBE = 0  # no fan-out has this number; the answer ends a node's silence before the next fan-out would leave it out
+STATUS_WAIT_MS, CATALOG_TICKS = 1_000, 40
+RESPONSES = (
+    NodeStatusResponse,
+    NodeTransactionsResponse,
+    NodeTraceResponse,
+    NodeInDoubtResponse,
+    NodeCommitsResponse,
+    NodeMetricsResponse,
+    WorkloadResponse,
+)
+
+Responses = dict[int, Any]
+
+
+class FanOutHost(Protocol):
+    """Defines what the fan-out needs from its node."""
+
+    number: int
+    addresses: dict[int, tuple[str, int]]
+
+    def members(self) -> dict[str, Members]: ...
+
+    def send_to_node(self, peer: int, message: Any) -> None:
+        """Sends a message, or drops it if the peer is not connected."""
+
+    def is_connected(self, peer: int) -> bool: ...
+
+    def can_answer(self, peer: int, query: Any) -> bool:
+        """Returns False if the peer runs a version that does not know the request."""
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None: ...
+
+    def clock_ms(self) -> int: ...
+
+    def local_metrics(self) -> list[Sample]: ...
+
+    def local_status(self, wide: bool) -> dict[str, Any]: ...
+
+
+class FanOut:
+    """`driver()` is None until the cluster is bootstrapped. `time()` returns monotonic seconds."""
+
+    def __init__(self, host: FanOutHost, driver: Callable[[], Driver | None], time: Callable[[], float]) -> None:
+        self._host, self._time = host, time
+        self._driver = driver
+        self._pending: dict[int, tuple[Responses, Callable[[Responses], None], int, list[int]]] = {}
+        self._workload = WorkloadReport()
+        self._request_count = 0
+        self._ticks = 0
+        self._began_at = self._time()
+        self._connected_at: dict[int, float] = {}
+        self._heard_at: dict[int, float] = {}
+        self._silent: set[int] = set()  # connected nodes that missed a deadline; they may only be slow
+
+    # -- requests of clients
+
+    def status(self, wide: bool, callback: Callable[[dict[str, Any] | StoreError], None]) -> None:
+        own = self._host.local_status(wide)
+        if wide and self._driver() is None and self._host.number not in self._host.addresses:
+            callback(Unavailable("this node asks to be let in, and knows nothing of the cluster yet"))
+            return
+        if not wide:
+            callback(own)
+            return
+
+        def gathered(responses: Responses) -> None:
+            statuses = {node: response.status for node, response in responses.items()}
+            since_ms = self._since(statuses)
+            callback(own | status.merged(statuses, self._host.addresses, since_ms, self._host.members()))
+
+        self._broadcast(NodeStatusRequest, NodeStatusResponse(0, own), gathered)
+
+    def metrics(self, callback: Callable[[list[Sample]], None]) -> None:
+        """Collects the samples of all nodes that answer."""
+
+        def merge(responses: Responses) -> None:
+            callback([each for node in sorted(responses) for each in responses[node].samples])
+
+        self._broadcast(NodeMetricsRequest, NodeMetricsResponse(0, self._host.local_metrics()), merge)
+
+    def workload(self, query: WorkloadRequest, callback: Callable[[Workload], None]) -> None:
+        """Passes the request on to all nodes, and merges their answers."""
+
+        def merge(responses: Responses) -> None:
+            silent = [node for node in self._nodes() if node not in responses]
+            callback(merged([responses[node].workload for node in sorted(responses)], silent))
+
+        self._broadcast(lambda number: replace(query, number=number), self._local_workload(query), merge)
+
+    def _local_workload(self, query: WorkloadRequest) -> WorkloadResponse:
+        driver = self._driver()
+        return WorkloadResponse(query.number, Workload() if driver is None else self._workload.respond(driver, query))
+
+    def joining_node(self, node: int, callback: Callable[[NodeDescriptor | None], None]) -> None:
+        """Finds the facts of a joining node, whichever node it has contacted."""
+        own = NodeStatusResponse(0, self._host.local_status(True))
+        self._broadcast(
+            NodeStatusRequest,
+            own,
+            lambda got: callback(status.joining_node((each.status for each in got.values()), node)),
+        )
+
+    def search(
+        self, request: TransactionSearchRequest, callback: Callable[[TxnSummaryPage | StoreError], None]
+    ) -> None:
+        """Reports a page of matches. An unknown table may be new, so this node first updates its catalog."""
+
+        def run_search(error: StoreError | None) -> None:
+            if error is None:
+                self.transactions(request.filter, request.limit, request.after, callback, request.search)
+            else:
+                callback(error)
+
+        driver, table = self._driver(), request.search.table
+        if driver is not None and table and driver.catalog.table(table) is None:
+            driver.gateway.rpc.refresh_catalog(driver.now + CATALOG_TICKS, run_search)
+        else:
+            run_search(None)
+
+    def transactions(
+        self,
+        which: str,
+        limit: int,
+        after: str,
+        callback: Callable[[TxnSummaryPage | StoreError], None],
+        search: TxnSearch | None = None,
+    ) -> None:
+        """Reports a page merged from all nodes, or BadRequest for an invalid filter, limit or cursor."""
+        driver = self._driver()
+        try:
+            transactions.check(which, limit, after)
+            if driver is None:
+                raise not_bootstrapped()
+            if search is not None:
+                transactions.matcher(driver, which, search)
+        except StoreError as error:
+            callback(error)
+            return
+
+        def gathered(page: TxnSummaryPage) -> None:
+            if which == IN_DOUBT and page.transactions:
+                self._complete(driver, page, callback)
+            else:
+                callback(page)
+
+        self._broadcast(
+            lambda number: NodeTransactionsRequest(number, which, limit, after, search),
+            _transactions(driver, NodeTransactionsRequest(0, which, limit, after, search)),
+            lambda responses: gathered(transactions.merged(responses, self._nodes(), which, limit, after)),
+        )
+
+    def _complete(
+        self, driver: Driver, page: TxnSummaryPage, callback: Callable[[TxnSummaryPage | StoreError], None]
+    ) -> None:
+        """Adds what gateways and commit groups know about the transactions in doubt."""
+        txns = [ids.from_text(each.id) for each in page.transactions]
+
+        def gathered(responses: Responses) -> None:
+            in_doubt.complete(page.transactions, responses)
+            page.silent = sorted({*page.silent, *(node for node in self._nodes() if node not in responses)})
+            callback(page)
+
+        self._broadcast(
+            lambda number: NodeInDoubtRequest(number, txns), _in_doubt(driver, NodeInDoubtRequest(0, txns)), gathered
+        )
+
+    def trace(self, text: str, callback: Callable[[Trace | StoreError], None]) -> None:
+        """Reports the steps from all nodes and the status, or NotFound for an id that is not from this cluster."""
+        driver = self._driver()
+        if driver is None:
+            callback(not_bootstrapped())
+            return
+        try:
+            txn = ids.from_text(text)
+        except ValueError as error:  # a key has a status, and no steps
+            callback(NotFound(f"no such transaction: {error}"))
+            return
+
+        def on_status(txn_status: TxnStatus | StoreError) -> None:
+            if isinstance(txn_status, NotFound):
+                callback(txn_status)
+                return
+            known = txn_status if isinstance(txn_status, TxnStatus) else None
+            self._broadcast(
+                lambda number: NodeTraceRequest(number, txn),
+                _trace(driver, NodeTraceRequest(0, txn)),
+                lambda responses: callback(transactions.merged_trace(text, known, responses, self._nodes())),
+            )
+
+        driver.gateway.rpc.txn_status(text, fence=False, timeout_ms=STATUS_WAIT_MS, callback=on_status)
+
+    def list_commits(self, request: CommitsRequest, callback: Callable[[CommitsPage | StoreError], None]) -> None:
+        """Reports one page of a commit group's commits, NotFound for an unknown group, or BadRequest."""
+        driver = self._driver()
+        try:
+            cursor = commits.cursor_of(request)
+            if driver is None:
+                raise not_bootstrapped()
+            if request.commit_group not in self._host.members():
+                raise NotFound(f"there is no group {request.commit_group[:80]!r}")
+        except StoreError as error:
+            callback(error)
+            return
+
+        def query(number: int) -> NodeCommitsRequest:
+            return NodeCommitsRequest(number, request.commit_group, request.first_ts, request.last_ts, cursor)
+
+        own = commits.of_node(driver, query(0))
+        self._broadcast(
+            query, own, lambda responses: callback(commits.of_leader(request.commit_group, responses.values()))
+        )
+
+    # -- messages and time
+
+    def receive(self, peer: int, message: Any) -> bool:
+        """Returns False if the message is not for the fan-out."""
+        driver = self._driver()
+        if isinstance(message, NodeStatusRequest):
+            self._host.send_to_node(peer, NodeStatusResponse(message.number, self._host.local_status(True)))
+        elif isinstance(message, NodeMetricsRequest):
+            self._host.send_to_node(peer, NodeMetricsResponse(message.number, self._host.local_metrics()))
+        elif isinstance(message, WorkloadRequest):
+            self._host.send_to_node(peer, self._local_workload(message))
+        elif isinstance(message, NodeTransactionsRequest):
+            if driver is not None:
+                self._host.send_to_node(peer, _transactions(driver, message))
+        elif isinstance(message, NodeTraceRequest):
+            if driver is not None:
+                self._host.send_to_node(peer, _trace(driver, message))
+        elif isinstance(message, NodeCommitsRequest):
+            if driver is not None:
+                self._host.send_to_node(peer, commits.of_node(driver, message))
+        elif isinstance(message, NodeInDoubtRequest):
+            if driver is not None:
+                self._host.send_to_node(peer, _in_doubt(driver, message))
+        elif isinstance(message, RESPONSES):
+            self._on_response(peer, message)
+        else:
+            return False
+        return True
+
+    def on_peer_up(self, peer: int) -> None:
+        self._silent.discard(peer)
+        self._connected_at[peer] = self._time()
+
+    def on_peer_lost(self, peer: int) -> None:
+        self._silent.discard(peer)
+
+    def on_heard(self, peer: int) -> None:
+        """Records that any message has arrived from the peer."""
+        self._heard_at[peer] = self._time()
+
+    def tick(self) -> None:
+        """Periodically fetches the steps of a slow or aborted attempt, before the ring buffers overwrite them."""
+        self._ticks += 1
+        driver = self._driver()
+        record = driver.trace.take_notable() if driver and self._ticks % NOTABLE_TICKS == 0 else None
+        if driver is None or record is None:
+            return
+
+        def keep(responses: Responses) -> None:
+            record.remote_steps = [step for step in transactions.merged_steps(responses) if step.group][:STEPS_KEPT]
+
+        txn = record.txn
+        self._broadcast(lambda number: NodeTraceRequest(number, txn), _trace(driver, NodeTraceRequest(0, txn)), keep)
+
+    # -- gathering
+
+    def _broadcast(self, query: Callable[[int], Any], own: Any, callback: Callable[[Responses], None]) -> None:
+        self._request_count += 1
+        number = self._request_count
+        message, here = query(number), self._host.number
+        peers = [node for node in self._nodes() if node != here and self._host.can_answer(node, message)]
+        self._pending[number] = ({here: own}, callback, self._host.clock_ms(), peers)
+        for node in peers:
+            self._host.send_to_node(node, message)
+        self._host.call_later(WAIT_S, lambda: self._on_timeout(number))
+        self._finish_if_complete(number)
+
+    def _on_response(self, peer: int, message: Any) -> None:
+        self._silent.discard(peer)
+        now_ms = self._host.clock_ms()
+        request = self._pending.get(message.number)
+        if request is not None:
+            responses, _, sent_ms, _ = request
+            responses[peer] = message
+            if isinstance(message, NodeStatusResponse):
+                ahead_ms = status.clock_ahead_ms(sent_ms, message.status["clock_ms"], now_ms)
+                message.status["clock_ahead_ms"] = ahead_ms
+            self._finish_if_complete(message.number)
+
+    def _finish_if_complete(self, number: int) -> None:
+        if self._silent.issuperset(self._missing(number)):
+            self._finish(number)
+
+    def _on_timeout(self, number: int) -> None:
+        if number in self._pending:
+            for node in self._missing(number):
+                self._silent.add(node)
+                self._host.send_to_node(node, NodeStatusRequest(PROBE))
+            self._finish(number)
+
+    def _missing(self, number: int) -> list[int]:
+        """Returns the connected nodes that have not answered."""
+        responses, _, _, peers = self._pending[number]
+        return [node for node in peers if node not in responses and self._host.is_connected(node)]
+
+    def _finish(self, number: int) -> None:
+        responses, callback, _, _ = self._pending.pop(number)
+        callback(responses)
+
+    def _nodes(self) -> list[int]:
+        return sorted(self._host.addresses)
+
+    def _since(self, answered: dict[int, Any]) -> dict[int, int]:
+        """Returns when each answering node connected, and when each other node was last heard. The times count back
+        from now, because the wall clock may have been set since."""
+        now_ms, now = self._host.clock_ms(), self._time()
+        known = {node: self._connected_at if node in answered else self._heard_at for node in self._nodes()}
+        return {node: now_ms - round(1_000 * (now - at.get(node, self._began_at))) for node, at in known.items()}
+
+
+def _transactions(driver: Driver, request: NodeTransactionsRequest) -> NodeTransactionsResponse:
+    found = transactions.of_node(driver, request.filter, request.limit, request.after, request.search)
+    return NodeTransactionsResponse(request.number, found, driver.trace.since_us)
+
+
+def _trace(driver: Driver, request: NodeTraceRequest) -> NodeTraceResponse:
+    transaction, steps = driver.trace.find(request.txn)
+    return NodeTraceResponse(request.number, transaction, steps, driver.trace.since_us)
+
+
+def _in_doubt(driver: Driver, request: NodeInDoubtRequest) -> NodeInDoubtResponse:
+    return NodeInDoubtResponse(request.number, in_doubt.details_of(driver, request.txns))
+
+
+def not_bootstrapped() -> Unavailable:
+    return Unavailable("this node is not part of a running cluster yet; nothing happened")

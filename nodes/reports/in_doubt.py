@@ -1,0 +1,117 @@
+"""Reports transactions in doubt: a shard has prepared them and not learned the outcome. It changes no state.
+
+All nodes get two requests. First, each shard's leader lists its prepared transactions with their ages, locks and
+waiters. Second, their gateways report the participating shards, and the replicas of their commit groups report any
+decision.
+
+*Left out*: the values of locked keys, which may be personal data, and waiting snapshot reads.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+from nodes.core.locks import MODE_NAMES
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.coordinator.state_machine import Coordinator
+from nodes.core.txn.participant.state_machine import Shard, ShardLeadership
+from nodes.messages import InDoubtDetails
+from nodes.replicas.driver import Driver
+from txstore.protocol import ids
+from txstore.protocol.requests import UNDECIDED, DecisionInfo, InDoubtParticipant, TableLockCount, TxnSummary
+
+MAX_LOCKS, MAX_WAITING = 20, 20  # a report lists this many per transaction and shard
+
+
+def of_node(driver: Driver) -> list[TxnSummary]:
+    """Returns the transactions in doubt at the shards that this node leads."""
+    now_us = driver.env.clock_us()
+    found: dict[bytes, TxnSummary] = {}
+    for group in driver.groups.values():
+        if isinstance(group.machine, Shard) and (leading := group.machine.leadership) is not None:
+            waiting = _waiting(leading)
+            for txn, ticks in leading.resolver.waiting().items():
+                age_ms = ticks * TICK_MS
+                known = found.get(txn) or TxnSummary(ids.to_text(txn), ids.node_of(txn), UNDECIDED, now_us)
+                known.begun_us = min(known.begun_us, now_us - age_ms * 1_000)
+                known.in_doubt = {**known.in_doubt, group.group: age_ms}
+                known.doubts = [
+                    *known.doubts,
+                    _shard_report(driver, group.group, leading, txn, age_ms, waiting.get(txn, [])),
+                ]
+                found[txn] = known
+    return list(found.values())
+
+
+def _waiting(leading: ShardLeadership) -> dict[bytes, list[bytes]]:
+    """Maps each blocker to its waiters, oldest first. A waiter with several blockers appears under only one."""
+    locks, found = leading.participant.locks, dict[bytes, list[bytes]]()
+    for txn in locks.waiting():
+        if (blocker := locks.blocker_of(txn)) is not None:
+            found.setdefault(blocker[0], []).append(txn)
+    return found
+
+
+def _shard_report(
+    driver: Driver, shard: str, leading: ShardLeadership, txn: bytes, age_ms: int, waiting: list[bytes]
+) -> InDoubtParticipant:
+    held = leading.participant.locks.held_by(txn)
+    counts = Counter((_name(driver, table), MODE_NAMES[mode], bool(key)) for (table, key), mode in held.items())
+    locks = [TableLockCount(table, mode, count if keys else 0) for (table, mode, keys), count in sorted(counts.items())]
+    return InDoubtParticipant(
+        shard, driver.node, age_ms, locks[:MAX_LOCKS], list(map(ids.to_text, waiting[:MAX_WAITING])), len(waiting)
+    )
+
+
+def _name(driver: Driver, table: int) -> str:
+    known = driver.catalog.table_of(table)
+    return known.name if known is not None else ""
+
+
+def details_of(driver: Driver, txns: Iterable[bytes]) -> list[InDoubtDetails]:
+    """Returns what this node's gateway and coordinator replicas know about each transaction."""
+    wanted = list(txns)
+    slots = driver.trace.decisions(wanted)
+    return [InDoubtDetails(txn, driver.trace.shards_of(txn), _decision(driver, txn, slots.get(txn))) for txn in wanted]
+
+
+def _decision(driver: Driver, txn: bytes, at: tuple[str, int] | None) -> DecisionInfo | None:
+    """`at` is the decision's ballot and slot, if the trace still has them."""
+    commit_group = ids.commit_group_of(txn)
+    group = driver.groups.get(ids.group_code(commit_group))
+    if group is None or not isinstance(group.machine, Coordinator):
+        return None
+    decided = group.machine.state.decision(txn)
+    if decided is None:
+        return None
+    ballot, slot = at or ("", 0)
+    members = group.configuration.members.voters
+    return DecisionInfo(
+        commit_group, decided.commit, decided.commit_ts, decided.reason, ballot, slot, [driver.node], list(members),
+        decided.participants,
+    )  # fmt: skip
+
+
+def complete(found: list[TxnSummary], responses: dict[int, Any]) -> None:
+    """Adds the answers to the second request, which are NodeInDoubtResponse by node."""
+    by_id = {each.id: each for each in found}
+    for _, response in sorted(responses.items()):
+        for details in response.details:
+            known = by_id.get(ids.to_text(details.txn))
+            if known is not None:
+                known.decision = _joined(known.decision, details.decision)
+                known.shards = known.shards or details.shards
+    for each in found:
+        named = each.decision.participants if each.decision is not None else []
+        each.shards = sorted({*each.shards, *named, *each.in_doubt})
+
+
+def _joined(one: DecisionInfo | None, other: DecisionInfo | None) -> DecisionInfo | None:
+    """Merges the reports of two replicas about the same decision."""
+    if one is None or other is None:
+        return one or other
+    one.held_by = sorted({*one.held_by, *other.held_by})
+    one.ballot, one.slot = (one.ballot, one.slot) if one.slot else (other.ballot, other.slot)
+    return one

@@ -1,0 +1,73 @@
+"""Watches the memory of the node's process and the CPU share of its event loop.
+
+Garbage is collected when memory has grown, in addition to Python's trigger, which counts new objects.
+Reference counting frees most of a request as soon as it ends. But syntax trees, and parts of interactive and abandoned
+transactions, contain cycles. A few such objects can hold much memory: a text of 40 kB takes 0.5 MB.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import psutil
+
+GC_GROWTH_BYTES = 8 << 20
+YOUNG_GENERATION = 1  # collecting up to this generation frees the requests' garbage without scanning the large log
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+WINDOW_S = 0.5
+HIGH_LOAD = 0.85  # above this share of a core, requests begin to queue
+
+
+def enable_gc() -> None:
+    """Enables garbage collection, with high thresholds and without the objects created at startup. Those live long, as
+    do the many small objects of the log, so scanning them often would only cost time."""
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 100)
+    gc.enable()
+
+
+class GcTrigger:
+    """Call `poll` about once a second. It takes 20 µs when there is nothing to do."""
+
+    def __init__(self) -> None:
+        self._min_resident = resident_bytes()  # the minimum since the last collection
+
+    def poll(self) -> None:
+        now = resident_bytes()
+        self._min_resident = min(self._min_resident, now)
+        if now - self._min_resident >= GC_GROWTH_BYTES:
+            gc.collect(YOUNG_GENERATION)
+            if _malloc_trim is not None:  # freed pages that stayed resident would raise the threshold each time
+                _malloc_trim(ctypes.c_size_t(0))
+            self._min_resident = resident_bytes()
+
+
+def resident_bytes() -> int:
+    """Returns the resident size of this process, or 0 if the system does not report it."""
+    with suppress(OSError, psutil.Error):
+        return int(psutil.Process().memory_info().rss)
+    return 0
+
+
+class LoopLoad:
+    """Use it only on the loop's thread. `clock` returns elapsed seconds, and `cpu` this thread's CPU seconds."""
+
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, cpu: Callable[[], float] = time.thread_time
+    ) -> None:
+        self._clock, self._cpu = clock, cpu
+        self._since, self._used = clock(), cpu()
+        self._is_high = False
+
+    def is_high(self) -> bool:
+        """Judges the last complete window. A window ends at the first call after WINDOW_S."""
+        now = self._clock()
+        if now - self._since >= WINDOW_S:
+            used = self._cpu()
+            self._is_high = used - self._used > HIGH_LOAD * (now - self._since)
+            self._since, self._used = now, used
+        return self._is_high

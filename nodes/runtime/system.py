@@ -1,0 +1,68 @@
+"""Implements `Environment` on the operating system."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+from nodes.core.engine import Store
+from nodes.core.work import Work
+from nodes.postgres.worker import WarmUp
+from nodes.workers.fork_server import ForkServer
+from nodes.workers.pool import WorkerPool
+from nodes.workers.tasks import WorkerTask
+from txstore.errors import StoreError
+
+WARM_UP_MS = 60_000
+
+
+class SystemEnvironment:
+    """Provides the event loop, the system's clocks and randomness, workers, and two threads for store transfers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, fork_server: ForkServer) -> None:
+        self.rng = random.Random()
+        self._loop = loop
+        self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="stores")
+        self.workers = WorkerPool(fork_server, loop)
+        self.work(None, WarmUp(), 0, WARM_UP_MS, lambda found, error: None)
+
+    def clock_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def clock_us(self) -> int:
+        return time.time_ns() // 1_000
+
+    def monotonic_ms(self) -> int:
+        return time.monotonic_ns() // 1_000_000
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon(callback)
+
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        def done(future: Future[Any]) -> None:
+            error = future.exception()
+            result = None if error is not None else future.result()
+            with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits for it any more.
+                self._loop.call_soon_threadsafe(callback, result, error)
+
+        self._threads.submit(job).add_done_callback(done)
+
+    def work(
+        self,
+        store: Store | None,
+        work: Work,
+        user: int,
+        timeout_ms: int,
+        callback: Callable[[Any, StoreError | None], None],
+    ) -> Callable[[], None]:
+        task = WorkerTask("" if store is None else str(store.path), work)  # type: ignore[arg-type]
+        return self.workers.submit(task, work.answer, user, timeout_ms / 1000, callback)
+
+    def close(self) -> None:
+        self.workers.close()
+        self._threads.shutdown(wait=False, cancel_futures=True)

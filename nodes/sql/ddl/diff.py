@@ -1,0 +1,268 @@
+"""Compares the embedded database's objects before and after DDL, and makes the catalog's new entries."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodes.sql import sequences
+from nodes.sql.catalog import Catalog
+from nodes.sql.ddl import introspection
+from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
+from nodes.sql.schema import (
+    DOMAIN,
+    FOREIGN_KEY,
+    IMMEDIATE,
+    INDEX,
+    SEQUENCE,
+    TABLE,
+    TYPE,
+    VIEW,
+    CheckDef,
+    SequenceDef,
+    TableDef,
+    TableOrigin,
+)
+from nodes.sql.sequences import SequenceState
+from nodes.sql.values import types
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.classifier import is_truncate
+
+Objects = dict[str, PgObject]  # by their ids in the embedded database
+
+_NAMES_OBJECTS = re.compile(r"'::reg(class|type|namespace)\[\]")  # PostgreSQL does not record what such a value needs
+_CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
+
+MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
+MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
+
+
+class DryRun(NamedTuple):
+    """Holds what PostgreSQL made of some `statements`. `shard_by` has the clause of each new table that has one."""
+
+    statements: Sequence[str]
+    before: Objects
+    after: Objects
+    shard_by: dict[str, tuple[str, ...]]
+    is_restore: bool
+
+
+class SchemaDiff:
+    """`old` and `new` map the embedded database's ids to entries. A new entry has the id 0 unless it keeps the rows of
+    an old one. `copied` lists the tables whose rows have to move. `counters` is as in `Request`. Raises
+    NotSupported."""
+
+    def __init__(self, dry_run: DryRun, entries: Catalog, names: TypeNames, counters: dict[str, SequenceState]) -> None:
+        self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
+        self.names, self._counters = names, counters
+        self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
+        self.copied: list[str] = []
+        self.truncates = _truncates(self.statements)
+        _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
+        self._mapped = {id: self._table(id) for id in self.of_kind(TABLE)}
+        self.new = {id: self._entry(id, each) for id, each in self.after.items()}
+
+    def of_kind(self, kind: str, table: str = "") -> list[str]:
+        return [id for id, each in self.after.items() if each.kind == kind and table in ("", self.owner(id))]
+
+    def owner(self, id: str) -> str:
+        """Returns the table of an index, the child table of a foreign key, or ""."""
+        return str(self.after[id].tables[0]) if self.after[id].tables else ""
+
+    def earlier(self, id: str) -> str | None:
+        """Returns the id that an object had before. A change of a type makes indexes and foreign keys again. An index
+        that becomes deferrable counts as new, because its entries have another form."""
+        each = self.after[id]
+        if id in self.before and each.keys and self.before[id].timing == IMMEDIATE != each.timing:
+            return None
+        if id in self.before or not each.tables:
+            return id if id in self.before else None
+        return next((at for at, old in self.before.items() if _fingerprint(old) == _fingerprint(each)), None)
+
+    def columns(self, id: str) -> tuple[dict[int, PgColumn], dict[int, PgColumn]]:
+        """Returns the columns of a table before and after, by their numbers."""
+        old, new = ({each.number: each for each in objects[id].columns} for objects in (self.before, self.after))
+        return old, new
+
+    def changed(self) -> dict[str, TableDef]:
+        """Returns the entries that differ, and the tables whose plans rely on an index or a foreign key that does."""
+        before, after = self.before, self.after
+        ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
+        parts = [each for objects in (before, after) for id, each in objects.items() if id in ids]
+        ids |= {str(table) for part in parts for table in part.tables}
+        # If the rows of a table move, the columns of its foreign keys may get other positions.
+        moved = {id for id, entry in self.new.items() if not entry.id}
+        ids |= {id for id, each in after.items() if moved.intersection(map(str, each.tables))}
+        return {id: entry for id, entry in self.new.items() if id in ids or (not entry.id and self.owner(id) in ids)}
+
+    def dropped(self) -> list[TableDef]:
+        kept = {entry.id for entry in self.new.values()}
+        return [entry for entry in self.old.values() if entry.id not in kept]
+
+    # -- tables
+
+    def _table(self, id: str) -> MappedTable:
+        old = self.old.get(id)
+        primary = next((self.after[each] for each in self.of_kind(INDEX, id) if self.after[each].is_primary), None)
+        key = introspection.storable_key(primary, self.names)
+        earlier = None if old is None else MappedTable(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
+        is_moved = earlier is not None and self._moves_rows(id, earlier, key)
+        mapped = introspection.table(self.after[id], key, None if is_moved else earlier, self.names)
+        shard_by = self._given_shard_key(id, mapped) if earlier is None else _kept_shard_key(mapped, earlier)
+        table = replace(mapped.table, shard_by=shard_by, key_name=primary.short_name if primary and key else "")
+        if old is not None:
+            table = replace(table, checks=(*table.checks, *self._older_checks(id, old, is_moved)))
+            table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
+            if not is_moved:
+                table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
+            elif self.truncates:
+                table = replace(table, origin=TableOrigin(old.id))
+            else:
+                table = replace(table, origin=self._origin(id, mapped))
+                self.copied.append(id)
+        return MappedTable(table, mapped.positions)
+
+    def _origin(self, id: str, copy: MappedTable) -> TableOrigin:
+        """Assumes that values of the same form stay as they are. The pass finds out whether they do."""
+        old, columns = self.old[id], [-1] * len(copy.table.columns)
+        for number, place in zip(self.columns(id)[0], old.visible, strict=True):
+            if (at := copy.positions.get(number)) is not None:
+                if types.family(old.columns[place].type) != types.family(copy.table.columns[at].type):
+                    return TableOrigin(old.id)
+                columns[at] = place
+        return TableOrigin(old.id, tuple(columns))
+
+    def _moves_rows(self, id: str, earlier: MappedTable, key: list[int]) -> bool:
+        """Returns whether the stored rows no longer fit, or the table is emptied."""
+        (old, new), table = self.columns(id), earlier.table
+        old_key = [] if table.has_hidden_key else list(table.primary_key)
+        if self.before[id].file != self.after[id].file or [earlier.positions.get(number) for number in key] != old_key:
+            return True
+        for number, column in new.items():
+            if column.is_generated and (number not in old or old[number].tree != column.tree):
+                return True
+            if number in old and len({types.family(self.names.type(str(c.type))) for c in (old[number], column)}) > 1:
+                return True
+        # Writers could not maintain a new index with columns or types that they do not know yet, or that only
+        # PostgreSQL enforces.
+        unknown = {each.name for at, each in self.after.items() if each != self.before.get(at)}
+        return any(
+            old != new or not unknown.isdisjoint(each.needed[1:]) or introspection.admits_duplicates(each, self.names)
+            for each in [self.after[at] for at in self.of_kind(INDEX, id) if not self.earlier(at)]
+            if each.keys or each.using
+        )
+
+    def _given_shard_key(self, id: str, mapped: MappedTable) -> tuple[int, ...]:
+        table, listed = mapped.table, self._shard_by.get(id, ())
+        positions = {table.columns[at].name: at for at in table.visible}
+        for name in listed:
+            if name not in positions:
+                raise BadRequest(f'column "{name}" named in SHARD BY does not exist', sqlstate="42703")
+            if listed.count(name) > 1:
+                raise BadRequest(f'column "{name}" appears twice in SHARD BY', sqlstate="42701")
+            if positions[name] not in table.primary_key:
+                message = (
+                    "SHARD BY takes columns of the primary key, which must have types that docs/reference/sql.md lists"
+                )
+                raise BadRequest(message, sqlstate="42P16")
+        return tuple([positions[name] for name in listed]) or table.primary_key[:1]
+
+    def _older_checks(self, id: str, table: TableDef, is_moved: bool) -> list[CheckDef]:
+        """Returns the CHECKs from version 0.2.0 that PostgreSQL does not know (legacy.py)."""
+        known, (old, new) = {each.name for each in self.before[id].checks}, self.columns(id)
+        older = [check for check in table.checks if check.name not in known]
+        are_kept = all(number in new and new[number].type == each.type for number, each in old.items())
+        is_renamed = any(each.stored_as for each in table.columns) or any(
+            old[n].name != new[n].name for n in old if n in new
+        )
+        if older and (not are_kept or (is_moved and is_renamed)):
+            message = f'this change of "{table.name}", whose CHECK "{older[0].name}" is from version 0.2.0'
+            raise NotSupported(f"{message}: create the table anew, and copy its rows with INSERT … SELECT")
+        return older
+
+    # -- other entries
+
+    def _entry(self, id: str, described: PgObject) -> TableDef:
+        old, is_kept = self.old.get(self.earlier(id) or ""), True
+        if described.kind == TABLE:
+            return self._mapped[id].table
+        if described.kind == INDEX:
+            mapped = self._mapped[self.owner(id)]
+            is_own_key = described.is_primary and not mapped.table.has_hidden_key
+            is_kept = mapped.table.id != 0
+            entry = introspection.index(
+                described, mapped, not is_own_key, self.names, old if is_kept else None, self._is_restore
+            )
+        elif described.kind == FOREIGN_KEY:
+            child, parent = (self._mapped[str(table)] for table in described.tables)
+            entry = introspection.foreign_key(described, child, parent, self.names)
+        elif described.kind == SEQUENCE:
+            is_kept = described.restart is None
+            entry = self._sequence(described, old if is_kept else None)
+        else:
+            entry = introspection.entry(described)
+        return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and is_kept else entry
+
+    def _sequence(self, described: PgObject, old: TableDef | None) -> TableDef:
+        """It continues with the row of `old`."""
+        start, increment, min_value, max_value, cache = described.counter
+        if abs(increment) > MAX_INCREMENT or cache > MAX_CACHED:
+            raise NotSupported(f"a sequence with an INCREMENT over {MAX_INCREMENT} or a CACHE over {MAX_CACHED}")
+        if old and sequences.keeps_only_next(old) and increment != sequences.definition_of(old).increment:
+            raise NotSupported("a new INCREMENT for a sequence from version 0.3.0: add RESTART WITH its next value")
+        new = SequenceState(start if described.restart is None else described.restart, False)
+        state = sequences.initial(old) if old else self._counters.get(described.name, new)
+        entry = introspection.entry(
+            described, SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
+        )
+        return replace(entry, columns=old.columns if old else sequences.COLUMNS)
+
+
+def _fingerprint(part: PgObject) -> tuple[object, ...]:
+    """The trees and numbers show whether the same text has got another meaning, as with another column of that name."""
+    numbers = [key.number for key in part.keys], part.numbers, part.parent_numbers
+    return part.name, part.script, part.tables, part.tree, part.condition_tree, numbers
+
+
+def _kept_shard_key(mapped: MappedTable, earlier: MappedTable) -> tuple[int, ...]:
+    numbers = {place: number for number, place in earlier.positions.items()}
+    kept = [mapped.positions.get(numbers.get(at, 0), -1) for at in earlier.table.shard_by]
+    return tuple(kept) if set(kept) <= set(mapped.table.primary_key) else mapped.table.primary_key[:1]
+
+
+def _truncates(statements: Sequence[str]) -> bool:
+    kinds = set(map(is_truncate, statements))
+    if len(kinds) > 1:
+        raise NotSupported("TRUNCATE together with other schema changes: send it in a request of its own")
+    return kinds == {True}
+
+
+def _unsupported(each: PgObject | None) -> list[str]:
+    """Returns the features of an object that the store does not have, although an older version may have taken them."""
+    if each is None:
+        return []
+    checks_sequence = any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)]))
+    return [name for name in (each.refused, "a sequence function in a CHECK" if checks_sequence else "") if name]
+
+
+def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
+    """An object may keep the features with which it was `accepted` before."""
+    relations = {each.name for each in objects.values() if each.kind in (TABLE, VIEW)}
+    for id, each in objects.items():
+        for feature in _unsupported(each):
+            if feature not in _unsupported(accepted.get(id)):
+                raise NotSupported(feature)
+        if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
+            raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
+        if each.kind in (TABLE, TYPE, DOMAIN) and relations.intersection(each.needed):  # stored values could not follow
+            raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
+    if len({each.name for each in objects.values()}) < len(objects):
+        raise BadRequest("two objects would have the same name, because one has a dot in it", sqlstate="42P07")
+    try:  # the embedded database could not create such objects again
+        TopologicalSorter({each.name: each.needed for each in objects.values()}).prepare()
+    except CycleError as error:
+        raise NotSupported(f"objects that depend on each other ({', '.join(error.args[1][1:])})") from None

@@ -1,0 +1,429 @@
+"""Decides whether the shards can run a statement themselves, and plans it (docs/architecture/8-sql.md).
+
+Start reading at `plan_pushdown`. The shards can run a statement over one table if all its expressions can be
+translated. A write must not affect anything but its own rows: no index, foreign key, generated column or constraint
+that only PostgreSQL can evaluate.
+
+A query has three forms. *Whole* runs when one shard has all its rows. Otherwise each shard runs *partial*, and the
+gateway runs *merged* over their rows. Groups that cannot span shards are computed on the shards; other groups come as
+partial groups and are grouped again.
+
+*Invariants*: all forms give the same rows. Hidden columns carry sort keys and never leave the merge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+
+from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
+from nodes.sql.catalog import Catalog
+from nodes.sql.plan import InsertPlan, KeyRoute, SearchPlan, ShardSql
+from nodes.sql.pushdown import operators
+from nodes.sql.pushdown.expressions import (
+    MAX_SQL_LENGTH,
+    OidResolver,
+    Scope,
+    TypedExpr,
+    Untranslatable,
+    conjuncts,
+    constant,
+    joined,
+    last_parameter,
+    shard_sql,
+)
+from nodes.sql.schema import (
+    BOOLEAN,
+    DOMAIN,
+    NOWAIT,
+    SKIP_LOCKED,
+    TABLE,
+    TIMESTAMPTZ,
+    WAIT,
+    ForeignKeyDef,
+    IndexDef,
+    RowLocks,
+    TableDef,
+)
+from nodes.sql.tree import Node
+from nodes.sql.values import types
+from nodes.sql.values.types import INTEGERS, NATIVE
+from txstore.protocol.requests import Value
+
+# -- WHERE, shards and locks
+
+Equalities = dict[int, list[TypedExpr]]
+"""Maps a column's position to the constants or parameters that WHERE allows for it."""
+
+
+class ConstantPool:
+    """Collects the constants of a plan, which follow its parameters and the transaction's time."""
+
+    def __init__(self, parameters: int) -> None:
+        self.first = parameters + 1
+        self.constants: list[Value] = []
+
+    def position(self, source: TypedExpr) -> int:
+        if not source.is_source:
+            raise Untranslatable
+        if source.parameter >= 0:
+            return source.parameter
+        self.constants.append(source.constant)
+        return self.first + len(self.constants) - 1
+
+
+def where(scope: Scope, node: Node | None) -> tuple[str, Equalities]:
+    """Returns the SQL of a WHERE clause or "", and its equalities.
+
+    The engine evaluates conjuncts in any order, but locks cover only the equalities of the key. So a conjunct that may
+    fail is evaluated only after all that cannot, or else a row that is not locked could cause an error.
+    """
+    equalities: Equalities = {}
+    items = []
+    for part in conjuncts(node):
+        items.append(scope.translate(part))
+        if (equality := scope.equality(part)) and equality[0].column >= 0:
+            column, values = equality[0].column, equality[1]
+            if values and all(value.is_source for value in values):
+                equalities[column] = min(values, equalities.get(column, values), key=len)
+    safe = [item.sql for item in items if not item.may_fail]
+    failing = [item.sql for item in items if item.may_fail]
+    if failing:
+        guards = "".join(f" WHEN {each} IS NOT 1 THEN 0" for each in [*safe, *failing])
+        safe.append(f"CASE{guards} ELSE 1 END" if len(items) > 1 else failing[0])
+    condition = f" WHERE {joined('AND', safe)}" if safe else ""
+    if len(condition) > MAX_SQL_LENGTH:
+        raise Untranslatable
+    return condition, equalities
+
+
+def route(
+    table: TableDef,
+    equalities: Equalities,
+    pool: ConstantPool,
+    writes: bool,
+    changed: Sequence[int] = (),
+    skips: bool = False,
+) -> KeyRoute:
+    """The statement locks the deepest nodes that it names, or their ancestors if there are too many.
+
+    If a `changed` column belongs to the key, the row moves, so the lock covers both its old and its new key. A
+    statement that `skips` locked rows does not lock the range that it searches, only each row that it finds.
+    """
+    key = table.primary_key
+    reach = min((key.index(column) for column in changed if column in key), default=len(key))
+    depth = next((at for at, column in enumerate(key[:reach]) if column not in equalities), reach)
+    while not _are_few(key[:depth], equalities):
+        depth -= 1
+    named = list(key[:depth])
+    if all(column in equalities for column in table.shard_by):
+        with_shard = [*named, *(column for column in table.shard_by if column not in named)]
+        named = with_shard if _are_few(with_shard, equalities) else named
+    parts = [[pool.position(source) for source in equalities[column]] for column in named]
+    intention, whole = ("IX", "SIX") if writes else ("IS", "S")
+    if depth == len(key):
+        mode = "X" if writes else "S"
+    else:
+        mode = intention if skips else whole
+    return KeyRoute(named, depth, parts, intention, mode)
+
+
+def _are_few(named: Sequence[int], equalities: Equalities) -> bool:
+    """Limits the combinations of values, because every bind enumerates them on the node's event loop."""
+    lists = [len(equalities[column]) for column in named if len(equalities[column]) > 1]
+    return prod(lists) <= (MAX_LOCKED_KEYS if len(lists) < 2 else min(MAX_LOCKED_KEYS, MAX_KEY_COMBINATIONS))
+
+
+# -- SELECT
+
+GATHERED = "gathered"
+WAITS = {"0": WAIT, "1": SKIP_LOCKED, "2": NOWAIT}  # PostgreSQL's LockWaitPolicy
+FOR_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
+
+
+class _Select:
+    """Translates the clauses over the table's rows or, if it `is_merged`, over the partial groups of the shards."""
+
+    def __init__(self, scope: Scope, query: Node, is_merged: bool = False) -> None:
+        self.scope, self.is_merged = scope, is_merged
+        self.partials: list[str] = []  # these become the columns c0, c1, …
+        self.distinct: list[str] = []  # the arguments of DISTINCT aggregates become d0, d1, …
+        self._aggregates = 0
+        self._rows = Scope(scope.names, scope.table, scope.parameters)
+        self._group_source = str(len(query["rtable"] or ())) if query["hasGroupRTE"] == "true" else ""
+        self.keys = (
+            [self._rows.translate(key) for key in query["rtable"][-1]["groupexprs"]] if self._group_source else []
+        )
+        scope.special = self._grouped
+        targets = query["targetList"] or []
+        self.outputs = [scope.translate(each["expr"]) for each in targets if each["resjunk"] == "false"]
+        self.is_grouped = bool(self.keys or query["hasAggs"] == "true" or query["havingQual"])
+        if not self.outputs or (self.is_grouped and not self.keys and not self._aggregates):
+            raise Untranslatable  # the engine makes one group only for an aggregate in the result list
+        self.having = f" HAVING {scope.translate(query['havingQual']).sql}" if query["havingQual"] else ""
+        by_reference = {each["ressortgroupref"]: each["expr"] for each in targets}
+        self.order = [self._sort(each, by_reference[each["tleSortGroupRef"]]) for each in query["sortClause"] or ()]
+        self.head = "SELECT DISTINCT " if query["distinctClause"] else "SELECT "
+        if query["distinctClause"] and any(item.compared != item.sql for item in self.outputs):
+            raise Untranslatable
+
+    def _sort(self, clause: Node, node: Node) -> tuple[str, str]:
+        if self.scope.names.operator(clause["sortop"]) not in "<>":
+            raise Untranslatable
+        item, table = self.scope.translate(node), self.scope.table
+        direction = " DESC" if clause["reverse_sort"] == "true" else ""
+        if table is None or item.column < 0 or not table.columns[item.column].not_null:
+            direction += " NULLS FIRST" if clause["nulls_first"] == "true" else " NULLS LAST"
+        return _as_key(item), direction
+
+    def _grouped(self, node: Node) -> TypedExpr | None:
+        if node[""] == "AGGREF":
+            return self._aggregate(node)
+        if node[""] == "VAR" and node["varno"] == self._group_source:
+            at = int(node["varattno"]) - 1
+            return TypedExpr(self.keys[at].type, f"k{at}", uses_row=True) if self.is_merged else self.keys[at]
+        if node[""] == "VAR" and self.is_merged:
+            raise Untranslatable
+        return None
+
+    def _aggregate(self, node: Node) -> TypedExpr:
+        name, type = self.scope.names.function(node["aggfnoid"]), NATIVE.get(int(node["aggtype"]))
+        items = [self._rows.translate(each["expr"]) for each in node["args"] or ()] or [TypedExpr("", "*")]
+        forms = operators.aggregate(name, items[0].type)
+        if forms is None or type is None or node["aggorder"] or node["aggfilter"] or node["agglevelsup"] != "0":
+            raise Untranslatable
+        self._aggregates += 1
+        whole, partials, merged = forms
+        value = items[0].sql
+        if node["aggdistinct"] and name not in ("min", "max"):
+            if name != "count" and items[0].type not in INTEGERS[:2]:
+                raise Untranslatable
+            self.distinct.append(items[0].compared)
+            value = f"DISTINCT {f'd{len(self.distinct) - 1}' if self.is_merged else items[0].compared}"
+        elif self.is_merged:
+            columns = [f"c{len(self.partials) + at}" for at in range(len(partials))]
+            self.partials += [partial.format(value) for partial in partials]
+            return TypedExpr(type, merged.format(*columns), uses_row=True, may_fail=True)
+        return TypedExpr(type, whole.format(value), uses_row=True, may_fail=True)
+
+    def listed(self, *more: str) -> str:
+        return self.head + ", ".join([*(item.sql for item in self.outputs), *more])
+
+    def groups(self) -> str:
+        keys = self.keys
+        if self.is_merged:
+            keys = [TypedExpr(key.type, f"k{at}", uses_row=True) for at, key in enumerate(keys)]
+        return _clause(" GROUP BY ", [_as_key(key) for key in keys]) + self.having
+
+    def sorts(self) -> str:
+        return _clause(" ORDER BY ", [key + direction for key, direction in self.order])
+
+
+def _as_key(item: TypedExpr) -> str:
+    """The engine would take a constant integer for the number of a result column, and it folds `x AND 0` to one."""
+    return item.compared if item.uses_row and "(" not in item.sql else f"coalesce({item.compared}, NULL)"
+
+
+def _clause(keyword: str, items: list[str]) -> str:
+    return keyword + ", ".join(items) if items else ""
+
+
+def plan_select(scope: Scope, query: Node) -> SearchPlan:
+    """Raises Untranslatable unless the shards can run the query."""
+    table, pool = scope.table, ConstantPool(scope.parameters)
+    condition, equalities = where(scope, query["jointree"]["quals"])
+    bounds = _bounds(scope, query, pool)
+    limits = f" LIMIT ?{pool.first + 1} OFFSET ?{pool.first + 2}" if bounds else ""
+    select = _Select(scope, query)
+    tail = condition + select.groups() + select.sorts() + limits
+    if table is None:
+        whole = shard_sql(select.listed() + tail)
+        whole.snapshot = whole.current
+        return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
+    locking = _locking(query)
+    is_exclusive, skips = bool(locking and locking.mode == "X"), bool(locking and locking.wait == SKIP_LOCKED)
+    is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
+    if skips and bounds and (query["limitOffset"] or not is_on_one_shard):
+        raise Untranslatable  # each shard would lock rows that the statement does not return
+    key_route = route(table, equalities, pool, is_exclusive, skips=skips)
+    keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
+    if locking and (skips or (is_exclusive and key_route.depth < len(table.primary_key))):
+        keys = [table.columns[at].sql for at in table.primary_key]
+        locking = RowLocks(locking.mode, locking.wait, len(keys))
+    whole = _over(table, select.listed(*keys), tail, condition)
+    plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
+    if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
+        _merge_groups(plan, table, _Select(scope, query, is_merged=True), condition, limits)
+    elif select.order or bounds or query["distinctClause"]:
+        _merge_rows(plan, table, select, condition, limits, keys)
+    return plan
+
+
+def _merge_rows(
+    plan: SearchPlan, table: TableDef, select: _Select, condition: str, limits: str, keys: list[str]
+) -> None:
+    head = select.listed(*[key for key, _ in select.order], *keys)
+    tail = condition + select.groups() + (select.sorts() + limits if limits else "")
+    width = len(select.outputs)
+    plan.partial, plan.names = _over(table, head, tail, condition), _names("c", width + len(select.order))
+    by = _clause(" ORDER BY ", [f"c{width + at}{direction}" for at, (_, direction) in enumerate(select.order)])
+    plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{by}{limits}")
+
+
+def _merge_groups(plan: SearchPlan, table: TableDef, merged: _Select, condition: str, limits: str) -> None:
+    partials = merged.partials or ["count(*)"]
+    distinct = [f"coalesce({each}, NULL)" for each in merged.distinct]
+    head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials])
+    tail = condition + _clause(" GROUP BY ", [*map(_as_key, merged.keys), *distinct])
+    plan.partial = _over(table, head, tail, condition)
+    plan.names = (*_names("k", len(merged.keys)), *_names("d", len(distinct)), *_names("c", len(partials)))
+    plan.merged = shard_sql(f"{merged.listed()} FROM {GATHERED}{merged.groups()}{merged.sorts()}{limits}")
+
+
+def _names(letter: str, count: int) -> tuple[str, ...]:
+    return tuple([f"{letter}{at}" for at in range(count)])
+
+
+def _over(table: TableDef, head: str, tail: str, condition: str) -> ShardSql:
+    start, values = f"{head} FROM {table.physical}", last_parameter(head + tail)
+    place = (len(start), len(start) + len(condition)) if condition else (0, 0)
+    return ShardSql(start + tail, f"{head} FROM {snapshot_of(table, values + 1)}{tail}", place, values)
+
+
+def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | None:
+    clauses = query["limitCount"], query["limitOffset"]
+    limit, offset = (pool.position(scope.translate(node)) if node else -1 for node in clauses)
+    return (limit, offset) if any(clauses) else None
+
+
+def _locking(query: Node) -> RowLocks | None:
+    for mark in query["rowMarks"] or ():
+        return RowLocks("X" if int(mark["strength"]) >= FOR_UPDATE else "S", WAITS[mark["waitPolicy"]], 0)
+    return None
+
+
+# -- whole statements, and writes
+
+KINDS = {"1": "select", "2": "update", "3": "insert", "4": "delete", "5": "merge"}  # PostgreSQL's CmdType
+RELATION, VALUES, GROUP = "0", "5", "9"  # PostgreSQL's RTEKind
+EXPRESSIONS_PER_QUERY = 500
+PAGE_BYTES = 8_000  # a page of PostgreSQL has this much room for the values of one row
+
+_FLAGS = ("hasWindowFuncs", "hasTargetSRFs", "hasSubLinks", "hasDistinctOn")
+_CLAUSES = ("cteList", "onConflict", "groupingSets", "setOperations", "withCheckOptions", "mergeActionList")
+
+
+def plan_pushdown(
+    query: Node, table: TableDef | None, entries: Catalog, names: OidResolver, parameters: int
+) -> SearchPlan | InsertPlan:
+    """`table` is the first entry of the query's range table. Raises Untranslatable if the shards cannot run it."""
+    kind, sources = KINDS[query["commandType"]], query["rtable"] or []
+    others = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == "insert" else GROUP}
+    is_plain = not any(query[flag] == "true" for flag in _FLAGS) and not any(query[name] for name in _CLAUSES)
+    if not is_plain or others or query["limitOption"] == "1":
+        raise Untranslatable
+    if sources and (table is None or table.kind != TABLE or sources[0]["tablesample"]):
+        raise Untranslatable
+    scope = Scope(names, table, parameters)
+    if kind == "select":
+        return plan_select(scope, query)
+    assert table is not None, "a write has a table"
+    result = [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]
+    returning = f" RETURNING {', '.join(result)}" if result else ""
+    if kind != "delete" and (_is_checked_by_postgres(table, names.times.zone) or may_exceed_page(table)):
+        raise Untranslatable
+    if kind == "insert":
+        # A domain also validates the NULL of an omitted column, which the tree does not show.
+        if table.has_hidden_key or any(each.kind == DOMAIN for each in entries.needs(table)):
+            raise Untranslatable
+        _refuse_dependents(entries, table, table.visible, as_parent=False)
+        return _insert(scope, query, table, shard_sql(returning))
+    return _change(scope, query, table, entries, returning)
+
+
+def _is_checked_by_postgres(table: TableDef, zone: str) -> bool:
+    """The engine evaluates checks in UTC, and an older entry may have one that depends on the zone."""
+    zoned = [column.sql for column in table.columns if zone and column.type == TIMESTAMPTZ]
+    if any(name in check.expression for name in zoned for check in table.checks):
+        return True
+    return any(column.is_generated for column in table.columns) or not all(check.expression for check in table.checks)
+
+
+def may_exceed_page(table: TableDef) -> bool:
+    """PostgreSQL moves long values out of a row, but what remains of very many columns may not fit on its page."""
+    kinds = [table.columns[at].type for at in table.visible]
+    narrow, native = (*types.STORED_AS_INTEGERS, *types.FLOATS, BOOLEAN), types.NATIVE.values()
+    return sum([8 if each in narrow else 24 if each in native else 64 for each in kinds]) > PAGE_BYTES
+
+
+def _refuse_dependents(
+    entries: Catalog, table: TableDef, changed: list[int], as_child: bool = True, as_parent: bool = True
+) -> None:
+    """Raises Untranslatable if an index or a foreign key depends on one of the changed columns."""
+    for entry in [*entries.indexes(table), *entries.foreign_keys(table)]:
+        detail = entry.detail
+        if isinstance(detail, IndexDef) and (
+            set(detail.columns) & set(changed) or set(table.primary_key) & set(changed)
+        ):
+            raise Untranslatable
+        if isinstance(detail, ForeignKeyDef):
+            sides = zip(entry.needs, (detail.columns, detail.parent_columns), (as_child, as_parent), strict=True)
+            if any(counts and name == table.name and set(columns) & set(changed) for name, columns, counts in sides):
+                raise Untranslatable
+
+
+def _may_make_long_key(table: TableDef, changes: dict[int, TypedExpr]) -> bool:
+    values = [changes[at].constant if at in changes else None for at in table.unbounded_key]
+    size = sum([4 * len(each) if isinstance(each, str | bytes) else MAX_KEY_BYTES for each in values])
+    return size >= MAX_KEY_BYTES and not changes.keys().isdisjoint(table.unbounded_key)
+
+
+def _change(scope: Scope, query: Node, table: TableDef, entries: Catalog, returning: str) -> SearchPlan:
+    condition, equalities = where(scope, query["jointree"]["quals"])
+    changes = _targets(scope, query, table)
+    if KINDS[query["commandType"]] == "delete":
+        _refuse_dependents(entries, table, list(range(len(table.columns))), as_child=False)
+        head = f"DELETE FROM {table.physical}"
+    else:
+        _refuse_dependents(entries, table, list(changes))
+        if set(changes) & set(table.shard_by) or _may_make_long_key(table, changes):
+            raise Untranslatable  # the row may move to another shard, or PostgreSQL must validate its key
+        head = f"UPDATE {table.physical} SET "
+        head += ", ".join(f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items())
+    pool = ConstantPool(scope.parameters)
+    key_route = route(table, equalities, pool, writes=True, changed=list(changes))
+    whole = shard_sql(head + condition + returning)
+    whole.condition = (len(head), len(head) + len(condition)) if condition else (0, 0)
+    return SearchPlan(table, key_route, pool.constants, whole, whole)
+
+
+def _targets(scope: Scope, query: Node, table: TableDef) -> dict[int, TypedExpr]:
+    """Returns the new value of each column. PostgreSQL has added the defaults and the casts."""
+    visible = table.visible
+    return {visible[int(each["resno"]) - 1]: scope.translate(each["expr"]) for each in query["targetList"] or ()}
+
+
+def _insert(scope: Scope, query: Node, table: TableDef, returning: ShardSql) -> InsertPlan:
+    """The gateway computes complete rows, because it needs their keys to choose the shards."""
+    pool, computed = ConstantPool(scope.parameters), list[str]()
+    places: dict[tuple[str, str], int] = {}
+
+    def place(item: TypedExpr) -> int:
+        if not item.is_source:
+            computed.append(item.sql)
+            return -len(computed)
+        if (item.type, item.sql) not in places:
+            places[item.type, item.sql] = pool.position(item)
+        return places[item.type, item.sql]
+
+    rows, null = [], constant("", None)
+    for values in query["rtable"][1]["values_lists"] if len(query["rtable"]) > 1 else [[]]:
+        scope.special = lambda node, row=values: (
+            scope.translate(row[int(node["varattno"]) - 1]) if node[""] == "VAR" else None
+        )  # type: ignore[misc]
+        given = _targets(scope, query, table)
+        rows.append([place(given.get(at, null)) for at in range(len(table.columns))])
+    first = pool.first + len(pool.constants)
+    rows = [[first - at - 1 if at < 0 else at for at in row] for row in rows] if computed else rows
+    groups = [computed[at : at + EXPRESSIONS_PER_QUERY] for at in range(0, len(computed), EXPRESSIONS_PER_QUERY)]
+    return InsertPlan(table, rows, pool.constants, [shard_sql(", ".join(group)) for group in groups], returning)

@@ -1,0 +1,94 @@
+"""Limits how long SQL may run on a node's event loop, where other work waits for it.
+
+Statements that access rows by key run on the loop, because they usually take microseconds. But a single LIKE can take a
+second, so they get a time budget. Every function whose cost grows with its arguments first checks the budget and the
+size of the arguments. `BudgetExceeded` interrupts the statement before it has changed anything, and a worker process
+runs it again (nodes/workers).
+
+*Invariant*: at most one call, with short arguments, runs between two checks of the clock.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from txstore.errors import TooLarge
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+
+MAX_COPIED_ON_LOOP, MAX_COPIED = 256 << 10, MAX_MESSAGE_BYTES  # bytes; see `check_copies`
+MAX_ARGUMENT_BYTES = (
+    1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
+)
+
+
+class BudgetExceeded(Exception):
+    """The work exceeds the time budget and must move to a worker process."""
+
+
+class TimeBudget:
+    """Tracks a time budget, which is unlimited outside `limited_to`. `clock` returns monotonic seconds."""
+
+    __slots__ = ("_deadline", "clock")
+
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+        self.clock = clock
+        self._deadline = 0.0
+
+    @contextmanager
+    def limited_to(self, milliseconds: float) -> Iterator[None]:
+        self.begin(milliseconds)
+        try:
+            yield
+        finally:
+            self.end()
+
+    def begin(self, milliseconds: float) -> None:
+        """Starts the budget. 0 means unlimited."""
+        self._deadline = self.clock() + milliseconds / 1000 if milliseconds else 0.0
+
+    def end(self) -> None:
+        self._deadline = 0.0
+
+    @property
+    def is_limited(self) -> bool:
+        return self._deadline != 0.0
+
+    def is_exhausted(self) -> bool:
+        return self._deadline != 0.0 and self.clock() >= self._deadline
+
+    def check(self, values: tuple[Any, ...]) -> None:
+        """Raises BudgetExceeded if the budget is spent or the arguments of the next call (`values`) are too long."""
+        if self._deadline == 0.0:
+            return
+        size = 0
+        for value in values:
+            if value.__class__ is str or value.__class__ is bytes:
+                size += len(value)
+        if size > MAX_ARGUMENT_BYTES or self.clock() >= self._deadline:
+            raise BudgetExceeded
+
+
+LOOP_BUDGET = TimeBudget()
+"""The gateway uses this budget to evaluate constant expressions and to merge rows."""
+
+
+def length_of(values: Iterable[Any]) -> int:
+    """Returns the total length of the texts and bytes among the values."""
+    size = 0
+    for value in values:
+        if value.__class__ is str or value.__class__ is bytes:
+            size += len(value)
+    return size
+
+
+def check_copies(values: Iterable[Any]) -> None:
+    """A short statement can repeat a long value in many keys or rows, and each becomes a copy. Raises BudgetExceeded if
+    these are too long for the event loop, and TooLarge if they are too long for any process."""
+    size = length_of(values)
+    if size > MAX_COPIED_ON_LOOP and LOOP_BUDGET.is_limited:
+        raise BudgetExceeded
+    if size > MAX_COPIED:
+        raise TooLarge(f"the keys or rows that a statement names have over {MAX_COPIED} bytes together: split it")

@@ -1,0 +1,161 @@
+"""Implements dates and times. The engine holds microseconds since 1970, or since midnight for TIME.
+
+The time zone is UTC unless a function takes a `zone`. A TIMESTAMPTZ without an offset is refused.
+
+*Left out*: years outside 1 to 9999.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from nodes.sql.values.semantics import SPACES, SqlError
+from txstore.errors import NotSupported
+from txstore.protocol import zones
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
+_MICROSECOND = timedelta(microseconds=1)
+_ISO = re.compile(
+    r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d)(?::(\d\d)(?:\.(\d++))?)?(?: ?(?:[Zz]|([+-])(\d\d)(?::?(\d\d))?))?",
+    re.ASCII,
+)
+DAY = 86_400_000_000  # in microseconds
+INFINITE = {"infinity": (1 << 63) - 1, "-infinity": -(1 << 63) + 1}
+INFINITY_NAMES = {value: literal for literal, value in INFINITE.items()}
+_MAX_OFFSET_HOURS = 15
+_SPECIAL_VALUES = {"now", "today", "tomorrow", "yesterday", "epoch", "allballs"}
+
+
+def text_to_timestamptz(text: str | None) -> int | None:
+    """Parses ISO 8601. Raises 22007 for invalid text, 22008 for a field out of range, and 0A000 for other formats."""
+    if text is None:
+        return None
+    literal = text.strip(SPACES)
+    if literal in INFINITE:
+        return INFINITE[literal]
+    found = _ISO.fullmatch(literal)
+    if found is None:
+        if any(character.isdigit() for character in literal) or literal.lower() in _SPECIAL_VALUES:
+            raise NotSupported(f"the time {text!r:.60}: write ISO 8601 with an offset")
+        raise SqlError("22007", f'invalid input syntax for type timestamp with time zone: "{text}"')
+    if not found[8] and literal[-1] not in "Zz":
+        raise NotSupported(f"the time {text!r:.60} without an offset from UTC")
+    return _from_fields(text, found)
+
+
+def _from_fields(text: str, found: re.Match[str]) -> int:
+    year, month, day, hour, minute, second = (int(found[i] or 0) for i in range(1, 7))
+    micros = round(float(f"0.{found[7] or 0}") * 1_000_000)
+    offset_hours, offset_minutes = int(found[9] or 0), int(found[10] or 0)
+    if offset_hours > _MAX_OFFSET_HOURS or offset_minutes > 59:
+        raise SqlError("22009", f'time zone displacement out of range: "{text}"')
+    # PostgreSQL accepts the second 60 and the time 24:00.
+    if hour > 24 or minute > 59 or second > 60 or (hour == 24 and minute + second + micros):
+        raise _out_of_range(text)
+    try:
+        day_begins = datetime(max(year, 1), month, day, tzinfo=UTC)
+    except ValueError as error:
+        raise _out_of_range(text) from error
+    if not year:
+        raise NotSupported("a time outside the years 1 to 9999")
+    seconds = hour * 3600 + minute * 60 + second
+    offset = (offset_hours * 3600 + offset_minutes * 60) * (-1 if found[8] == "-" else 1)
+    return check(from_datetime(day_begins) + (seconds - offset) * 1_000_000 + micros)
+
+
+def _out_of_range(text: str) -> SqlError:
+    return SqlError("22008", f'date/time field value out of range: "{text}"')
+
+
+def check(micros: int) -> int:
+    """Refuses a time that a `datetime` cannot represent."""
+    if not _FIRST <= micros <= _LAST and micros not in INFINITY_NAMES:
+        raise NotSupported("a time outside the years 1 to 9999")
+    return micros
+
+
+def from_datetime(value: datetime) -> int:
+    """Converts an aware datetime to microseconds since 1970."""
+    return (value.astimezone(UTC) - _EPOCH) // _MICROSECOND
+
+
+def to_datetime(micros: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=micros)
+
+
+_FIRST = from_datetime(datetime.min.replace(tzinfo=UTC))
+_LAST = from_datetime(datetime.max.replace(tzinfo=UTC))
+
+
+def timestamptz_to_text(micros: int | None) -> str | None:
+    """Formats the time as PostgreSQL does in UTC, without trailing zeros in the fraction."""
+    if micros is None or micros in INFINITY_NAMES:
+        return INFINITY_NAMES.get(micros or 0)
+    timestamp = to_datetime(micros)
+    text = timestamp.strftime("%H:%M:%S")
+    fraction = f".{timestamp.microsecond:06d}".rstrip("0") if timestamp.microsecond else ""
+    return f"{timestamp.year:04d}-{timestamp.month:02d}-{timestamp.day:02d} {text}{fraction}+00"
+
+
+def parse(text: str) -> int:
+    """Parses a date or a timestamp as PostgreSQL prints it in UTC. Raises 0A000 outside the years 1 to 9999."""
+    try:
+        return (datetime.fromisoformat(text.removesuffix("+00")) - _NAIVE_EPOCH) // _MICROSECOND
+    except ValueError:
+        if text not in INFINITE:
+            raise NotSupported("a time outside the years 1 to 9999") from None
+        return INFINITE[text]
+
+
+def to_iso(micros: int) -> str:
+    """Formats a timestamp without a zone."""
+    return INFINITY_NAMES.get(micros) or (_NAIVE_EPOCH + timedelta(microseconds=micros)).isoformat()
+
+
+def date_to_iso(micros: int) -> str:
+    return INFINITY_NAMES.get(micros) or to_iso(micros)[:10]
+
+
+def time_to_iso(micros: int) -> str:
+    return "24:00:00" if micros == DAY else to_iso(micros)[11:]
+
+
+def parse_time(text: str) -> int:
+    return DAY if text == "24:00:00" else parse(f"1970-01-01 {text}")
+
+
+def shifted(micros: int | None, by: int) -> int | None:
+    return micros if micros is None or micros in INFINITY_NAMES else check(micros + by)
+
+
+def to_local(micros: int | None, zone: str) -> int | None:
+    """Converts a TIMESTAMPTZ to the TIMESTAMP that the zone's clocks show."""
+    return None if micros is None else shifted(micros, zones.offset_at(micros, zone))
+
+
+def from_local(micros: int | None, zone: str) -> int | None:
+    return None if micros is None else shifted(micros, -zones.offset_of_local(micros, zone))
+
+
+def local_text(micros: int | None, zone: str) -> str | None:
+    """Formats a TIMESTAMPTZ as PostgreSQL does in this zone."""
+    if micros is None or micros in INFINITY_NAMES:
+        return timestamptz_to_text(micros)
+    offset = zones.offset_at(micros, zone)
+    if not _FIRST <= micros + offset <= _LAST:
+        return timestamptz_to_text(micros)  # it is the same moment, and a write may have committed already
+    return str(timestamptz_to_text(micros + offset)).removesuffix("+00") + zones.offset_text(offset // 1_000_000)
+
+
+SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
+    "pg_text_to_moment": (1, text_to_timestamptz),
+    "pg_moment_shifted": (2, shifted),
+    "pg_moment_to_text": (1, timestamptz_to_text),
+    "pg_to_local": (2, to_local),
+    "pg_from_local": (2, from_local),
+    "pg_local_text": (2, local_text),
+}

@@ -1,0 +1,110 @@
+"""Converts between the engine's values and the texts of PostgreSQL's protocol, for statements `as_text`.
+
+*Left out*: parameters for dates and times in other formats than ISO 8601.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any
+
+from nodes.sql import schema
+from nodes.sql.values import arrays, binaries, datetimes, doubles, semantics, types
+from nodes.sql.values.types import Converter
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.requests import Value
+
+_CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
+_ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"
+_DATETIME = re.compile(rf"(?P<year>\d{{4}})-(?P<month>\d\d?)-(?P<day>\d\d?)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
+_TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
+_ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
+_PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?:,{_ELEMENT})*+)?\}}", re.S)
+
+
+def _read_datetime(type: str, zone: str, text: str) -> Value:
+    """As in PostgreSQL, a type ignores the parts that it lacks."""
+    found = _DATETIME.fullmatch(text.strip(semantics.SPACES))
+    if found is None:
+        return datetimes.text_to_timestamptz(text)  # this knows infinity, and raises the error for everything else
+    _read_time(found["time"] or "00:00")  # even a part that is ignored must be valid
+    time = found["time"] if type != schema.DATE else None
+    offset, seconds = (found["zone"] or "", found["seconds"] or "") if type == schema.TIMESTAMPTZ else ("", "")
+    date = f"{found['year']}-{found['month']:0>2}-{found['day']:0>2}"
+    micros = datetimes.text_to_timestamptz(f"{date} {time or '00:00'}{offset.removesuffix(seconds) or 'Z'}")
+    if seconds:
+        return datetimes.shifted(micros, -int(offset[0] + seconds[1:]) * 1_000_000)
+    return datetimes.from_local(micros, zone) if zone and not offset else micros
+
+
+def _read_time(text: str) -> Value:
+    found = _TIME.fullmatch(text.strip(semantics.SPACES))
+    if found is None:
+        raise NotSupported(f"the time {text!r:.60}: write HH:MM:SS")
+    micros = datetimes.text_to_timestamptz(f"1970-01-01 {found['time']}Z") or 0
+    if micros > datetimes.DAY:
+        raise BadRequest(f'date/time field value out of range: "{text:.60}"', sqlstate="22008")
+    return micros
+
+
+def _read_array(element: str, zone: str, text: str) -> Value:
+    """Returns a list if that is simple, so that a search can use its elements. PostgreSQL reads all others."""
+    if element in types.NATIVE.values() and _PLAIN_ARRAY.fullmatch(text):
+        with suppress(BadRequest):
+            return arrays.parse(text, reader(element, zone))
+    return text
+
+
+_READERS: dict[str, Converter] = {
+    **{name: types.encoder(name) for name in (*types.INTEGERS, schema.NUMERIC, schema.UUID)},
+    **{name: partial(_read_datetime, name, "") for name in (schema.DATE, schema.TIMESTAMP)},
+    schema.TIME: _read_time,
+    schema.BOOLEAN: lambda text: bool(semantics.text_to_boolean(text)),
+    schema.BYTEA: binaries.text_to_bytes,
+    schema.DOUBLE: doubles.text_to_double,
+    schema.REAL: lambda text: types.encoder(schema.REAL)(doubles.text_to_double(text)),
+}
+
+
+@lru_cache(maxsize=1024)
+def reader(type: str, zone: str) -> Converter:
+    """Returns the function that converts a parameter or NULL to the engine's form, or raises BadRequest."""
+    read = partial(_read_array, type[:-2], zone) if type.endswith("[]") else _READERS.get(type, str)
+    if type == schema.TIMESTAMPTZ:
+        read = partial(_read_datetime, type, zone)
+
+    def convert(value: Value) -> Value:
+        if value is not None and not isinstance(value, str):
+            raise BadRequest("the parameters of this statement must be texts", sqlstate="22P02")
+        return None if value is None else read(types.check_text(value))
+
+    return convert
+
+
+def _write_timestamp(micros: int) -> str:
+    return str(datetimes.timestamptz_to_text(micros)).removesuffix("+00")
+
+
+def _write_real(value: Any) -> Value:
+    return doubles.formatted(doubles.shortest_decimal(float(value), 24) or types.to_client(schema.REAL, value), 6)
+
+
+_WRITERS: dict[str, Converter] = {
+    schema.BOOLEAN: lambda value: "t" if value else "f",
+    schema.BYTEA: binaries.bytes_to_text,
+    schema.DOUBLE: lambda value: doubles.double_to_text(doubles.stored(float(value))),
+    schema.REAL: _write_real,
+    schema.DATE: datetimes.date_to_iso,
+    schema.TIME: lambda micros: "24:00:00" if micros == datetimes.DAY else _write_timestamp(micros)[11:],
+    schema.TIMESTAMP: _write_timestamp,
+    schema.TIMESTAMPTZ: datetimes.timestamptz_to_text,
+}
+
+
+def format_rows(rows: list[list[Value]], column_types: list[str], zone: str) -> list[list[Value]]:
+    """Returns a copy of the engine's rows, in which each value is a text or None."""
+    known = _WRITERS | {schema.TIMESTAMPTZ: partial(datetimes.local_text, zone=zone)} if zone else _WRITERS
+    writers = [known.get(type, str) for type in column_types]
+    return [[None if each is None else write(each) for write, each in zip(writers, row, strict=True)] for row in rows]

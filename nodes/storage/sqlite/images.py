@@ -1,0 +1,179 @@
+"""Turns the changes that statements made into row images for the log (docs/architecture/4-engine.md).
+
+SQLite's pre-update hook reports each change, in order, as (physical table, old row or None, new row or None). Rows
+begin with `_ts`. All changes to one row become one image, which holds the committed version and the final row.
+
+*Invariants*: exactly one image names each changed version. A row that this evaluation wrote (`_ts` 0) is never named as
+a version. A row that was inserted and deleted again has no image. Images are ordered by their first change.
+
+Installing row images is the only way in which committed rows change.
+The replica stops unless an image finds exactly the version that it names. That version moves to the history as `[_ts,
+commit_ts)`. All deleted and rekeyed rows are removed before any row is inserted, so rows can swap their keys.
+
+*Invariants*: a row's `_ts` only rises. History intervals touch and never overlap, and a deleted row can return only at
+or after the end of its last version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import apsw
+
+from nodes.sql.schema import Image
+from nodes.sql.time_budget import length_of
+from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.errors import STORAGE_ERRORS
+from nodes.storage.sqlite.layout import Layout
+from txstore.errors import ReplicaStopped, StoreError
+
+WIDE_BYTES = 64 << 10
+
+Row = tuple[Any, ...]
+PreUpdate = tuple[str, Row | None, Row | None]
+
+
+def net_images(
+    changes: Sequence[PreUpdate], layouts: Mapping[str, Layout], tables: Mapping[int, Layout], earlier: Sequence[Image]
+) -> list[Image]:
+    """Returns the net images of `earlier` followed by `changes`. `layouts` is keyed by name, and `tables` by id."""
+    if not changes:
+        return list(earlier)
+    if len(changes) == 1 and not earlier:
+        name, old, new = changes[0]
+        return [_image(layouts[name], old, new)]
+    images: list[Image] = [
+        Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in earlier
+    ]
+    live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
+    gone: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
+    for before in images:
+        name = tables[before.table].table.physical
+        if before.row is not None:
+            live[name, layouts[name].stored_key_of((0, *before.row))] = before
+        elif before.old_key is not None:
+            gone[name, tuple(before.old_key)] = before
+    for name, old, new in changes:
+        layout = layouts[name]
+        image: Image | None
+        if old is None:
+            assert new is not None, "a change has an old row or a new one"
+            image = gone.pop((name, layout.stored_key_of(new)), None)
+        else:
+            image = live.pop((name, layout.stored_key_of(old)), None)
+        if image is None:
+            image = _image(layout, old, new)
+            images.append(image)
+        else:
+            image.row = None if new is None else list(new[1:])
+        if new is not None:
+            live[name, layout.stored_key_of(new)] = image
+        elif image.old_key is not None:
+            gone[name, tuple(image.old_key)] = image
+    return [image for image in images if image.old_key is not None or image.row is not None]
+
+
+def set_old_bytes(images: Sequence[Image], changes: Sequence[PreUpdate], layouts: Mapping[str, Layout]) -> None:
+    """Sets `old_bytes`. Only workers need it, because the event loop evaluates no such rows."""
+    wide: dict[tuple[int, Row], int] = {}
+    for name, old, _ in changes:
+        if old is not None and (size := length_of(old)) > WIDE_BYTES:
+            wide.setdefault((layouts[name].table.id, layouts[name].stored_key_of(old)), size)
+    for image in images if wide else ():
+        image.old_bytes = image.old_bytes or wide.get((image.table, tuple(image.old_key or ())), 0)
+
+
+def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:
+    """Returns the image of the first change to a row."""
+    row = None if new is None else list(new[1:])
+    if old is None:
+        return Image(layout.table.id, None, 0, row)
+    assert old[0] > 0, "a row written by this evaluation is not a committed version"
+    return Image(layout.table.id, list(layout.stored_key_of(old)), old[0], row)
+
+
+# A malformed image raises these through constraints, our functions, unbindable values, or a row that is too short.
+_REFUSALS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError, IndexError)
+
+
+def install(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int) -> None:
+    """Installs `images` with `_ts` = `at`. Raises ReplicaStopped, or apsw.Error if the file is blocked. In both cases
+    the local transaction must not commit."""
+    connection.skips_checks = True
+    try:
+        _install(connection, layouts, images, at)
+    finally:
+        connection.skips_checks = False
+
+
+def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int) -> None:
+    for image in images:
+        if image.table not in layouts:
+            raise ReplicaStopped(f"an image names table {image.table}, which this replica does not have")
+        try:
+            if image.old_key is not None:
+                _supersede(connection, layouts[image.table], image, image.old_key, at)
+        except STORAGE_ERRORS:
+            raise  # the image is not at fault
+        except _REFUSALS as error:
+            raise _stopped(connection, layouts[image.table], image, str(error)) from error
+    for image in images:
+        try:
+            if image.row is not None:
+                _write(connection, layouts[image.table], image, image.row, at)
+        except STORAGE_ERRORS:
+            raise  # the image is not at fault
+        except _REFUSALS as error:
+            raise _stopped(connection, layouts[image.table], image, str(error)) from error
+
+
+def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image]) -> None:
+    """Restores the rows of an earlier evaluation for the next one, in a local transaction that will be rolled back. An
+    existing row keeps its version, and a new one has version 0."""
+    for image in images:
+        if image.old_key is not None:
+            connection.execute(layouts[image.table].remove, (*image.old_key, image.old_ts))
+    for image in images:
+        if image.row is not None:
+            connection.execute(layouts[image.table].stage, (*image.row, image.old_ts))
+
+
+def _supersede(connection: SqliteConnection, layout: Layout, image: Image, old_key: list[Any], at: int) -> None:
+    """The first pass copies the old version to the history, and deletes it unless it is updated in place."""
+    if at <= image.old_ts:
+        raise _stopped(connection, layout, image, f"the new timestamp {at} is not above the old one")
+    connection.execute(layout.archive, (at, *old_key, image.old_ts))
+    if connection.db.changes() != 1:
+        raise _stopped(connection, layout, image, "")
+    if not _keeps_key(layout, image):
+        connection.execute(layout.remove, (*old_key, image.old_ts))
+
+
+def _write(connection: SqliteConnection, layout: Layout, image: Image, row: list[Any], at: int) -> None:
+    """The second pass writes the new version."""
+    if image.old_key is not None and _keeps_key(layout, image):
+        connection.execute(layout.replace, (*row, at, image.old_ts))
+    else:
+        connection.execute(layout.insert, (*row, at))
+    if connection.db.changes() != 1:
+        raise _stopped(connection, layout, image, f"its history reaches past {at}")
+
+
+def _keeps_key(layout: Layout, image: Image) -> bool:
+    return image.row is not None and layout.key_of(image.row) == tuple(image.old_key or ())
+
+
+def _stopped(connection: SqliteConnection, layout: Layout, image: Image, reason: str) -> ReplicaStopped:
+    """Returns an error that names the table, the key, and the expected and actual versions."""
+    if image.old_key is not None:
+        key, expected = tuple(image.old_key), f"version {image.old_ts}"
+    else:
+        key, expected = layout.key_of(image.row or ()), "no version"
+    try:
+        versions = [found for (found,) in connection.execute(layout.find, key)]
+        found = f"version {versions[0]}" if versions else "no version"
+    except (apsw.Error, ValueError, TypeError, OverflowError) as error:
+        found = f"no such key ({error})"
+    message = f"table {layout.table.name}, key {list(key)}: expected {expected}, found {found}"
+    return ReplicaStopped(f"{message}; {reason}" if reason else message)

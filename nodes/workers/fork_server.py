@@ -1,0 +1,115 @@
+"""Runs the fork server of the worker processes. The node starts it before it has threads or open files.
+
+A fork shares the node's imported modules, so a worker starts in 3 ms and needs a few MB. (A fresh process needs 300 ms
+of CPU time and 40 MB.) So the node can kill a worker in the middle of any statement, and get a new one at once.
+
+The node sends a socket, and the fork server forks a child that serves it. When the node's connection closes, the fork
+server kills its own process group, so no worker outlives the node. See decision 011.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import select
+import signal
+import socket
+import traceback
+from contextlib import suppress
+
+from nodes.postgres.server import PostgresServer
+from nodes.postgres.worker import process
+from nodes.workers.priority import NICENESS
+from nodes.workers.process import serve
+
+RESTART_DELAY_S = 0.1  # the pause before a new supervisor starts
+CLOSE_TIMEOUT_MS = 2_000
+
+
+class ForkServer:
+    """It must be created while the process has only one thread. Raises OSError if PostgreSQL is missing."""
+
+    def __init__(self) -> None:
+        server = PostgresServer()
+        process.socket_dir = server.socket_dir
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._all_ended, held = os.pipe()  # the fork server and its children hold this end while they run
+        gc.freeze()  # a collection would write to every shared page
+        if os.fork() == 0:
+            ours.close()
+            _run(theirs, server)
+        theirs.close()
+        os.close(held)
+        gc.unfreeze()
+        self._socket = ours
+
+    def fork_worker(self) -> socket.socket:
+        """Returns a socket to a new worker, whose first message is WorkerReady. Raises OSError."""
+        ours, theirs = socket.socketpair()
+        with theirs:
+            socket.send_fds(self._socket, [b"fork"], [theirs.fileno()])
+        return ours
+
+    def close(self) -> None:
+        """Ends the workers and PostgreSQL, and waits for that, so that a node that stops leaves nothing behind."""
+        self._socket.close()
+        ended = select.poll()
+        ended.register(self._all_ended)
+        ended.poll(CLOSE_TIMEOUT_MS)
+
+
+def _run(channel: socket.socket, server: PostgresServer) -> None:
+    """Runs the fork server process, and never returns."""
+    os.setpgrp()
+    os.nice(NICENESS)
+    set_process_name("txstore-forksrv")
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a worker's exit status
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)  # these are meant for the node, whose exit ends this process
+    supervisor_socket = _fork_postgres_supervisor(channel, server)
+    while True:
+        if channel not in select.select([channel, supervisor_socket], [], [])[0]:  # the supervisor was killed
+            supervisor_socket.close()
+            select.select([channel], [], [], RESTART_DELAY_S)
+            supervisor_socket = _fork_postgres_supervisor(channel, server)
+            continue
+        request, descriptors, _, _ = socket.recv_fds(channel, 16, 1)
+        if not request:
+            os.killpg(0, signal.SIGKILL)
+        if os.fork() == 0:
+            channel.close()
+            supervisor_socket.close()
+            set_process_name("txstore-worker")
+            gc.enable()
+            try:
+                serve(socket.socket(fileno=descriptors[0]))
+            except OSError:
+                os._exit(0)  # the node has closed the socket
+            except BaseException:
+                traceback.print_exc()
+            os._exit(1)
+        os.close(descriptors[0])
+
+
+def _fork_postgres_supervisor(channel: socket.socket, server: PostgresServer) -> socket.socket:
+    """Starts the process that keeps the embedded PostgreSQL running, until the returned socket is closed."""
+    watched, supervisor_socket = socket.socketpair()
+    if os.fork() == 0:
+        channel.close()
+        supervisor_socket.close()
+        os.setpgrp()  # it cleans up after the fork server
+        set_process_name("txstore-pgctl")
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        try:
+            server.supervise(watched.fileno())
+        except BaseException:
+            traceback.print_exc()
+        os._exit(0)
+    watched.close()
+    return supervisor_socket
+
+
+def set_process_name(name: str) -> None:
+    """Sets the name that `top` and `ps -o comm` show. The command line stays the node's."""
+    with suppress(OSError), open("/proc/self/comm", "w") as file:
+        file.write(name)

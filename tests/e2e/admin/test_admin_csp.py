@@ -1,0 +1,120 @@
+"""Checks in a browser that every page works under its Content-Security-Policy, and that injected scripts do not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from tests.support.browser import Window
+from tests.support.cluster import LocalCluster
+from tests.support.load import open_bank, transfer
+from tests.support.urls import SAMPLES, addresses
+from tests.support.waiting import eventually
+from tests.support.web import WebServer
+from txstore.server.pages.docs import PAGE_SUFFIX, files
+
+# Creates one row for each list that only Celery or an operator fills.
+ROWS = """
+from django.utils import timezone
+from django_celery_beat.models import ClockedSchedule, CrontabSchedule
+from monitoring.models import CheckResult, HealthEvent, SelfCheck, CheckState
+from txstore.server.models import Operation
+now = timezone.now()
+CheckResult.objects.create(check_name="canary", at=now, took_ms=1, state="ok", message="fine", run="1")
+CheckState.objects.create(check_name="canary", subject="cluster", state="ok", since=now, message="fine", recent="ok")
+HealthEvent.objects.create(check_name="canary", subject="cluster", at=now, before="ok", after="fail", cause="late")
+SelfCheck.objects.create(at=now, took_ms=1, workload="bank", state="fail", message="G0", happened=1, did_not_happen=0,
+                         unknown=0, anomalies="G0\\n  T1 -> T2", run="1")
+Operation.objects.create(by="olga", via="admin", what="add-node n4")
+CrontabSchedule.objects.create()
+"""
+
+
+@pytest.fixture(scope="module")
+def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
+    server = WebServer(local_cluster)
+    try:
+        server.start()
+        server.manage("shell", "--verbosity", "0", "-c", ROWS)
+        yield server
+    finally:
+        server.stop()
+
+
+@pytest.fixture
+def window(web: WebServer, browser: Browser) -> Iterator[Window]:
+    opened = Window(browser, web.address, 1440, "light")
+    opened.log_in(web.password)
+    yield opened
+    opened.context.close()
+
+
+@pytest.mark.long
+def test_no_page_breaks_its_policy_or_has_a_script_error(window: Window, local_cluster: LocalCluster) -> None:
+    with local_cluster.client() as client:
+        open_bank(client)
+        id = transfer(client, 1, 2).id
+    documents = [f"/docs/{name}" for name, file in files().items() if file.endswith(PAGE_SUFFIX)]
+    seen = []
+    for path in [*addresses({**SAMPLES, "id": id}), *documents]:
+        response = window.context.request.get(path, max_redirects=0)
+        if response.status == 200 and "<html" in response.text():  # skips fragments and other content
+            assert "script-src 'self'" in response.headers["content-security-policy"].split("; "), path
+            window.open(path)
+            window.page.wait_for_load_state("networkidle" if path == "/api/docs/" else "load")
+            assert (window.errors, window.foreign) == ([], []), path
+            seen.append(path)
+    for path in ("/api/docs/", "/docs/errors", f"/admin/transactions/{id}/", "/admin/monitoring/selfcheck/1/change/"):
+        assert path in seen
+    assert len(seen) > 60
+
+
+@pytest.mark.long
+def test_the_themes_controls_work_without_eval(window: Window) -> None:
+    page = window.page
+    for theme in ("light", "dark", "light"):
+        page.keyboard.press("Control+e")
+        expect(page.locator("html")).to_have_class(theme)
+    sidebar = page.locator("#nav-sidebar")
+    expect(sidebar).to_be_visible()
+    page.locator("[x-on\\:click='sidebarDesktopOpen = !sidebarDesktopOpen']").first.click()
+    expect(sidebar).to_be_hidden()
+    window.open("/admin/auth/user/")
+    expect(sidebar).to_be_hidden()
+    page.locator("[x-on\\:click='sidebarDesktopOpen = !sidebarDesktopOpen']").first.click()
+    expect(sidebar).to_be_visible()
+    page.keyboard.press("Control+k")
+    page.locator("#search-input-command").press_sequentially("health")
+    assert window.errors == []
+
+
+@pytest.mark.long
+def test_an_admin_form_can_be_submitted(window: Window) -> None:
+    page = window.page
+    window.open("/admin/auth/group/add/")
+    page.fill("#id_name", "guests")
+    page.locator("[name=_save]").click()
+    expect(page.get_by_text("was added successfully")).to_be_visible()
+    assert window.errors == []
+
+
+def test_the_page_of_the_api_runs_a_request(window: Window) -> None:
+    page = window.page
+    window.open("/api/docs/")
+    page.locator("#operations-default-healthz, [id$=healthz]").first.click()
+    page.get_by_role("button", name="Execute").click()
+    expect(page.locator(".live-responses-table tbody .response-col_status").first).to_contain_text("200")
+    assert window.errors == []
+
+
+def test_a_script_that_gets_into_a_page_does_not_run(window: Window) -> None:
+    image = '<img src="/static/monitoring/icon.svg" onload="window.ran = true">'
+    mutated = f'{image}<b x-data x-init="window.ran = true"></b>'
+    window.page.evaluate("text => document.getElementById('content').insertAdjacentHTML('beforeend', text)", mutated)
+    expect(window.page.locator("#content > b")).to_have_count(1)
+    window.page.wait_for_function("() => document.querySelector('#content > img').complete")
+    # Playwright delivers messages of the console only during a call.
+    eventually(lambda: window.page.title() and any("Content Security Policy" in error for error in window.errors))
+    assert not window.page.evaluate("window.ran")

@@ -1,0 +1,1 @@
+"""Injects faults into real processes under load. `make help` lists these programs."""

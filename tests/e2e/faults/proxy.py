@@ -1,0 +1,145 @@
+"""Puts a TCP proxy in front of each node that drops, delays and repeats whole messages, as the cores must tolerate.
+
+Later messages overtake delayed ones. Nodes connect to each other's proxies, and clients connect directly. The handshake
+and the return direction pass unchanged, because a node sends its messages only over connections that it opened
+(nodes/network/transport.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import msgspec
+
+from tests.support.cluster import HOST
+from txstore.protocol.credentials import NODE
+from txstore.protocol.frames import LENGTH_BYTES
+
+HANDSHAKE_FRAMES = 3
+REPEATED_WITHIN_S = 0.2
+
+
+@dataclass(frozen=True)
+class MessageFaults:
+    """Gives the fraction of messages that each fault affects. A delay lasts up to `delay_s`."""
+
+    dropped: float = 0.0
+    repeated: float = 0.0
+    delayed: float = 0.0
+    delay_s: float = 0.0
+
+
+NO_FAULTS = MessageFaults()
+
+
+class Proxies:
+    """Runs all proxies on one event loop in a thread. `message_faults` and `cut_off` may be set at any time. `cut_off`
+    names a node that can neither send to the others nor receive from them."""
+
+    def __init__(self, proxy_ports: Mapping[int, int], node_ports: Mapping[int, int]) -> None:
+        """`proxy_ports` has the port of each node's proxy, and `node_ports` the node's own port."""
+        self.message_faults, self.cut_off = NO_FAULTS, 0
+        self.counts: Counter[str] = Counter()
+        self._ports = {node: (proxy_ports[node], node_ports[node]) for node in proxy_ports}
+        self._rng = Random(0)
+        self._loop = asyncio.new_event_loop()
+        self._ready, self._ending = threading.Event(), asyncio.Event()
+        self._thread = threading.Thread(target=self._loop.run_until_complete, args=[self._serve()], daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+        assert self._ready.wait(30), "the proxies listen"
+
+    def stop(self) -> None:
+        self._loop.call_soon_threadsafe(self._ending.set)
+        self._thread.join(30)
+        self._loop.close()
+
+    def summary(self) -> str:
+        return ", ".join(f"{count} {what}" for what, count in sorted(self.counts.items()))
+
+    async def _serve(self) -> None:
+        servers = [
+            await asyncio.start_server(lambda *ends, node=node: self._relay(*ends, node), HOST, front)
+            for node, (front, _) in self._ports.items()
+        ]
+        self._ready.set()
+        await self._ending.wait()
+        for server in servers:
+            server.close()
+        others = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+
+    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, node: int) -> None:
+        try:
+            responses, upstream = await asyncio.open_connection(HOST, self._ports[node][1])
+        except OSError:  # the node is down, so its proxy must look down too
+            writer.close()
+            return
+        ways = [
+            asyncio.ensure_future(self._frames(reader, upstream, node)),
+            asyncio.ensure_future(_copy(responses, writer)),
+        ]
+        try:
+            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for way in ways:
+                way.cancel()
+            await asyncio.gather(*ways, return_exceptions=True)
+            upstream.close()
+            writer.close()
+
+    async def _frames(self, reader: asyncio.StreamReader, upstream: asyncio.StreamWriter, node: int) -> None:
+        """Forwards one message at a time until the connection ends."""
+        opening: list[Any] = []
+        while True:
+            with_length = await reader.readexactly(LENGTH_BYTES)
+            frame = with_length + await reader.readexactly(int.from_bytes(with_length, "big"))
+            if len(opening) < HANDSHAKE_FRAMES:
+                opening.append(msgspec.msgpack.decode(frame[LENGTH_BYTES:]))
+                upstream.write(frame)
+            elif self.cut_off and self.cut_off in (node, _dialler(opening)):
+                self.counts["cut off"] += 1
+            else:
+                self._pass(frame, upstream)
+            await upstream.drain()
+
+    def _pass(self, frame: bytes, upstream: asyncio.StreamWriter) -> None:
+        message_faults, rng = self.message_faults, self._rng
+        roll = rng.random()
+        self.counts["all"] += 1
+        if roll < message_faults.dropped:
+            self.counts["dropped"] += 1
+        elif roll < message_faults.dropped + message_faults.delayed:
+            self.counts["delayed"] += 1
+            self._later(rng.uniform(0, message_faults.delay_s), frame, upstream)
+        else:
+            upstream.write(frame)
+            if rng.random() < message_faults.repeated:
+                self.counts["repeated"] += 1
+                self._later(rng.uniform(0, REPEATED_WITHIN_S), frame, upstream)
+
+    def _later(self, delay_s: float, frame: bytes, upstream: asyncio.StreamWriter) -> None:
+        self._loop.call_later(delay_s, lambda: None if upstream.is_closing() else upstream.write(frame))
+
+
+def _dialler(opening: Sequence[Any]) -> int:
+    """Returns the node that sent this handshake (greeting, proof, introduction), or 0 if it is not a node."""
+    (_, role, _), _, introduction = opening
+    return int(msgspec.msgpack.decode(introduction[1])[1]) if role == NODE else 0
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(OSError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()

@@ -1,0 +1,1 @@
+"""Checks that abusive clients do not slow other users down."""

@@ -1,0 +1,1 @@
+"""Defines the attacks, grouped by their target."""

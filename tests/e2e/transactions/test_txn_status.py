@@ -1,0 +1,250 @@
+"""Tests status and fence for every kind of transaction at every node, including open transactions."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+from uuid import uuid4
+
+import pytest
+
+from tests.support.accounts import ACCOUNTS, ADD, READ, WITHIN_IDLE_S, balance, create_accounts
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.waiting import eventually
+from txstore.client import Cluster, Transaction
+from txstore.errors import (
+    DID_NOT_HAPPEN,
+    HAPPENED,
+    UNKNOWN,
+    BadRequest,
+    NotFound,
+    StoreError,
+    TransactionAborted,
+    Unavailable,
+)
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED
+
+OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN, ACTIVE: UNKNOWN, UNDECIDED: UNKNOWN}
+ALL = [(ADD, [0, id]) for id in range(1, ACCOUNTS + 1)]
+
+
+@pytest.fixture(scope="module")
+def clients(local_cluster: LocalCluster) -> Iterator[dict[int, Cluster]]:
+    """Yields a separate client for each node."""
+    made = {node: local_cluster.client(node) for node in local_cluster.numbers}
+    create_accounts(made[1])
+    yield made
+    for each in made.values():
+        each.close()
+
+
+# -- each of these creates one kind of transaction at its client's node, and returns its id or key
+
+
+def refused(client: Cluster, steps: list[tuple[str, list[int]]]) -> str:
+    with pytest.raises(StoreError) as caught:
+        client.execute_many(steps)
+    return caught.value.info.transaction
+
+
+def keyed(client: Cluster) -> str:
+    key = str(uuid4())
+    client.execute_many(ALL, idempotency_key=key)
+    return key
+
+
+def fenced_key(client: Cluster) -> str:
+    key = str(uuid4())
+    client.fence(key)
+    return key
+
+
+def never_used(client: Cluster) -> str:
+    known = ids.from_text(client.transaction().begin().id)
+    return ids.to_text(ids.new_txn_id(ids.time_of(known), ids.node_of(known), 1, 1 << 39, "c1", known[22:]))
+
+
+def opened(client: Cluster, *steps: tuple[str, list[int]]) -> str:
+    txn = client.transaction()
+    txn.begin()
+    if steps:
+        txn.execute_many(list(steps))
+    return txn.id
+
+
+def failed_open(client: Cluster) -> str:
+    txn = client.transaction()
+    txn.begin()
+    with pytest.raises(BadRequest):
+        txn.execute("SELEC 1")
+    return txn.id
+
+
+def committed(client: Cluster, steps: list[tuple[str, list[int]]]) -> str:
+    with client.transaction() as txn:
+        if steps:
+            txn.execute_many(steps)
+    return txn.id
+
+
+def rolled_back(client: Cluster) -> str:
+    with client.transaction() as txn:
+        txn.execute_many(ALL)
+        txn.rollback()
+    return txn.id
+
+
+def left(client: Cluster) -> str:
+    txn = client.transaction()
+    txn.begin()
+    txn.execute(ADD, [0, 1])
+
+    def is_over() -> bool:
+        return client.txn_status(txn.id).state != ACTIVE
+
+    eventually(is_over)
+    return txn.id
+
+
+class TxnKind(NamedTuple):
+    make: Callable[[Cluster], str]
+    txn_status: str
+    fence: str
+
+
+LOCKED = (f"{READ} FOR SHARE", [1])
+TOO_MUCH = (ADD, [-1_000, 2])
+KINDS = {
+    "one-shot on one shard": TxnKind(lambda c: c.execute_many(ALL[:1]).id, COMMITTED, COMMITTED),
+    "one-shot on all shards": TxnKind(lambda c: c.execute_many(ALL).id, COMMITTED, COMMITTED),
+    "one-shot under a key, by its key": TxnKind(keyed, COMMITTED, COMMITTED),
+    "one-shot under a key, by its id": TxnKind(lambda c: c.txn_status(keyed(c)).transaction, COMMITTED, COMMITTED),
+    "one-shot, rows locked on one shard": TxnKind(lambda c: c.execute_many([LOCKED]).id, COMMITTED, COMMITTED),
+    "one-shot refused on one shard": TxnKind(lambda c: refused(c, [TOO_MUCH]), ABORTED, ABORTED),
+    "one-shot refused on all shards": TxnKind(lambda c: refused(c, [*ALL, TOO_MUCH]), ABORTED, ABORTED),
+    "a definition of a table": TxnKind(
+        lambda c: c.execute_many([(f"CREATE TABLE t{uuid4().hex} (id INT PRIMARY KEY)", [])]).id, COMMITTED, COMMITTED
+    ),
+    "a fenced key": TxnKind(fenced_key, ABORTED, ABORTED),
+    "an id that nothing was done under": TxnKind(never_used, UNDECIDED, ABORTED),
+    "interactive, just begun": TxnKind(opened, ACTIVE, ABORTED),
+    "interactive, with locks on all shards": TxnKind(lambda c: opened(c, *ALL), ACTIVE, ABORTED),
+    "interactive, with a statement that failed": TxnKind(failed_open, ACTIVE, ABORTED),
+    "interactive, committed on one shard": TxnKind(lambda c: committed(c, ALL[:1]), COMMITTED, COMMITTED),
+    "interactive, committed on all shards": TxnKind(lambda c: committed(c, ALL), COMMITTED, COMMITTED),
+    "interactive, committed, only read": TxnKind(lambda c: committed(c, [(READ, [1])]), COMMITTED, COMMITTED),
+    "interactive, committed, only read everywhere": TxnKind(
+        lambda c: committed(c, [(READ, [id]) for id in range(1, ACCOUNTS + 1)]), COMMITTED, COMMITTED
+    ),
+    "interactive, committed, nothing asked": TxnKind(lambda c: committed(c, []), COMMITTED, COMMITTED),
+    "interactive, rolled back": TxnKind(rolled_back, ABORTED, ABORTED),
+}
+
+
+def check_status_and_fence(clients: dict[int, Cluster], kind: TxnKind) -> None:
+    for at, client in clients.items():
+        id = kind.make(client)
+        for asked in clients.values():
+            status = asked.txn_status(id)
+            assert (status.state, status.outcome) == (kind.txn_status, OUTCOMES[kind.txn_status]), (at, status)
+        fencing = clients[at % len(clients) + 1]
+        for asked in (fencing, *clients.values()):
+            status = asked.fence(id)
+            assert (status.state, status.outcome) == (kind.fence, OUTCOMES[kind.fence]), (at, status)
+        for asked in clients.values():
+            assert asked.txn_status(id).state == kind.fence
+
+
+@pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
+def test_status_and_fence_of_each_kind_at_each_node(clients: dict[int, Cluster], kind: TxnKind) -> None:
+    check_status_and_fence(clients, kind)
+
+
+@pytest.mark.long
+def test_status_and_fence_of_an_abandoned_transaction_at_each_node(tmp_path: Path) -> None:
+    with (
+        running_cluster(tmp_path, constants={"interactive_idle_ms": 2_000}) as cluster,
+        contextlib.ExitStack() as stack,
+    ):
+        clients = {node: stack.enter_context(cluster.client(node)) for node in cluster.numbers}
+        create_accounts(clients[1])
+        check_status_and_fence(clients, TxnKind(left, ABORTED, ABORTED))
+
+
+def test_an_unknown_key_is_found_nowhere_and_a_fence_of_it_holds_everywhere(clients: dict[int, Cluster]) -> None:
+    for client in clients.values():
+        key = str(uuid4())
+        for asked in clients.values():
+            with pytest.raises(NotFound):
+                asked.txn_status(key)
+        assert client.fence(key).state == ABORTED
+        assert [asked.txn_status(key).state for asked in clients.values()] == [ABORTED] * len(clients)
+
+
+def test_an_open_transaction_that_is_fenced_ends_and_says_so(clients: dict[int, Cluster]) -> None:
+    before = balance(clients[1], 3)
+    txn = clients[1].transaction()
+    txn.begin()
+    txn.execute(ADD, [7, 3])
+    assert "open at n1" in clients[2].txn_status(txn.id).reason
+    status = clients[2].fence(txn.id)
+    assert (status.state, status.reason) == (ABORTED, "fenced")
+
+    def response() -> StoreError | None:
+        try:
+            txn.execute(READ, [3])
+        except StoreError as error:
+            return error
+        return None
+
+    for error in (eventually(response), response()):
+        assert isinstance(error, TransactionAborted)
+        assert "fenced while it was open" in str(error)
+        assert (error.info.sqlstate, error.info.outcome) == ("40000", DID_NOT_HAPPEN)
+        assert not error.info.retryable
+    with pytest.raises(TransactionAborted, match="fenced while it was open"):
+        txn.commit()
+    assert clients[3].execute(ADD, [0, 3], timeout=WITHIN_IDLE_S).row_count == 1  # its locks are free
+    assert balance(clients[1], 3) == before
+
+
+@pytest.mark.parametrize("steps", [0, 1])
+def test_a_function_whose_transaction_is_fenced_is_not_run_again(clients: dict[int, Cluster], steps: int) -> None:
+    calls: list[str] = []
+
+    def work(txn: Transaction) -> None:
+        calls.append(txn.id)
+        txn.execute(ADD, [1, 4])
+        clients[2].fence(txn.id)
+        for _ in range(steps):
+            txn.execute(ADD, [1, 4])
+
+    with pytest.raises(TransactionAborted, match="fenced"):
+        clients[1].run(work)
+    assert len(calls) == 1
+
+
+@pytest.mark.long
+def test_a_forwarded_request_fails_at_once_if_the_transactions_node_is_dead(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", restart_s=None) as cluster, cluster.client(2) as other:
+        create_accounts(other)
+        with cluster.client(1) as holding:
+            txn = holding.transaction()
+            txn.begin()
+            txn.execute(ADD, [1, 1])
+            cluster.kill(1)
+            eventually(lambda: [each["node"] for each in other.status()["nodes"] if not each["up"]] == [1])
+        for call in (lambda t: t.execute(ADD, [1, 1]), lambda t: t.commit()):
+            with pytest.raises(
+                Unavailable, match="n1, which holds the transaction, is not connected to n2"
+            ) as response:
+                call(other.attach(txn.id, timeout=1_000.0))  # waiting for n1 would outlast the test
+            assert (response.value.info.outcome, response.value.info.retryable) == (DID_NOT_HAPPEN, True)
+        status = other.txn_status(txn.id)
+        assert status.state == UNDECIDED
+        assert "n1, which minted the id, is not connected to n2" in status.reason
+        assert other.fence(txn.id).state == ABORTED
+        assert balance(other, 1) == 100

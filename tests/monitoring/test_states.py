@@ -1,0 +1,141 @@
+"""Tests the hysteresis of health states, with examples and with random sequences of samples."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from monitoring.checks.states import (
+    FAIL,
+    OK,
+    SEVERITY,
+    STATES,
+    UNKNOWN,
+    WARN,
+    CheckSample,
+    SubjectState,
+    Transition,
+    apply_sample,
+    apply_samples,
+    worst,
+)
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+states = st.sampled_from(STATES)
+thresholds = st.integers(1, 5)
+
+
+def run(samples: list[str | CheckSample], consecutive: int = 2) -> tuple[SubjectState, list[Transition]]:
+    """Applies the samples five seconds apart, and returns the final state and all events."""
+    subject_state, changes = None, []
+    for number, given_sample in enumerate(samples):
+        sample = given_sample if isinstance(given_sample, CheckSample) else CheckSample("n1", given_sample, f"{number}")
+        subject_state, change = apply_sample(subject_state, sample, START + number * timedelta(seconds=5), consecutive)
+        changes += [change] if change else []
+    assert subject_state is not None
+    return subject_state, changes
+
+
+def path(samples: list[str | CheckSample], consecutive: int = 2) -> list[tuple[str, str]]:
+    return [(change.before, change.after) for change in run(samples, consecutive)[1]]
+
+
+def test_one_bad_sample_causes_no_event():
+    assert path([OK, OK, FAIL, OK, OK, FAIL, OK]) == []
+
+
+def test_two_bad_samples_change_the_state_and_two_good_ones_restore_it():
+    assert path([OK, FAIL, FAIL, FAIL, OK, OK]) == [(OK, FAIL), (FAIL, OK)]
+
+
+def test_an_event_has_the_time_and_the_message_of_the_sample_that_caused_it():
+    subject_state, changes = run([OK, FAIL, FAIL, FAIL])
+    assert changes == [Transition("n1", OK, FAIL, "2")]
+    assert subject_state.since == START + timedelta(seconds=10)
+    assert subject_state.message == "3"
+
+
+def test_a_state_moves_only_as_far_as_the_samples_agree():
+    assert path([OK, FAIL, WARN]) == [(OK, WARN)]
+    assert path([FAIL, FAIL, OK, WARN]) == [(UNKNOWN, FAIL), (FAIL, WARN)]
+
+
+def test_a_bad_first_sample_is_unknown_until_it_is_confirmed():
+    assert run([FAIL])[0].state == UNKNOWN
+    assert path([FAIL, FAIL]) == [(UNKNOWN, FAIL)]
+    assert path([FAIL, OK, OK]) == [(UNKNOWN, OK)]
+
+
+def test_a_good_first_sample_is_no_event():
+    assert run([OK]) == (SubjectState(OK, START, "0", None, (OK,)), [])
+
+
+def test_a_certain_sample_needs_no_second_one_to_make_it_worse():
+    restarted = CheckSample("n1", WARN, "restarted (boot 2)", certain=True)
+    assert path([OK, OK, restarted, OK, OK]) == [(OK, WARN), (WARN, OK)]
+
+
+def test_a_certain_sample_makes_nothing_better():
+    assert path([FAIL, FAIL, CheckSample("n1", OK, "", certain=True), FAIL]) == [(UNKNOWN, FAIL)]
+
+
+def test_a_certain_sample_that_is_less_bad_ends_no_failure():
+    unsure = CheckSample("n1", WARN, "nothing was judged", certain=True)
+    assert path([OK, FAIL, unsure, OK], consecutive=1) == [(OK, FAIL), (FAIL, OK)]
+
+
+def test_a_certain_bad_first_sample_causes_an_event():
+    assert path([CheckSample("n1", FAIL, "an anomaly", certain=True), OK], 1) == [(UNKNOWN, FAIL), (FAIL, OK)]
+    assert path([CheckSample("n1", OK, "", certain=True)]) == path([CheckSample("n1", UNKNOWN, "", certain=True)]) == []
+
+
+def test_a_subject_without_a_sample_is_gone():
+    subject_state = SubjectState(FAIL, START, "", None, (FAIL, FAIL))
+    assert apply_samples({"n4": subject_state}, [CheckSample("n1", OK, "")], START, 2)[0].keys() == {"n1"}
+
+
+def test_the_worst_of_nothing_is_unknown():
+    assert worst([]) == UNKNOWN
+    assert worst([OK, WARN, UNKNOWN]) == WARN
+
+
+@given(st.lists(states, min_size=1), states, thresholds)
+def test_fewer_samples_than_it_takes_never_move_a_state(history, other, consecutive):
+    # The state is settled first, so that earlier samples cannot combine with the following ones.
+    settled = [history[-1]] * consecutive
+    before = run([*history, *settled], consecutive)[0]
+    after = run([*history, *settled, *[other] * (consecutive - 1)], consecutive)[0]
+    assert (after.state, after.since) == (before.state, before.since)
+
+
+@given(st.lists(states), states, thresholds)
+def test_enough_equal_samples_always_decide(history, last, consecutive):
+    assert run([*history, *[last] * consecutive], consecutive)[0].state == last
+
+
+@given(st.lists(states, min_size=1), thresholds)
+def test_events_join_up_and_end_at_the_state(samples, consecutive):
+    subject_state, changes = run(samples, consecutive)
+    first = run(samples[:1], consecutive)[0].state
+    befores, afters = [c.before for c in changes], [c.after for c in changes]
+    assert [first, *afters] == [*befores, subject_state.state]
+    assert all(change.before != change.after for change in changes)
+
+
+@given(st.lists(states, min_size=2), thresholds)
+def test_an_event_goes_no_further_than_every_one_of_the_last_samples(samples, consecutive):
+    subject_state = None
+    for number, state in enumerate(samples):
+        subject_state, change = apply_sample(subject_state, CheckSample("n1", state, ""), START, consecutive)
+        if change is not None:
+            last = [SEVERITY[each] for each in samples[max(0, number + 1 - consecutive) : number + 1]]
+            before, after = SEVERITY[change.before], SEVERITY[change.after]
+            assert after == (min(last) if after > before else max(last))
+
+
+@pytest.mark.parametrize("consecutive", [1, 3])
+def test_only_as_many_samples_are_kept_as_are_needed(consecutive):
+    assert len(run([OK] * 9, consecutive)[0].recent) == consecutive

@@ -1,0 +1,70 @@
+"""Writes one id to the store and to PostgreSQL in a `distributed_atomic`: `python -m tests.pgwire.atomic_writer JSON`.
+
+`fault` says what goes wrong. The program prints "hook" after a commit, and the name of an exception.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections, transaction
+
+from tests.support.atomic_worker import database
+
+
+def die(*_: object) -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def move(fault: str) -> None:
+    from txstore.transactions import current_transaction
+
+    for alias in ("default", "billing"):
+        if not fault.startswith(f"{alias} is "):
+            connections[alias].cursor().execute("INSERT INTO moves (id) VALUES (%s)", [fault])
+    transaction.on_commit(lambda: print("hook"))
+    if fault == "the store refuses the commit":
+        connections["default"].cursor().execute("UPDATE moves SET parent = 'none' WHERE id = %s", [fault])
+    elif fault == "the store is marked for rollback":
+        transaction.set_rollback(True)
+    elif fault.endswith("the client is used too"):
+        current_transaction().execute("SELECT 1")
+    elif fault == "the code raises":
+        raise KeyError
+    elif fault == "death before the decision":
+        connections["default"].commit = die
+
+
+def main(given: dict[str, Any]) -> None:
+    store = {"ENGINE": "txstore.backend", "PORT": given["port"], "USER": "admin", "PASSWORD": given["password"]}
+    settings.configure(
+        DATABASES={"default": store, "billing": database(given["billing"])},
+        INSTALLED_APPS=["txstore.atomic"],
+        TXSTORE_NODES_AT=given["nodes"],
+        TXSTORE_SECRET=given["secret"],
+    )
+    django.setup()
+    from txstore.atomic import commands, distributed_atomic
+
+    if given["fault"] == "recovery":
+        call_command("settle_prepared", verbosity=0)
+        return
+    if given["fault"] == "death after the decision":
+        commands.finish = die
+    try:
+        using = ["default"] if given["fault"].startswith("billing is not named") else ["default", "billing"]
+        distributed_atomic(using=using)(move)(given["fault"])
+    except Exception as error:
+        print(type(error).__name__)
+    assert not connections["default"].in_atomic_block
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

@@ -1,0 +1,305 @@
+"""Checks that timeouts, settings and clauses work or are refused, and that the server retries what it can."""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg import errors
+
+from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
+from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
+from tests.support.waiting import eventually
+from txstore.server.pgwire.commands import split
+from txstore.server.pgwire.wire.messages import framed
+
+Connection = psycopg.Connection[Any]
+
+BLOCKED = "UPDATE t SET n = 2 WHERE id = 1"
+ROWS = [(1, 0), (2, 0)]
+
+
+@pytest.fixture(scope="module")
+def tables(server: SqlServer) -> None:
+    with server.connect() as connection:
+        connection.execute("""CREATE TABLE t (id int PRIMARY KEY, n int);
+            CREATE TABLE kids (id int PRIMARY KEY, t int REFERENCES t, later int REFERENCES t INITIALLY DEFERRED)""")
+
+
+@pytest.fixture
+def holder(server: SqlServer, tables: None) -> Iterator[Connection]:
+    """Yields a session whose transaction has locked the first row."""
+    with server.connect() as holder:
+        holder.execute("DELETE FROM kids; DELETE FROM t; INSERT INTO t VALUES (1, 0), (2, 0)")
+        holder.execute("BEGIN; UPDATE t SET n = 1 WHERE id = 1")
+        yield holder
+        holder.execute("ROLLBACK")
+
+
+def sqlstate(connection: Connection, sql: str) -> str | None:
+    try:
+        connection.execute(sql)
+    except psycopg.Error as error:
+        return error.sqlstate
+    return None
+
+
+def rows(connection: Connection) -> list[Any]:
+    return connection.execute("TABLE t ORDER BY id").fetchall()
+
+
+# -- timeouts
+
+TIMEOUTS = [("lock_timeout", "55P03"), ("statement_timeout", "57014")]
+
+
+@pytest.mark.parametrize(("setting", "expected"), TIMEOUTS)
+def test_a_timeout_ends_every_wait_for_a_lock(holder, connection: Connection, setting: str, expected: str) -> None:
+    holder.execute("SELECT pg_advisory_xact_lock(39)")
+    waits = [
+        BLOCKED,
+        f"BEGIN; {BLOCKED}",
+        "TABLE t FOR UPDATE",
+        "ALTER TABLE t ADD a int",
+        "SELECT pg_advisory_lock(39)",
+    ]
+    for sql in waits:
+        assert sqlstate(connection, f"SET {setting} = 100; {sql}") == expected, sql
+        connection.execute("ROLLBACK")
+    holder.execute("ROLLBACK")
+    assert connection.execute("TABLE t ORDER BY id FOR UPDATE").fetchall() == ROWS
+
+
+@pytest.mark.parametrize(("setting", "expected"), TIMEOUTS)
+def test_a_savepoint_outlasts_a_timeout(holder, connection: Connection, setting: str, expected: str) -> None:
+    connection.execute("BEGIN; DELETE FROM t WHERE id = 2; SAVEPOINT s")
+    assert sqlstate(connection, f"SET {setting} = 100; {BLOCKED}") == expected
+    connection.execute("ROLLBACK TO s; COMMIT")
+    assert rows(connection) == ROWS[:1]
+
+
+def test_a_lock_timeout_does_not_use_up_an_idempotency_key(holder, connection: Connection) -> None:
+    connection.execute("SET lock_timeout = 100; SET txstore.idempotency_key = '0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1'")
+    assert sqlstate(connection, BLOCKED) == "55P03"
+    holder.execute("ROLLBACK")
+    connection.execute("RESET lock_timeout")
+    assert connection.execute(BLOCKED).rowcount == 1
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN", long("BEGIN; SAVEPOINT s")])
+def test_the_statement_timeout_ends_a_computation(holder, connection: Connection, begin: str) -> None:
+    for sql in ("SELECT pg_sleep(600)", "INSERT INTO t SELECT 3, 3 FROM pg_sleep(600)"):
+        with pytest.raises(errors.QueryCanceled, match="statement timeout"):
+            connection.execute(f"SET statement_timeout = 200; {begin}; {sql}")
+        connection.execute("ROLLBACK TO s; ROLLBACK" if "SAVEPOINT" in begin else "ROLLBACK")
+    assert rows(connection) == ROWS
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("SET idle_session_timeout = 50", "57P05"),
+        ("BEGIN; DELETE FROM t WHERE id = 2; SET idle_in_transaction_session_timeout = 50", "25P03"),
+        ("BEGIN READ ONLY; SET transaction_timeout = 50", "25P04"),
+        (f"SET transaction_timeout = 50; {BLOCKED}", "25P04"),
+    ],
+)
+def test_a_timeout_ends_the_session(server: SqlServer, holder, connection, sql: str, expected: str) -> None:
+    with closing(server.connect()) as victim, closing(RawConnection(victim)) as raw:
+        assert [*raw.ask(query(sql)), *raw.answers()][-1] == f"E {expected}"
+    holder.execute("ROLLBACK")
+    assert connection.execute("TABLE t ORDER BY id FOR UPDATE").fetchall() == ROWS
+
+
+def test_a_session_that_works_is_not_idle(connection: Connection) -> None:
+    with closing(RawConnection(connection)) as raw:
+        raw.ask(query("SET idle_session_timeout = 100"), query("SELECT pg_sleep(0.2); RESET ALL"))
+        assert raw.answers()[-1] == "Z b'I'"
+
+
+def test_the_statement_timeout_ends_a_copy_that_waits_for_data(holder, connection: Connection) -> None:
+    connection.execute("SET statement_timeout = 500")
+    with closing(RawConnection(connection)) as raw:
+        assert raw.ask(query("COPY kids FROM STDIN"), DATA[0][:7])[-2:] == ["E 57014", "Z b'I'"]
+        assert raw.ask(DATA[0][7:], DATA[1], query("")) == ["I", "Z b'I'"]
+
+
+# -- cursors
+
+
+@pytest.mark.parametrize("write", ["DELETE FROM t", "UPDATE t SET n = 5"])
+def test_a_locking_cursor_returns_no_outdated_row(holder, write: str) -> None:
+    locking = "TABLE t ORDER BY id FOR UPDATE"
+    holder.execute(f"DECLARE a CURSOR FOR {locking}; DECLARE b CURSOR FOR {locking}; DECLARE plain CURSOR FOR TABLE t")
+    holder.execute(f"FETCH a; {write} WHERE id = 1; SAVEPOINT s")
+    assert holder.execute("FETCH a").fetchall() == [(2, 0)]
+    assert sorted(holder.execute("FETCH ALL plain")) == [(1, 1), (2, 0)]
+    assert sqlstate(holder, "FETCH b") == "0A000"
+    holder.execute("ROLLBACK TO s")
+    with closing(RawConnection(holder)) as raw:
+        assert raw.ask(execute("b"), SYNC)[0] == "E 0A000"
+
+
+# -- schema changes in transactions
+
+DESTRUCTIVE = [
+    "DROP TABLE t CASCADE", "TRUNCATE t CASCADE", "ALTER TABLE t DROP n", "ALTER TABLE t ALTER n TYPE bool USING true",
+    'ALTER TABLE IF EXISTS ONLY public."t" ADD a numeric(1, 0), DROP COLUMN n', "ALTER TABLE t RENAME TO u",
+    'ALTER TABLE U&"t" * ALTER COLUMN "a b" SET DATA TYPE text', "ALTER SEQUENCE s CACHE 1 RESTART WITH 1",
+    "ALTER TABLE ONLY (t) ALTER id SET CACHE 1 RESTART", "CREATE OR REPLACE VIEW v AS SELECT 1", "DROP SCHEMA s",
+]  # fmt: skip
+HARMLESS = [
+    "ALTER TABLE t ADD type text DEFAULT ', drop it', ADD restart int", "ALTER TABLE rename ALTER restart SET NOT NULL",
+    "ALTER TABLE t ALTER COLUMN type SET DEFAULT 1", "CREATE TABLE u (a int, drop int)", "CREATE INDEX ON t (n)",
+]  # fmt: skip
+
+
+def test_a_transaction_cannot_destroy_what_its_rollback_would_not_bring_back(holder, connection: Connection) -> None:
+    holder.execute("ROLLBACK")
+    for sql in DESTRUCTIVE:
+        for script in (f"BEGIN; {sql}", f"{sql}; SELECT 1 / 0", f"BEGIN; CREATE TABLE u (); {sql}"):
+            assert sqlstate(connection, script) == "25001", script
+            connection.execute("ROLLBACK")
+    with closing(RawConnection(connection)) as raw:
+        assert "E 25001" in raw.ask(parse(DESTRUCTIVE[0]), bind(), execute(), parse("SELECT 1 / 0"), SYNC)
+        assert "E 42P01" in raw.ask(parse("DROP TABLE u"), bind(), execute(), FLUSH, SYNC), "it is alone"
+    assert rows(connection) == ROWS
+    assert not [sql for sql in HARMLESS if split(sql)[0].destroys]
+
+
+def test_a_transaction_can_set_a_default_but_not_replace_one(connection: Connection) -> None:
+    connection.execute('CREATE TABLE defaults ("A b" int)')
+    for expected in (None, "25001"):
+        assert sqlstate(connection, 'BEGIN; ALTER TABLE ONLY public.defaults ALTER "A b" SET DEFAULT 1') == expected
+        connection.execute("ROLLBACK")
+
+
+# -- settings and clauses
+
+
+def test_maintenance_checks_its_names(connection: Connection, tables: None) -> None:
+    expected = {
+        "VACUUM nosuch": "42P01", "ANALYZE t (n), nosuch": "42P01", "ANALYZE t (nosuch)": "42703", "VACUUM": None,
+        "VACUUM t t": "42601", "VACUUM FULL ANALYZE public.t (id, n), kids": None, "VACUUM (ANALYZE) pg_class": None,
+    }  # fmt: skip
+    assert {sql: sqlstate(connection, sql) for sql in expected} == expected
+
+
+def test_hints_are_checked(connection: Connection, tables: None) -> None:
+    expected = {
+        "COPY t TO STDOUT (FREEZE)": "22023", "COPY t FROM STDIN (FREEZE maybe)": "42601",
+        "COPY t FROM STDIN FREEZE": "55000", "DROP INDEX CONCURRENTLY a, b": "0A000",
+        "DROP INDEX CONCURRENTLY a CASCADE": "0A000", "DROP INDEX CONCURRENTLY IF EXISTS cascade": None,
+    }  # fmt: skip
+    assert {sql: sqlstate(connection, sql) for sql in expected} == expected
+    with closing(RawConnection(connection)) as raw:
+        assert "G" in raw.ask(query("CREATE TABLE frozen (a int); COPY frozen FROM STDIN FREEZE"), framed(b"c"))
+
+
+def test_refusals_have_fitting_sqlstates(connection: Connection) -> None:
+    assert sqlstate(connection, "SET txstore.idempotency_key = 'x'") == "22023"
+    assert sqlstate(connection, "SELECT $2147483648") == "42601"
+    assert sqlstate(connection, "DECLARE c CURSOR WITH HOLD FOR SELECT 1; MOVE ALL c; FETCH PRIOR c") == "0A000"
+
+
+def test_what_would_have_no_effect_is_refused(connection: Connection, tables: None) -> None:
+    refused = [
+        "SET extra_float_digits = 0", "SET xmloption = document", "SET default_tablespace = fast", "SET ROLE other",
+        "SET restrict_nonsystem_relation_kind = 'view'", "SET SESSION AUTHORIZATION other", "SET app.tenant = 1",
+        "SET TRANSACTION SNAPSHOT '1'", "LOCK t IN ACCESS SHARE MODE", "COPY t TO STDOUT (QUOTE '|')",
+        "EXPLAIN ANALYZE DELETE FROM t", "EXPLAIN (ANALYZE) WITH d AS (DELETE FROM t) SELECT 1",
+        "ALTER TABLE t FORCE ROW LEVEL SECURITY", "ALTER TABLE t REPLICA IDENTITY NOTHING",
+        "COMMENT ON DATABASE txstore IS 'lost'",
+    ]  # fmt: skip
+    assert {sql: sqlstate(connection, sql) for sql in refused} == dict.fromkeys(refused, "0A000")
+    connection.execute("EXPLAIN (ANALYZE false) DELETE FROM t; EXPLAIN ANALYZE TABLE t")
+
+
+def test_client_min_messages_hides_notices(connection: Connection) -> None:
+    notices: list[str] = []
+    connection.add_notice_handler(lambda notice: notices.append(notice.severity))
+    connection.execute("SET client_min_messages = warning; COMMIT; SET client_min_messages = error; COMMIT")
+    assert notices == ["WARNING"]
+
+
+def test_comments_on_constraints_and_fields_are_kept(connection: Connection) -> None:
+    connection.execute("""CREATE DOMAIN d AS int CONSTRAINT k CHECK (true); CREATE TYPE pair AS (a int);
+        CREATE TABLE c (id int CONSTRAINT p PRIMARY KEY CONSTRAINT f REFERENCES c CONSTRAINT k CHECK (id > 0))""")
+    connection.execute("INSERT INTO c VALUES (1)")
+    targets = [*(f"CONSTRAINT {name} ON c" for name in "pfk"), "CONSTRAINT k ON DOMAIN d", "COLUMN pair.a"]
+    connection.execute("; ".join(f"COMMENT ON {each} IS 'kept'" for each in targets))
+    assert connection.execute("SELECT count(*) FROM pg_description WHERE description = 'kept'").fetchall() == [(5,)]
+
+
+# -- conflicts
+
+ADD = "INSERT INTO kids VALUES (1, 1) RETURNING id"
+ADD_LATER = "INSERT INTO kids VALUES (1, NULL, 1) RETURNING repeat('x', 100000)"  # it loses during its commit
+DATA = [framed(b"d", b"1\t\\N\t1\n"), framed(b"c")]
+ONE = [parse("SELECT 1"), bind(), describe("P"), execute()]
+WIDE = [parse("SELECT repeat('x', 100000)"), bind(), execute()]
+NAMED = [parse(ADD_LATER, "s"), bind(statement="s"), execute(max_rows=1), framed(b"C", b"Ss\0")]
+AUTOCOMMITS = {
+    "pipeline": [*ONE, *WIDE, parse(ADD), bind(), describe("P"), execute(), *ONE, SYNC],
+    "pipeline's commit": [*ONE, bind(), execute(), *NAMED, *ONE, parse("SELECT 2"), SYNC],
+    "bound before": [parse(ADD_LATER), bind(portal="p"), *ONE, execute("p"), FLUSH, SYNC],
+    "functions": [query(f"SELECT set_config('jit', 'on', true); SELECT repeat('x', 100000); {ADD}")],
+    "binary": [parse(ADD), bind(results=(1,)), describe("P"), execute(), SYNC],
+    "commit": [parse(ADD_LATER), bind(results=(1,)), execute(), SYNC],
+    "portal": [parse(ADD), bind(portal="p"), execute("p", 5), SYNC],
+    "encoding": [query(f"SET NAMES 'latin1'; {ADD}")],
+    "several": [query(f"SELECT 1; {ADD}")],
+    "EXECUTE": [query("EXECUTE adding")],
+    "COPY TO": [query(f"COPY ({ADD_LATER}) TO STDOUT")],
+    "COPY FROM": [query("COPY kids FROM STDIN"), *DATA],
+    "extended COPY": [parse("COPY kids FROM STDIN"), bind(), execute(), SYNC, *DATA, SYNC],
+}
+
+
+@pytest.mark.parametrize("name", AUTOCOMMITS)
+def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, holder, connection, name: str) -> None:
+    """The statement writes its row and waits for the holder, which is older and then takes that row from it."""
+    with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
+        raw.ask(query(f"PREPARE adding AS {ADD}"))
+        raw.socket.sendall(b"".join(AUTOCOMMITS[name]))
+        eventually(lambda: has_added(connection))
+        holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
+        answers = raw.answers()
+        assert connection.execute("DELETE FROM kids").rowcount == 1
+        assert answers == raw.ask(*AUTOCOMMITS[name])
+
+
+def has_added(connection: Connection) -> bool:
+    return sqlstate(connection, "SELECT FROM kids WHERE id = 1 FOR SHARE NOWAIT") == "55P03"
+
+
+def test_a_copy_that_does_not_fit_in_memory_runs_again(server, holder, connection) -> None:
+    padding = [framed(b"H", bytes(1 << 20))] * 33  # COPY ignores Flush, so the nodes have little to do
+    with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
+        raw.socket.sendall(b"".join([query("COPY kids FROM STDIN"), *padding, *DATA]))
+        eventually(lambda: has_added(connection))
+        holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
+        assert raw.answers() == ["G", "C b'COPY 1\\x00'", "Z b'I'"]
+
+
+@pytest.mark.parametrize("sql", ["", "COMMIT", "SELECT pg_advisory_lock(40)"])
+def test_a_pipeline_does_not_repeat_what_was_seen_or_lasts(server, holder, connection, sql: str) -> None:
+    between = [parse(sql), bind(), execute()] if sql else [FLUSH]
+    with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
+        raw.socket.sendall(b"".join([*ONE, *between, *NAMED, SYNC]))
+        eventually(lambda: has_added(connection))
+        holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
+        assert raw.answers()[-2:] == ["E 40001", "Z b'I'"]
+
+
+def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder, connection) -> None:
+    with closing(server.connect(options="-c transaction_timeout=700")) as loser, closing(RawConnection(loser)) as raw:
+        raw.socket.sendall(b"".join(AUTOCOMMITS["commit"]))
+        eventually(lambda: has_added(connection) or select.select([raw.socket], [], [], 0)[0])
+        holder.execute("DELETE FROM kids WHERE id = 1")
+        assert raw.answers()[-1] == "E 25P04"

@@ -1,0 +1,183 @@
+"""Provides a transport that records its events, and hand-driven peers and clients, on real sockets at 127.0.0.1."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from nodes.network.transport import Connection, ConnectionLimits, Transport
+from tests.support import cluster
+from tests.support.waiting import TIMEOUT_S
+from txstore.client.connection import Connection as ClientConnection
+from txstore.client.threads import BlockingEnvironment, run
+from txstore.errors import AuthenticationFailed
+from txstore.protocol.codec import Codec
+from txstore.protocol.frames import FORMAT, LENGTH_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.handshake import CLIENT, NODE, OPERATOR, Handshake, PeerInfo, decode_close_reason
+
+CLUSTER = b"cluster 1"
+SECRETS = {NODE: b"sesame, node", CLIENT: b"open sesame", OPERATOR: b"sesame, at once"}
+SECRET = SECRETS[CLIENT]
+QUICK = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1)
+SHORT_HANDSHAKE = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, handshake_s=0.2)
+
+messages: Codec[list[int | bytes]] = Codec(list[int | bytes])
+requests: Codec[str] = Codec(str)
+
+RunAsync = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
+
+
+@dataclass(eq=False)
+class Node:
+    """A transport with a record of every callback and log line."""
+
+    number: int
+    ports: dict[int, int]
+    options: dict[str, Any]
+    received: list[tuple[int, list[Any]]] = field(default_factory=list)
+    up: list[int] = field(default_factory=list)
+    lost: list[int] = field(default_factory=list)
+    asked: list[tuple[Connection, str]] = field(default_factory=list)
+    gone: list[Connection] = field(default_factory=list)
+    lines: list[str] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.changed = asyncio.Event()
+        self.on_request: Callable[[Connection, str], Any] = self._on_request
+        log = logging.Logger(f"n{self.number}")
+        handler = logging.Handler()
+        handler.emit = lambda record: self._note(self.lines, record.getMessage())  # type: ignore[method-assign]
+        log.addHandler(handler)
+        options: dict[str, Any] = {"secrets": lambda: SECRETS, "limits": QUICK, "incarnation": b"i%d" % self.number}
+        self.transport = Transport(
+            **{"cluster_id": lambda: CLUSTER, **options, **self.options},
+            node=self.number,
+            addresses={number: ("127.0.0.1", port) for number, port in self.ports.items()},
+            listen=("127.0.0.1", self.ports[self.number]),
+            decode=messages.decode,
+            decode_client=requests.decode,
+            on_peer_message=lambda peer, batch: self._note(self.received, (peer, batch)),
+            on_peer_up=lambda peer: self._note(self.up, peer),
+            on_peer_lost=lambda peer: self._note(self.lost, peer),
+            on_client_message=lambda connection, request: self.on_request(connection, request),
+            on_client_lost=lambda connection: self._note(self.gone, connection),
+            log=log,
+        )
+
+    def _note(self, events: list[Any], event: Any) -> None:
+        events.append(event)
+        self.changed.set()
+
+    def _on_request(self, connection: Connection, request: str) -> None:
+        self._note(self.asked, (connection, request))
+        if request.startswith("echo "):
+            connection.send(request.encode())
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        async def wait() -> None:
+            while not condition():
+                self.changed.clear()
+                await self.changed.wait()
+
+        await asyncio.wait_for(wait(), TIMEOUT_S)
+
+    def received_from(self, peer: int) -> list[Any]:
+        return [message for sender, batch in self.received if sender == peer for message in batch]
+
+
+def free_ports(count: int) -> dict[int, int]:
+    return dict(enumerate(cluster.free_ports(count), start=1))
+
+
+@asynccontextmanager
+async def running(count: int = 1, **options: Any) -> AsyncIterator[list[Node]]:
+    """Starts `count` nodes, and waits until they are all connected to each other."""
+    ports = free_ports(count)
+    nodes = [Node(number, ports, options) for number in ports]
+    try:
+        for node in nodes:
+            await node.transport.start()
+        for node in nodes:
+            await node.until(lambda node=node: len(node.up) == count - 1)  # type: ignore[misc]
+        yield nodes
+    finally:
+        for node in nodes:
+            await node.transport.stop()
+
+
+async def open_socket(node: Node) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    return await asyncio.open_connection("127.0.0.1", node.transport.port, limit=1 << 26)
+
+
+async def authenticate(node: Node, number: int = 0, secret: bytes = b"", **changes: Any) -> asyncio.StreamWriter:
+    """Connects as the node `number`, or as a client if it is 0."""
+    reader, writer = await open_socket(node)
+    await shake_hands(reader, writer, number, secret, **changes)
+    return writer
+
+
+async def shake_hands(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, secret: bytes = b"", **changes: Any
+) -> list[bytes]:
+    """Performs the handshake, and returns the frames that arrived directly after it."""
+    fields = {"format": FORMAT, "role": NODE if number else CLIENT, "node": number, "cluster": CLUSTER}
+    hello = PeerInfo(**{**fields, "incarnation": b"i%d" % number, "nonce": random.randbytes(32), **changes})
+    handshake, splitter = Handshake(secret or SECRETS[hello.role], hello, is_dialler=True), FrameDecoder(1000)
+    writer.writelines(map(encode_frame, handshake.begin()))
+    while not handshake.is_done:
+        data = await reader.read(1000)
+        assert data, "the node closed the connection during the handshake"
+        bodies = splitter.feed(data)
+        for body in bodies:
+            writer.writelines(map(encode_frame, handshake.receive(body)))
+            if handshake.is_done:
+                return list(bodies)
+    return []
+
+
+async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) -> str:
+    """Returns the reason with which a node refuses this peer, during the handshake or directly after it.
+
+    Sends `message` as soon as the handshake is done.
+    """
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    try:
+        behind = await shake_hands(reader, writer, number, **changes)
+        writer.write(encode_frame(message))
+        reason: Any = decode_close_reason(behind[0] if behind else (await reader.read())[LENGTH_BYTES:])
+    except AuthenticationFailed as error:
+        return str(error)
+    finally:
+        writer.close()
+    return str(reason.reason)
+
+
+async def ask(node: Node, request: str) -> str:
+    """Sends a request with the blocking client in a thread, and returns the answer."""
+
+    def ask() -> str:
+        client = run(
+            ClientConnection.open(BlockingEnvironment(), ("127.0.0.1", node.transport.port), SECRET, TIMEOUT_S)
+        )
+        run(client.send(requests.encode(request), TIMEOUT_S))
+        answer = run(client.receive(TIMEOUT_S)).decode()
+        client.close()
+        return answer
+
+    return await asyncio.to_thread(ask)
+
+
+async def must_be_closed(reader: asyncio.StreamReader) -> None:
+    with contextlib.suppress(ConnectionError):
+        while await asyncio.wait_for(reader.read(1 << 16), TIMEOUT_S):
+            pass
+
+
+async def must_still_serve(node: Node) -> None:
+    assert await ask(node, "echo still here") == "echo still here"

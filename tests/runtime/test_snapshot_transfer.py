@@ -1,0 +1,83 @@
+"""Tests when a leader sends its store to a replica that cannot catch up from the log."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from nodes.constants import Constants
+from nodes.core.snapshot_transfer import ChunkAck, SnapshotChunk, SnapshotRequest
+from nodes.replicas.snapshot_transfer import REQUEST_TTL_TICKS, SnapshotTransfer
+
+STORE = b"all of it"
+LAGGING = 2
+
+
+class Group:
+    """A fake group on a leader that has not yet applied its own first entry."""
+
+    group, now, served_epoch = "s1", 0, 0
+    flush: Callable[[], None]
+    stopped: str
+    leader: int
+    delivered_slot: int
+    log = SimpleNamespace(leads=True, epoch=3, lagging_peers=lambda: [LAGGING], lacks_store=False)
+    driver = SimpleNamespace(log=logging.getLogger(__name__), constants=Constants())
+    store = SimpleNamespace(
+        applied=5,
+        copy=lambda: SimpleNamespace(size=len(STORE), read=lambda at, most: STORE[at : at + most], close=lambda: None),
+    )
+
+    def __init__(self) -> None:
+        self.sent: list[tuple[int, Any]] = []
+
+    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        callback(job(), None)
+
+    def send(self, node: int, target: str, message: Any) -> None:
+        self.sent.append((node, message))
+
+
+def test_a_leader_sends_its_store_to_a_lagging_replica_before_it_serves() -> None:
+    group = Group()
+    SnapshotTransfer(group, None, 0).tick()  # type: ignore[arg-type]
+    assert [(node, type(each), each.data) for node, each in group.sent] == [(LAGGING, SnapshotChunk, STORE)]
+
+
+def test_a_replica_that_lost_its_store_gets_one_that_connects_to_its_log() -> None:
+    """The leader's store lags behind its applied slot, so the leader flushes it first."""
+    group = Group()
+    group.log = SimpleNamespace(leads=True, epoch=3, lagging_peers=list, lacks_store=False)
+    group.store = SimpleNamespace(applied=5, copy=Group.store.copy)
+    group.stopped = ""
+
+    def flush() -> None:
+        group.store.applied = 8
+
+    group.flush = flush
+    transfer = SnapshotTransfer(group, None, 0)  # type: ignore[arg-type]
+    transfer.receive(LAGGING, SnapshotRequest(9))
+    transfer.tick()
+    assert group.sent == []
+    transfer.receive(LAGGING, SnapshotRequest(8))
+    transfer.tick()
+    assert [(node, each.slot, each.data) for node, each in group.sent] == [(LAGGING, 8, STORE)]
+    group.now = REQUEST_TTL_TICKS
+    assert not transfer.lacks_store(LAGGING)
+
+
+def test_a_replica_that_lost_its_store_asks_the_leader_and_refuses_one_that_is_too_old() -> None:
+    group = Group()
+    group.leader, group.delivered_slot = 1, 0
+    group.log = SimpleNamespace(leads=False, first_slot=9, lagging_peers=list, lacks_store=True)
+
+    def incoming(group: str) -> None:
+        raise AssertionError(f"{group} accepted a store that does not connect to its log")
+
+    stores = SimpleNamespace(incoming=incoming)
+    transfer = SnapshotTransfer(group, stores, 0)  # type: ignore[arg-type]
+    transfer.tick()
+    transfer.receive(1, SnapshotChunk(7, 3, 7, len(STORE), 0, STORE))
+    assert group.sent == [(1, SnapshotRequest(8)), (1, ChunkAck(7, len(STORE)))]  # the replica needs no further chunks

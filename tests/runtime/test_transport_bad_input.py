@@ -1,0 +1,175 @@
+"""Bad input from unauthenticated clients, impostors and broken peers closes their connections only."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Any
+
+import pytest
+
+from nodes.network import connection
+from tests.runtime.harness import (
+    SECRET,
+    SECRETS,
+    SHORT_HANDSHAKE,
+    Node,
+    RunAsync,
+    authenticate,
+    free_ports,
+    messages,
+    must_be_closed,
+    must_still_serve,
+    open_socket,
+    refusal,
+    requests,
+    running,
+)
+from tests.support.waiting import TIMEOUT_S
+from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
+from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, encode_frame
+
+
+@pytest.mark.parametrize(
+    ("number", "changes", "reason"),
+    [
+        (2, {"secret": b"a guess"}, "no credential of this cluster was proved"),
+        (0, {"secret": b"a guess"}, "no credential of this cluster was proved"),
+        (2, {"secret": SECRETS[CLIENT]}, "this is the credential of clients, not of nodes"),
+        (2, {"secret": SECRETS[OPERATOR]}, "this is the credential of operators, not of nodes"),
+        (0, {"secret": SECRETS[NODE]}, "this is the credential of nodes, not of clients"),
+        (0, {"role": OPERATOR, "secret": SECRET}, "this is the credential of clients, not of operators"),
+        (2, {"format": 9}, "format 9"),
+        (1, {}, "n1 is this node"),
+    ],
+)
+def test_a_refused_peer_gets_the_reason_and_is_logged_once(
+    run_async: RunAsync, number: int, changes: dict[str, Any], reason: str
+) -> None:
+    async def scenario() -> None:
+        async with running(2) as (n1, _):
+            n1.lines.clear()
+            assert reason in await refusal(n1.transport.port, number, **changes)
+            await n1.until(lambda: bool(n1.lines))
+            assert len(n1.lines) == 1
+            assert reason in n1.lines[0]
+            assert not [secret for secret in SECRETS.values() if secret.decode() in n1.lines[0]]
+            assert (n1.lost, n1.gone) == ([], [])
+            await must_still_serve(n1)
+
+    run_async(scenario)
+
+
+def test_the_wrong_node_at_an_address_is_not_accepted(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        ports = free_ports(2)
+        n2 = Node(2, ports, {})
+        await n2.transport.start()
+        misled = Node(1, {**free_ports(1), 3: ports[2]}, {})
+        await misled.transport.start()
+        await misled.until(lambda: any("n2 answers where n3 was dialled" in line for line in misled.lines))
+        assert misled.up == []
+        for node in (misled, n2):
+            await node.transport.stop()
+
+    run_async(scenario)
+
+
+GARBAGE = [
+    b"GET / HTTP/1.1\r\nHost: n1\r\n\r\n",
+    b"\0\0\0\0",
+    b"\xff" * 100,
+    (MAX_NODE_BYTES).to_bytes(4, "big"),
+    encode_frame(b"\xc1" * 20),
+    encode_frame(b"\x91" * 1000),
+    *(random.Random(seed).randbytes(300) for seed in range(20)),
+]
+
+
+def test_garbage_from_unauthenticated_clients_closes_only_their_connections(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(2) as (n1, _):
+            n1.lines.clear()
+            for garbage in GARBAGE:
+                reader, writer = await open_socket(n1)
+                writer.write(garbage)
+                await must_be_closed(reader)
+                writer.close()
+            assert len(n1.lines) == connection.MAX_LOG_LINES  # unauthenticated clients must not fill the log
+            await must_still_serve(n1)
+            assert n1.lost == []
+
+    run_async(scenario)
+
+
+BAD_FRAMES = [
+    (MAX_CLIENT_BYTES + 1).to_bytes(4, "big"),
+    b"\xff\xff\xff\xff",
+    encode_frame(b""),
+    encode_frame(b"\xc1"),
+    encode_frame(messages.encode([1])),
+    encode_frame(b"\x91" * 100_000),
+    *(encode_frame(b"\xc1" + random.Random(seed).randbytes(50)) for seed in range(10)),
+]
+
+
+def test_a_bad_frame_of_a_client_closes_its_connection_and_what_follows_is_not_read(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(1) as (n1,):
+            for count, bad in enumerate(BAD_FRAMES, start=1):
+                n1.lines.clear()
+                writer = await authenticate(n1)
+                writer.write(encode_frame(requests.encode("good")) + bad + encode_frame(requests.encode("late")))
+                await n1.until(lambda count=count: len(n1.gone) == count)  # type: ignore[misc]
+                assert len(n1.lines) == 1
+                writer.close()
+            assert [request for _, request in n1.asked] == ["good"] * len(BAD_FRAMES)
+            await must_still_serve(n1)
+
+    run_async(scenario)
+
+
+def test_a_bad_frame_of_a_peer_closes_its_connection(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        ports = free_ports(2)
+        n1 = Node(1, ports, {})
+        await n1.transport.start()
+        writer = await authenticate(n1, 2)
+        writer.write(encode_frame(messages.encode([1])) + encode_frame(requests.encode("not for peers")))
+        await n1.until(lambda: n1.lost == [2])
+        assert n1.received == [(2, [1])]
+        await must_still_serve(n1)
+        writer.close()
+        await n1.transport.stop()
+
+    run_async(scenario)
+
+
+def test_a_half_open_connection_is_closed_in_time(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(1, limits=SHORT_HANDSHAKE) as (n1,):
+            silent, silent_writer = await open_socket(n1)
+            halting, halting_writer = await open_socket(n1)
+            halting_writer.write(b"\0\0")
+            await must_be_closed(silent)
+            await must_be_closed(halting)
+            assert sum("handshake was not done in time" in line for line in n1.lines) == 2
+            silent_writer.close()
+            halting_writer.close()
+
+    run_async(scenario)
+
+
+def test_a_peer_that_accepts_and_says_nothing_is_dialled_again(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        ports, dialled = free_ports(2), asyncio.Semaphore(0)
+        mute = await asyncio.start_server(lambda *_: dialled.release(), "127.0.0.1", ports[2])
+        n1 = Node(1, ports, {"limits": SHORT_HANDSHAKE})
+        await n1.transport.start()
+        for _ in range(3):
+            await asyncio.wait_for(dialled.acquire(), TIMEOUT_S)
+        assert (n1.up, n1.lost) == ([], [])
+        await n1.transport.stop()
+        mute.close()
+
+    run_async(scenario)

@@ -1,0 +1,221 @@
+"""Tests what a gateway adds to the commit group's answer about a status, and that it never waits for a disconnected
+node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from nodes.core.txn.messages import TxnStatusResponse
+from nodes.gateway.dispatch.forwarding import RESEND_TICKS, Forwarder
+from nodes.gateway.dispatch.rpc import GATEWAY_SHARE, GATEWAY_TICKS, RpcClient
+from nodes.messages import ForwardRequest, ForwardResponse, GatewayStatusResponse
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, TxnStatus
+
+CLUSTER = b"cluster 1"
+TXN = ids.new_txn_id(1 << 20, 2, 1, 1, "c1", CLUSTER)
+TEXT = ids.to_text(TXN)
+
+
+class FakeHost:
+    """A fake n1 for inquiries and relays. `sent` holds its messages to other gateways."""
+
+    node, boot, now, shards, coordinators, cluster_id = 1, 1, 0, 6, 3, CLUSTER
+
+    def __init__(self) -> None:
+        self.connected = {1, 2, 3}
+        self.sent: list[tuple[int, Any]] = []
+        self.fixture: list[Any] = []
+
+    def send(self, node: int, target: str, message: Any) -> None:
+        self.sent.append((node, message))
+
+    def to_leader(self, group: str, message: Any) -> int:
+        self.fixture.append(message)
+        return 3
+
+    def leader_of(self, group: str) -> int:
+        return 3
+
+    def is_connected(self, node: int) -> bool:
+        return node in self.connected
+
+
+class Fixture:
+    """One inquiry about the status of TXN. `responses` collects the answers."""
+
+    def __init__(self, fence: bool = False, timeout_ms: int = 10_000) -> None:
+        self.host = FakeHost()
+        numbers = iter(range(1, 100))
+        self.rpc = RpcClient(self.host, None, lambda: next(numbers))  # type: ignore[arg-type]
+        self.responses: list[TxnStatus | StoreError] = []
+        self.rpc.txn_status(TEXT, fence, timeout_ms, self.responses.append)
+
+    def commit_group_responds(self, state: str, commit_ts: int = 0) -> None:
+        assert self.host.fixture, "the home was not asked"
+        number = self.host.fixture[-1].number
+        self.rpc.receive(3, TxnStatusResponse(number, TXN, state, commit_ts, "", known_since=7))
+
+    def gateway_responds(self, state: str, reason: str, fenced: bool = False) -> None:
+        ((node, message),) = self.host.sent
+        assert (node, message.txn, message.fenced) == (2, TXN, fenced)
+        self.rpc.receive(2, GatewayStatusResponse(message.number, state, reason))
+
+    @property
+    def states(self) -> list[str]:
+        """Returns the states of the reported statuses."""
+        return [responses.state for responses in self.responses if isinstance(responses, TxnStatus)]
+
+    def wait(self, ticks: int) -> None:
+        for _ in range(ticks):
+            self.host.now += 1
+            self.rpc.tick()
+
+
+@pytest.mark.parametrize(
+    ("state", "outcome"),
+    [(ACTIVE, UNKNOWN), (ABORTED, DID_NOT_HAPPEN), (UNDECIDED, UNKNOWN), (COMMITTED, HAPPENED)],
+)
+def test_the_originating_gateway_is_asked_if_the_commit_group_has_no_decision(state: str, outcome: str) -> None:
+    fixture = Fixture()
+    fixture.commit_group_responds(UNDECIDED)
+    assert fixture.responses == []
+    fixture.gateway_responds(state, "in words")
+    assert fixture.responses == [TxnStatus(TEXT, state, outcome, 0, "in words", known_since=7)]
+
+
+@pytest.mark.parametrize("state", [COMMITTED, ABORTED, ACTIVE, "expired"])
+def test_a_status_that_the_commit_group_knows_needs_no_gateway(state: str) -> None:
+    fixture = Fixture()
+    fixture.commit_group_responds(state, 5)
+    assert fixture.states == [state]
+    assert fixture.host.sent == []
+
+
+@pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
+def test_a_lookup_gives_up_on_an_unreachable_gateway(is_connected: bool, ticks: int) -> None:
+    fixture = Fixture()
+    fixture.commit_group_responds(UNDECIDED)
+    if not is_connected:
+        fixture.host.connected.remove(2)
+    fixture.wait(ticks - 1)
+    assert fixture.responses == []
+    fixture.wait(1)
+    (responses,) = fixture.responses
+    assert isinstance(responses, TxnStatus)
+    assert responses.state == UNDECIDED
+    assert "n2, which minted the id" in responses.reason
+    assert "fence it" in responses.reason
+
+
+@pytest.mark.parametrize("state", [ACTIVE, ABORTED, UNDECIDED])
+def test_a_fence_goes_to_the_originating_gateway_and_then_to_the_commit_group(state: str) -> None:
+    fixture = Fixture(fence=True)
+    assert fixture.host.fixture == []
+    fixture.gateway_responds(state, "", fenced=True)
+    (request,) = fixture.host.fixture
+    assert request.fence
+    assert fixture.states == []
+    fixture.commit_group_responds(ABORTED)
+    assert fixture.states == [ABORTED]
+    fixture.wait(100)
+    assert (len(fixture.host.sent), len(fixture.host.fixture)) == (1, 1)
+
+
+@pytest.mark.parametrize(("at_commit_group", "responses"), [(UNDECIDED, COMMITTED), (ABORTED, ABORTED)])
+def test_a_fence_does_not_abort_a_committed_read_only_transaction(at_commit_group: str, responses: str) -> None:
+    """The exception is a transaction that was fenced earlier, while its gateway was unreachable."""
+    fixture = Fixture(fence=True)
+    fixture.gateway_responds(COMMITTED, "it only read", fenced=True)
+    (request,) = fixture.host.fixture
+    assert not request.fence
+    fixture.commit_group_responds(at_commit_group)
+    assert fixture.states == [responses]
+
+
+@pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
+def test_a_fence_proceeds_if_the_gateway_does_not_answer(is_connected: bool, ticks: int) -> None:
+    fixture = Fixture(fence=True)
+    if not is_connected:
+        fixture.host.connected.remove(2)
+    fixture.wait(ticks - 1)
+    assert fixture.host.fixture == []
+    fixture.wait(1)
+    (request,) = fixture.host.fixture
+    assert request.fence
+    fixture.commit_group_responds(ABORTED)
+    assert fixture.states == [ABORTED]
+
+
+def test_a_fence_that_has_little_time_spends_it_on_the_commit_group() -> None:
+    fixture = Fixture(fence=True, timeout_ms=1_000)
+    fixture.wait(int(20 * GATEWAY_SHARE))
+    assert len(fixture.host.fixture) == 1
+
+
+# -- requests in a transaction that another node holds
+
+
+def forwarder(host: FakeHost) -> Forwarder:
+    def within(message: TxnRequest, callback: Any) -> None:
+        raise AssertionError("nothing is asked of this node")
+
+    return Forwarder(host, within)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("verb", [RUN, COMMIT])
+def test_a_request_for_a_disconnected_holder_is_refused_at_once(verb: int) -> None:
+    host, responses = FakeHost(), []
+    host.connected.remove(2)
+    forwarder(host).forward(2, TxnRequest(0, TEXT, verb, timeout_ms=60_000), responses.append)
+    (error,) = responses
+    assert isinstance(error, Unavailable)
+    assert (error.info.outcome, error.info.retryable, error.info.transaction) == (DID_NOT_HAPPEN, True, TEXT)
+    assert "n2, which holds the transaction, is not connected to n1" in str(error)
+    assert host.sent == []
+
+
+@pytest.mark.parametrize(("verb", "kind"), [(RUN, Unavailable), (COMMIT, OutcomeUnknown)])
+def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(verb: int, kind: type[StoreError]) -> None:
+    host, responses = FakeHost(), []
+    passing = forwarder(host)
+    passing.forward(2, TxnRequest(0, TEXT, verb, timeout_ms=60_000), responses.append)
+    host.connected.remove(2)
+    for _ in range(RESEND_TICKS):
+        assert responses == []
+        host.now += 1
+        passing.tick()
+    (error,) = responses
+    assert isinstance(error, kind)
+    assert (error.info.retryable, error.info.transaction) == (False, TEXT)
+    assert "not connected to n1 any more" in str(error)
+
+
+def test_a_forwarded_request_survives_a_quick_reconnect() -> None:
+    host, responses = FakeHost(), []
+    passing = forwarder(host)
+    passing.forward(2, TxnRequest(0, TEXT, RUN, timeout_ms=60_000), responses.append)
+    host.connected.remove(2)
+    for ticks in range(RESEND_TICKS):
+        host.connected |= {2} if ticks == RESEND_TICKS - 2 else set()
+        host.now += 1
+        passing.tick()
+    (_, first), (_, again) = host.sent
+    assert isinstance(first, ForwardRequest)
+    assert first == again
+    passing.on_response(ForwardResponse(first.number))
+    assert responses == [[]]
+
+
+def test_an_unanswered_request_names_the_key_as_its_user_wrote_it() -> None:
+    """Fencing the stored digest instead would report "aborted" for a key that may still commit."""
+    fixture, key = Fixture(), "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
+    errors: list[Any] = []
+    fixture.rpc.txn_status(key, True, 50, errors.append, user=7)
+    fixture.host.now = 1
+    fixture.rpc.tick()
+    assert [error.info.transaction for error in errors] == [key]

@@ -1,0 +1,1 @@
+"""Checks the invariants during a simulated run and at its end."""

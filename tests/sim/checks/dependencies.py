@@ -1,0 +1,82 @@
+"""Feeds the clients' results on lists, registers and sets to the product's history checker.
+
+The checker uses neither logs nor timestamps, so it is an independent counterpart to history.py.
+
+*Invariant checked*: the checker finds no anomaly (monitoring/selfcheck/checker).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from monitoring.selfcheck.checker import history
+from monitoring.selfcheck.checker.dependencies import check as check_history
+from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, UNKNOWN_VALUE
+from tests.sim.checks.reference_model import require
+from tests.sim.coverage import count
+from tests.sim.workloads.lists import FIRST, STEP_NAMES
+from tests.sim.workloads.operations import Operation
+from txstore.errors import StoreError
+from txstore.protocol.requests import Reply
+
+CYCLES = "17 dependencies"
+KINDS = {
+    "append": history.APPEND, "write": history.WRITE, "add_to_set": history.INSERT,
+    "items": history.LIST, "value": history.VALUE, "read_set": history.SCAN,
+}  # fmt: skip
+
+
+def check(operations: list[Operation]) -> None:
+    of_lists = [
+        operation for operation in operations if all(step_name in STEP_NAMES for step_name, _ in operation.steps)
+    ]
+    verdict = check_history(map(transaction, of_lists))
+    require(verdict.holds, CYCLES, "\n".join(map(str, verdict.anomalies)))
+    for kind, edges in verdict.edges.items():
+        for _ in range(edges):
+            count(f"dependency: {kind}")
+
+
+def transaction(operation: Operation) -> history.HistoryTxn:
+    """Converts an operation, which counts as its own client.
+
+    A historical read begins at time 0, because it may be ordered before transactions that were already acknowledged.
+    """
+    steps = [step for number, _ in enumerate(operation.steps) for step in _operations(operation, number)]
+    name, begun_at = operation.number, 0 if operation.is_historical else operation.begun_at
+    return history.HistoryTxn(name, name, steps, outcome_of(operation), begun_at, operation.responded_at)
+
+
+def outcome_of(operation: Operation) -> str:
+    response = operation.response
+    if isinstance(response, StoreError) and response.info.outcome == DID_NOT_HAPPEN:
+        return DID_NOT_HAPPEN
+    return HAPPENED if isinstance(response, Reply) else UNKNOWN
+
+
+def _operations(operation: Operation, number: int) -> Iterator[history.MicroOp]:
+    step_name, arguments = operation.steps[number]
+    rows: list[list[Any]] | None = None
+    if isinstance(operation.response, Reply):
+        rows = operation.response.results[number].rows
+    if step_name in ("append", "write", "add_to_set"):
+        yield history.MicroOp(KINDS[step_name], *arguments)
+    elif step_name == "read_set":
+        found = UNKNOWN_VALUE if rows is None else frozenset(row[0] for row in rows)
+        yield history.MicroOp(history.SCAN, arguments[0], found)
+    elif step_name == "read_all":
+        for row, items, value in rows or ():
+            yield history.MicroOp(history.LIST, row, _elements(items))
+            yield history.MicroOp(history.VALUE, row, _of_register(value))
+    else:
+        read = _elements if step_name == "items" else _of_register
+        yield history.MicroOp(KINDS[step_name], arguments[0], UNKNOWN_VALUE if rows is None else read(rows[0][0]))
+
+
+def _elements(items: str) -> tuple[int, ...]:
+    return tuple(map(int, items.split()))
+
+
+def _of_register(value: int) -> int | None:
+    return None if value == FIRST else value

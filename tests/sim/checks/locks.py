@@ -1,0 +1,276 @@
+"""Inspects the lock tables of all shard leaders from outside.
+
+*Invariants checked* (docs/architecture/14-invariants.md):
+- 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and X on
+  the tables of its spills until they are committed or undone.
+- 13: an older transaction waits for a younger one only while that one is in flight and is being wounded. Every
+  waiter has a blocker, and no cycle of waits across shards lasts.
+
+Lock coverage and the wait-for graph are recomputed here from the held and requested locks. A cycle may last while
+messages are lost or nodes are down, so only the time since the last fault counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from graphlib import CycleError, TopologicalSorter
+from typing import TYPE_CHECKING, Any
+
+from nodes.core.entry import Entry
+from nodes.core.locks import CONFLICT, JOIN, SIX, LockTable, Resource, S, Waiter, X
+from nodes.core.membership import CONFIG_CHANGE_PREFIX
+from nodes.core.txn.entries import CommitTxn, EndTxn, PrepareTxn, decode_shard_entry
+from nodes.core.txn.messages import Wound
+from nodes.core.txn.participant.active_txn import ABORTING, LOCKING, STATE_NAMES, TIMESTAMPING, ActiveTxn
+from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
+from nodes.core.txn.participant.lock_planning import planned_locks
+from nodes.replicas.driver import Group
+from nodes.sql.schema import CATALOG_TABLE, TableDef
+from tests.sim.checks.lock_tree import holds, is_prefix, may_write, nodes_of
+from tests.sim.checks.priorities import PriorityMonitor
+from tests.sim.checks.reference_model import require
+from tests.sim.coverage import count
+from tests.sim.env.network import NetworkFaults
+from tests.sim.env.timeline import MS, SECOND
+
+if TYPE_CHECKING:
+    from tests.sim.env.cluster import SimCluster
+
+LOCKS = "11 locks"
+WAITS = "13 wait graph"
+POLL_INTERVAL = 50 * MS
+MAX_CYCLE_DURATION = (
+    2 * SECOND
+)  # without faults, this is enough for a wound to reach the gateway and the outcome the shards
+MAX_WOUND_TICKS = WOUND_AGAIN_TICKS + 2
+
+
+class LockMonitor:
+    """`InvariantMonitor` calls `on_lead` and `before_apply`, and the timeline calls `poll`."""
+
+    def __init__(self, priorities: PriorityMonitor) -> None:
+        self._priority_monitor = priorities
+        self._wounded: dict[tuple[str, int, bytes, bytes], int] = {}  # group, epoch, winner, victim -> tick
+        self._seen_at: dict[tuple[str, int, bytes, bytes], int] = {}  # the same key -> tick when the wait was seen
+        self._edges: dict[tuple[str, bytes, bytes], int] = {}  # group, waiter, blocker -> start of the wait
+
+    # -- held locks
+
+    def on_lead(self, group: Group) -> None:
+        if group.group[0] != "s":
+            return
+        machine: Any = group.machine
+        participant: Participant = machine.leadership.participant
+        self._watch_releases(group.group, participant)
+        self._watch_evaluations(group.group, participant)
+        self._watch_wounds(group, participant)
+
+    def _watch_releases(self, name: str, participant: Participant) -> None:
+        release = participant.locks.release
+
+        def watched(txn: bytes) -> list[bytes]:
+            active = participant.active.get(txn)
+            state = "prepared" if txn in participant.state.prepared else STATE_NAMES[active.state] if active else ""
+            is_over = state in ("", STATE_NAMES[ABORTING])
+            require(is_over, LOCKS, f"{name}: locks of {txn.hex()} are released while it is {state}")
+            return release(txn)
+
+        participant.locks.release = watched  # type: ignore[method-assign]
+
+    def _watch_evaluations(self, name: str, participant: Participant) -> None:
+        evaluate, finish = participant.runner.evaluate, participant.finish
+
+        def watched_evaluate(active: ActiveTxn) -> None:
+            self._check_planned_locks(name, participant, active)
+            evaluate(active)
+
+        def watched_finish(active: ActiveTxn) -> None:
+            self._check_planned_locks(name, participant, active)
+            held = participant.locks.held_by(active.txn)
+            for image in active.images:
+                table = participant.state.engine.table(image.table)
+                assert table is not None, "the image belongs to a table that this shard does not have"
+                for path in nodes_of(image, table):
+                    message = f"{name}: {active.txn.hex()} writes {path[-1]!r} of {table.name} and holds no lock for it"
+                    require(image.table == CATALOG_TABLE or may_write(held, image.table, path), LOCKS, message)
+                    self._count(participant, active, table, path)
+            finish(active)
+
+        participant.runner.evaluate = watched_evaluate  # type: ignore[method-assign]
+        participant.finish = watched_finish  # type: ignore[method-assign]
+
+    def _count(self, participant: Participant, active: ActiveTxn, table: TableDef, path: list[bytes]) -> None:
+        """Counts lock escalations of this writer, and the prefix locks that others hold meanwhile."""
+        held = participant.locks.held_by(active.txn)
+        larger = [node for node in path[:-1] if held.get((table.id, node)) == X]
+        if larger and table.id != CATALOG_TABLE:
+            count("escalated to a prefix" if larger[0] else "escalated to the table")
+        for other, theirs in participant.locks._held.items():
+            for (of_table, key), mode in theirs.items() if other != active.txn and len(table.primary_key) > 1 else ():
+                if of_table == table.id and mode in (S, SIX) and is_prefix(table, key):
+                    count("written beside a prefix that is locked")
+
+    def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn) -> None:
+        wanted = planned_locks(active.fragments).items()
+        message = f"{name}: {active.txn.hex()} is evaluated without the locks of its plan"
+        require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
+
+    def before_apply(self, group: Group, entries: list[Entry]) -> None:
+        """Checks that a transaction still holds all its locks just before its prepare or its end is applied."""
+        machine: Any = group.machine
+        leading = machine.leadership
+        if group.group[0] != "s" or leading is None:
+            return
+        participant: Participant = leading.participant
+        for entry in entries:
+            decoded = (
+                decode_shard_entry(entry.data)
+                if entry.data and not entry.data.startswith(CONFIG_CHANGE_PREFIX)
+                else None
+            )
+            if isinstance(decoded, EndTxn):
+                decoded = participant.state.prepared.get(decoded.txn)
+            elif isinstance(decoded, PrepareTxn | CommitTxn) and decoded.txn not in participant.active:
+                decoded = None
+            if isinstance(decoded, PrepareTxn | CommitTxn):
+                wanted = [((table, key), mode) for table, key, mode in decoded.locks]
+                message = (
+                    f"{group.group}: {decoded.txn.hex()} does not hold the locks of its entry when that is applied"
+                )
+                require(holds(participant.locks.held_by(decoded.txn), wanted), LOCKS, message)
+                count("locks held until the entry is applied")
+
+    # -- the wait-for graph
+
+    def _watch_wounds(self, group: Group, participant: Participant) -> None:
+        send, epoch = participant.send, group.served_epoch
+
+        def watched(node: int, message: object) -> None:
+            if isinstance(message, Wound):
+                self._wounded[group.group, epoch, message.winner, message.txn] = group.now
+            send(node, message)
+
+        victims_of = participant.locks.victims_of
+
+        def watched_wounds(txn: bytes) -> dict[bytes, Resource]:
+            found = victims_of(txn)
+            for loser in found:
+                self._priority_monitor.on_won(group.group, txn, loser)
+            return found
+
+        participant.send = watched  # type: ignore[method-assign]
+        participant.locks.victims_of = watched_wounds  # type: ignore[method-assign]
+
+    def poll(self, cluster: SimCluster) -> None:
+        leaders: dict[str, Group] = {}
+        for driver in cluster.drivers():
+            for group in driver.groups.values():
+                if group.group[0] == "s" and group.served_epoch:
+                    self._check_shard(group)
+                    newest = leaders.get(group.group)
+                    if newest is None or newest.served_epoch < group.served_epoch:
+                        leaders[group.group] = group
+        self._check_cycles(cluster, leaders)
+
+    def _check_shard(self, group: Group) -> None:
+        machine: Any = group.machine
+        participant: Participant = machine.leadership.participant
+        for txn, spilled in participant.state.spilled.items():
+            wanted = [((table, b""), X) for table in spilled.tables]
+            require(holds(participant.locks.held_by(txn), wanted), LOCKS, f"{group.group}: spills are not locked")
+        for waiter in participant.locks._waiters.values():
+            blockers = dict(waits_for(participant.locks, waiter))
+            message = f"{group.group}: {waiter.txn.hex()} waits although nothing blocks it"
+            require(bool(blockers), WAITS, message)
+            for other, priority in blockers.items():
+                if priority > waiter.priority:
+                    self._check_wounded(group, participant, waiter, other)
+                elif other in participant.locks._waiters:
+                    self._priority_monitor.on_won(group.group, other, waiter.txn)
+
+    def _check_wounded(self, group: Group, participant: Participant, waiter: Waiter, younger: bytes) -> None:
+        count("older waited behind younger")
+        active = participant.active.get(younger)
+        who = f"{group.group}: {waiter.txn.hex()} waits behind the younger {younger.hex()}"
+        require(active is None or active.state not in (LOCKING, TIMESTAMPING), WAITS, f"{who}, which is not in flight")
+        if active is not None or younger not in participant.state.prepared:
+            return
+        pair = (group.group, group.served_epoch, waiter.txn, younger)
+        since = max(self._wounded.get(pair, 0), self._seen_at.setdefault(pair, group.now))
+        require(
+            group.now - since <= MAX_WOUND_TICKS, WAITS, f"{who}, which was not wounded for {group.now - since} ticks"
+        )
+
+    def _check_cycles(self, cluster: SimCluster, leaders: dict[str, Group]) -> None:
+        now = cluster.timeline.now
+        if not is_fault_free(cluster):
+            self._edges = {}
+            return
+        found: dict[tuple[str, bytes, bytes], int] = {}
+        for name, group in leaders.items():
+            machine: Any = group.machine
+            locks: LockTable = machine.leadership.participant.locks
+            for waiter in locks._waiters.values():
+                for other, _ in waits_for(locks, waiter):
+                    edge = (name, waiter.txn, other)
+                    found[edge] = self._edges.get(edge, now)
+        self._edges = found
+        if not found:
+            return
+        if cycle_in([(one, other) for _, one, other in found]):
+            count("cycle of waits")
+        cycle = cycle_in(
+            [(one, other) for (_, one, other), since in found.items() if now - since >= MAX_CYCLE_DURATION]
+        )
+        message = " -> ".join(txn.hex() for txn in cycle)
+        require(not cycle, WAITS, f"a cycle has lasted {MAX_CYCLE_DURATION // SECOND} s without faults: {message}")
+
+
+def cycle_in(edges: Iterable[tuple[Any, Any]]) -> list[Any]:
+    """Returns the vertices of a cycle in order, or [] if there is none."""
+    graph: TopologicalSorter[Any] = TopologicalSorter()
+    for source, target in edges:
+        graph.add(target, source)
+    try:
+        graph.prepare()
+    except CycleError as error:
+        return error.args[1][:-1]
+    return []
+
+
+def is_fault_free(cluster: SimCluster) -> bool:
+    """Returns whether no fault is active in the network, the remaining nodes, their disks or their stores."""
+    if cluster.network_faults != NetworkFaults() or cluster.lost():
+        return False
+    for number, node in cluster.nodes.items():
+        if number not in cluster.decommissioned:
+            runs = node.process is not None and not node.process.is_paused and node.tick_factor == 1
+            if not runs or not node.disk.is_healthy():
+                return False
+    return True
+
+
+def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]:
+    """Yields (transaction, priority) for each blocker: holders of a conflicting mode, and older waiters for one.
+
+    The mode that a waiter wants on a node combines the mode that it holds with the mode that it needs.
+    """
+
+    def wanted(who: Waiter, node: Resource, mode: int) -> int:
+        held = locks.held_by(who.txn).get(node)
+        return mode if held is None else JOIN[held][mode]
+
+    queued: dict[Resource, list[tuple[Waiter, int]]] = {}
+    for older in locks._waiters.values():
+        for node, mode in older.need if older.priority < waiter.priority else ():
+            queued.setdefault(node, []).append((older, mode))
+    for node, mode in waiter.need:
+        own = wanted(waiter, node, mode)
+        if locks.held_by(waiter.txn).get(node) == own:
+            continue
+        for other, held in locks._held.items():
+            if other != waiter.txn and node in held and CONFLICT[held[node]][own]:
+                yield other, locks._priorities[other]
+        for older, each in queued.get(node, ()):
+            if CONFLICT[wanted(older, node, each)][own]:
+                yield older.txn, older.priority

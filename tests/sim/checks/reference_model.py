@@ -1,0 +1,386 @@
+"""Keeps the chosen log of each group, and derives the reference state from it with a simple interpreter.
+
+Every entry that a replica applies is compared with this log. A new entry is interpreted and checked against
+docs/architecture/14-invariants.md. The final checks (history.py) use this state as the truth.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from typing import Any
+
+from nodes.constants import Constants
+from nodes.core.engine import Watermarks
+from nodes.core.entry import Entry
+from nodes.core.locks import CONFLICT, X
+from nodes.core.membership import CONFIG_CHANGE_PREFIX
+from nodes.core.txn.entries import (
+    AbortTxn,
+    AdvanceWatermarks,
+    CommitTxn,
+    DecideTxn,
+    DoneTxns,
+    EndTxn,
+    ExpireDecisions,
+    FenceKey,
+    PrepareTxn,
+    ReserveTimestamps,
+    Spill,
+    UndoSpill,
+    decode_coordinator_entry,
+    decode_shard_entry,
+)
+from nodes.core.txn.messages import KeyBinding, KeyRecord
+from nodes.sql.schema import CATALOG_TABLE, Ddl, Image, TableDef, as_change
+from tests.sim.checks.lock_tree import may_write, nodes_of
+from tests.sim.env.timeline import MS, Timeline
+from txstore.protocol import ids
+
+
+class Violation(Exception):
+    """An invariant does not hold; `invariant` is its name."""
+
+    def __init__(self, invariant: str, message: str) -> None:
+        super().__init__(f"{invariant}: {message}")
+        self.invariant = invariant
+
+
+def require(holds: bool, invariant: str, message: str) -> None:
+    if not holds:
+        raise Violation(invariant, message)
+
+
+FOREVER = 1 << 63
+Version = tuple[int, bytes, list[Any] | None]  # commit_ts, txn, row (None: deleted)
+
+
+class ShardModel:
+    """Interprets one shard's log entry by entry."""
+
+    def __init__(self, model: ReferenceModel, group: str) -> None:
+        self.model = model
+        self.group = group
+        self.prepared: dict[bytes, PrepareTxn] = {}
+        self.outcomes: dict[bytes, tuple[bool, int]] = {}
+        self.tables: dict[int, TableDef] = {}
+        self.created: dict[int, int] = {}  # table -> timestamp from which it is no longer staged
+        self.dropped: dict[int, int] = {}  # table -> timestamp of its drop
+        self.rows: dict[tuple[int, tuple[Any, ...]], list[Version]] = {}
+        self.spills: dict[bytes, list[Spill]] = {}  # those that are neither committed nor undone
+        self.marks = Watermarks()
+
+    def read(self, data: bytes) -> None:
+        entry = decode_shard_entry(data)
+        if isinstance(entry, PrepareTxn):
+            self._prepare(entry)
+        elif isinstance(entry, CommitTxn):
+            self._commit(entry)
+        elif isinstance(entry, EndTxn):
+            self._end(entry)
+        elif isinstance(entry, AdvanceWatermarks):
+            self._move(entry)
+        elif isinstance(entry, Spill):
+            self._spill(entry)
+        elif isinstance(entry, UndoSpill):
+            self._unspill(entry)
+        elif isinstance(entry, AbortTxn) and entry.txn not in self.outcomes and entry.txn not in self.prepared:
+            self.outcomes[entry.txn] = (False, 0)
+
+    def _move(self, entry: AdvanceWatermarks) -> None:
+        """Checks and moves the watermarks. Unlike a shard, this class keeps all outcomes."""
+        old = self.marks
+        new = Watermarks(
+            max(old.txn_horizon, entry.txn_horizon),
+            max(old.outcome_horizon, entry.outcome_horizon),
+            max(old.horizon, entry.horizon),
+        )
+        require(
+            new.outcome_horizon <= new.txn_horizon,
+            "garbage collection",
+            f"{self.group} forgets outcomes of ids that it still accepts: {new}",
+        )
+        kept = self.model.constants
+        ages = (kept.txn_age_max_ms, kept.outcomes_kept_ms, kept.history_kept_ms)
+        for mark, age_ms in zip((entry.txn_horizon, entry.outcome_horizon, entry.horizon), ages, strict=True):
+            message = f"{self.group} forgets data earlier than promised"
+            require(not self.model.is_younger(mark, age_ms), "garbage collection", message)
+        for txn in self.prepared:
+            require(
+                ids.time_of(txn) > new.txn_horizon,
+                "garbage collection",
+                f"{self.group} passes {txn.hex()}, which is prepared",
+            )
+        self.marks = new
+
+    def _spill(self, entry: Spill) -> None:
+        """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
+        table, who = entry.images[0].table, f"{self.group}: {entry.txn.hex()}"
+        require(entry.txn not in self.prepared, "4 atomicity", f"{who} spills after its prepare")
+        self._check_locks(CommitTxn(entry.txn, entry.images, [(table, b"", X)], [], entry.ts))
+        self.spills.setdefault(entry.txn, []).append(entry)
+        self._install(entry.txn, entry.images, entry.ts)
+
+    def _unspill(self, entry: UndoSpill) -> None:
+        require(entry.txn not in self.prepared, "4 atomicity", f"{self.group} undoes the prepared {entry.txn.hex()}")
+        ts = self.spills[entry.txn].pop().ts
+        kept = {key: [version for version in versions if version[0] != ts] for key, versions in self.rows.items()}
+        self.rows = {key: versions for key, versions in kept.items() if versions}
+
+    def _is_late(self, txn: bytes) -> bool:
+        """Returns whether shards must ignore the id, because they may have forgotten its record."""
+        return ids.time_of(txn) <= self.marks.txn_horizon
+
+    def _prepare(self, entry: PrepareTxn) -> None:
+        if entry.txn in self.prepared or entry.txn in self.outcomes or self._is_late(entry.txn):
+            return
+        self._check_locks(entry)
+        self.prepared[entry.txn] = entry
+
+    def _commit(self, entry: CommitTxn) -> None:
+        if entry.txn in self.outcomes or self._is_late(entry.txn):
+            return
+        require(
+            ids.commit_group_of(entry.txn) == self.group,
+            "3 one decision",
+            f"{self.group} commits an id of another commit group",
+        )
+        self._check_locks(entry)
+        if entry.commit_ts:
+            self.model.on_committed(entry.txn, entry.commit_ts, [self.group])
+        else:
+            self.model.unchanged.add(entry.txn)
+        self.outcomes[entry.txn] = (True, entry.commit_ts)
+        self._install(entry.txn, entry.images, entry.commit_ts)
+
+    def _end(self, entry: EndTxn) -> None:
+        prepared = self.prepared.pop(entry.txn, None)
+        if prepared is None:
+            known = self.outcomes.setdefault(entry.txn, (False, 0))
+            require(known[0] == entry.commit, "3 one decision", f"{self.group} gives {entry.txn.hex()} two outcomes")
+            return
+        decided = self.model.decisions.get(entry.txn)
+        if entry.commit:
+            require(
+                decided is not None and decided.commit, "3 one decision", f"{self.group} commits without a decision"
+            )
+            assert decided is not None, "checked above"
+            require(decided.commit_ts == entry.commit_ts, "4 atomicity", f"{self.group} commits at another timestamp")
+            require(self.group in decided.participants, "4 atomicity", f"{self.group} commits but is not a participant")
+        else:
+            require(decided is None or not decided.commit, "3 one decision", f"{self.group} aborts a committed id")
+            self.model.aborted_at_shard.add(entry.txn)
+        self.outcomes[entry.txn] = (entry.commit, entry.commit_ts)
+        if entry.commit:
+            self.spills.pop(entry.txn, None)
+            if prepared.ddl is not None:
+                self._define(prepared.ddl, entry.commit_ts)
+            self._install(entry.txn, prepared.images, entry.commit_ts)
+
+    def _define(self, ddl: Ddl, ts: int) -> None:
+        change = as_change(ddl)
+        for id in change.dropped:
+            require(id in self.tables and id not in self.dropped, "15 tables", f"{self.group} drops {id} twice")
+            self.dropped[id] = ts
+        for table in change.put:
+            old = self.tables.get(table.id)
+            is_newer = old is None or (old.version < table.version and table.id not in self.dropped)
+            require(is_newer, "15 tables", f"{self.group}: table {table.id} is created twice")
+            self.tables[table.id] = table
+            if not table.builder:
+                self.created.setdefault(table.id, ts)
+            more = [column.missing_value for column in table.columns[len(old.columns) :]] if old else []
+            for key, (since, txn, row) in self.current(table.id).items() if more else ():
+                self.rows[table.id, key][-1] = (since, txn, [*(row or ()), *more])
+
+    def _check_locks(self, entry: PrepareTxn | CommitTxn) -> None:
+        mine = {(table, key): mode for table, key, mode in entry.locks}
+        for other in self.prepared.values():
+            for table, key, mode in other.locks:
+                held = mine.get((table, key))
+                free = held is None or not CONFLICT[held][mode]
+                require(free, "11 locks", f"{self.group}: {entry.txn.hex()} and {other.txn.hex()} hold {table} {key!r}")
+        for spill in [spill for spills in self.spills.values() for spill in spills]:
+            held = mine.get((spill.images[0].table, b""))
+            message = f"{self.group}: {entry.txn.hex()} locks a table with spills of {spill.txn.hex()}"
+            require(held is None or spill.txn == entry.txn, "11 locks", message)
+        for image in entry.images:
+            if image.table == CATALOG_TABLE:
+                continue
+            for path in nodes_of(image, self.tables[image.table]):
+                message = f"{self.group}: an image of table {image.table} is not covered by its entry's locks"
+                require(may_write(mine, image.table, path), "11 locks", message)
+
+    def _key_at(self, image: Image) -> tuple[int, ...]:
+        return self.tables[image.table].primary_key
+
+    def _install(self, txn: bytes, images: list[Image], ts: int) -> None:
+        images = [image for image in images if image.table != CATALOG_TABLE]
+        for image in images:
+            is_there = image.table in self.tables and image.table not in self.dropped
+            require(is_there, "15 tables", f"{self.group}: {txn.hex()} writes the missing table {image.table}")
+            fits = image.row is None or len(image.row) == len(self.tables[image.table].columns)
+            require(fits, "15 tables", f"{self.group}: {txn.hex()} writes a row of another shape: {image.row}")
+            if image.old_key is not None:
+                versions = self.rows.get((image.table, tuple(image.old_key)), [])
+                known = versions[-1] if versions else (0, b"", None)
+                exact = known[2] is not None and known[0] == image.old_ts
+                require(exact, "10 images", f"{self.group}: {txn.hex()} replaces a version that does not exist")
+                versions.append((ts, txn, None))
+                require(known[0] < ts, "10 images", f"{self.group}: _ts does not rise at {image.old_key}")
+        for image in images:
+            if image.row is not None:
+                self._insert(txn, image, ts)
+
+    def _insert(self, txn: bytes, image: Image, ts: int) -> None:
+        assert image.row is not None, "a delete inserts nothing"
+        key = tuple(image.row[i] for i in self._key_at(image))
+        versions = self.rows.setdefault((image.table, key), [])
+        if versions and versions[-1][:2] == (ts, txn):
+            versions[-1] = (ts, txn, image.row)
+            return
+        free = not versions or versions[-1][2] is None
+        require(free, "10 images", f"{self.group}: {txn.hex()} inserts {key} over a version")
+        require(not versions or versions[-1][0] < ts, "10 images", f"{self.group}: _ts does not rise at {key}")
+        versions.append((ts, txn, image.row))
+
+    def current(self, table: int) -> dict[tuple[Any, ...], Version]:
+        return {key: v[-1] for (t, key), v in self.rows.items() if t == table and v[-1][2] is not None}
+
+
+class ReferenceModel:
+    """The reference state of all groups.
+
+    `committed` maps ids to their commit_ts. `unchanged` has the ids that a log records as committed without changes,
+    and `read_only` those that their gateway reports as such. `decisions` has a coordinator's first decision per id.
+    """
+
+    def __init__(self) -> None:
+        self.membership_changes = 0
+        self.logs: dict[str, list[Entry]] = {}
+        self.shards: dict[str, ShardModel] = {}
+        self.decisions: dict[bytes, DecideTxn] = {}
+        self.committed: dict[bytes, int] = {}
+        self.committed_at: dict[bytes, int] = {}  # in the simulator's time
+        self.unchanged: set[bytes] = set()
+        self.read_only: set[bytes] = set()
+        self.participants: dict[bytes, list[str]] = {}
+        self.aborted_at_shard: set[bytes] = set()
+        self.issued: dict[int, int] = {}
+        self.gc_watermarks: dict[str, int] = {}
+        self.undone: set[bytes] = set()
+        self.keys: dict[bytes, KeyRecord] = {}
+        self.newest = 0  # the largest commit_ts in any log
+        self.constants = Constants()  # replaced by the run's constants
+        self.timeline = Timeline()  # replaced by the run's timeline
+        self._timestamp_requests: list[tuple[int, int]] = []  # (time of the request, timestamp) for the oracle, sorted
+        self._txn_by_commit_ts: dict[int, bytes] = {}
+
+    def on_entries(self, group: str, position: int, entries: list[Entry]) -> int:
+        """Checks the entries that a replica applies after the slot `position`, and returns its new position."""
+        log = self.logs.setdefault(group, [])
+        for entry in entries:
+            position += 1
+            require(entry.slot == position, "1 agreement", f"{group}: expected slot {position}, got {entry.slot}")
+            if position <= len(log):
+                known = log[position - 1]
+                require(known == entry, "1 agreement", f"{group}: slot {position} is both {known} and {entry}")
+            else:
+                newest = log[-1].epoch if log else 0
+                require(entry.epoch >= newest or not entry.data, "1 agreement", f"{group}: the epoch goes backwards")
+                log.append(entry)
+                self._read(group, entry)
+        return position
+
+    def _read(self, group: str, entry: Entry) -> None:
+        if entry.data.startswith(CONFIG_CHANGE_PREFIX):
+            self.membership_changes += 1
+        elif group[0] == "s":
+            shard = self.shards.setdefault(group, ShardModel(self, group))
+            if entry.data:
+                shard.read(entry.data)
+        elif entry.data:
+            decoded = decode_coordinator_entry(entry.data)
+            if isinstance(decoded, DecideTxn):
+                self._decide(group, decoded)
+            elif isinstance(decoded, ExpireDecisions):
+                self._forget(group, decoded)
+            elif isinstance(decoded, DoneTxns):
+                self._done(decoded)
+            elif isinstance(decoded, FenceKey):
+                self._fence_key(group, decoded)
+            elif isinstance(decoded, ReserveTimestamps):
+                require(group == "c1", "14 oracle", "a reservation outside the oracle's group")
+
+    def _forget(self, group: str, entry: ExpireDecisions) -> None:
+        """Checks and moves a commit group's watermark. Unlike a commit group, this class keeps all decisions."""
+        for txn in self.undone:
+            passes = ids.commit_group_of(txn) == group and ids.time_of(txn) <= entry.until
+            require(not passes, "garbage collection", f"{group} forgets {txn.hex()}, which is committed and not done")
+        self.gc_watermarks[group] = max(self.gc_watermarks.get(group, 0), entry.until)
+
+    def _key(self, group: str, key: bytes) -> KeyRecord | None:
+        known = self.keys.get(key)
+        return known if known is not None and known.created_ts > self.gc_watermarks.get(group, 0) else None
+
+    def _binds(self, group: str, decision: DecideTxn, binding: KeyBinding) -> bool:
+        if self._key(group, binding.key) is not None:
+            return False
+        self.keys[binding.key] = KeyRecord(decision.txn, decision.commit_ts, decision.commit_ts)
+        return True
+
+    def _fence_key(self, group: str, entry: FenceKey) -> None:
+        known = self._key(group, entry.key)
+        if 0 < entry.since <= self.gc_watermarks.get(group, 0):
+            return
+        if known is None or not known.txn:
+            self.keys[entry.key] = KeyRecord(
+                b"", 0, max(entry.created_ts, known.created_ts if known is not None else 0)
+            )
+
+    def _done(self, entry: DoneTxns) -> None:
+        for txn in entry.txns:
+            for group in self.participants.get(txn, ()):
+                ended = txn in self.shards[group].outcomes
+                require(ended, "garbage collection", f"{txn.hex()} is marked as done but has not ended at {group}")
+            self.undone.discard(txn)
+
+    def _decide(self, group: str, decision: DecideTxn) -> None:
+        if decision.txn in self.decisions or ids.time_of(decision.txn) <= self.gc_watermarks.get(group, 0):
+            return
+        if decision.commit and decision.binding is not None and not self._binds(group, decision, decision.binding):
+            decision = DecideTxn(decision.txn, False, 0, [], "its key is taken")
+        if decision.commit:
+            self.undone.add(decision.txn)
+        self.decisions[decision.txn] = decision
+        if decision.commit:
+            right = decision.txn not in self.aborted_at_shard
+            require(right, "3 one decision", f"{decision.txn.hex()} was committed after a shard had aborted it")
+            self.on_committed(decision.txn, decision.commit_ts, decision.participants)
+
+    def on_committed(self, txn: bytes, ts: int, participants: list[str]) -> None:
+        require(
+            ts not in self._txn_by_commit_ts,
+            "14 oracle",
+            f"{txn.hex()} shares its commit_ts {ts} with another transaction",
+        )
+        self._txn_by_commit_ts[ts] = txn
+        self.newest = max(self.newest, ts)
+        self.committed[txn] = ts
+        self.committed_at[txn] = self.timeline.now
+        self.participants[txn] = participants
+
+    def is_younger(self, ts: int, age_ms: int, now: int = 0) -> bool:
+        """Returns whether `ts` was issued less than `age_ms` before `now`, which defaults to the present.
+
+        This uses simulator time, not the nodes' clocks: `ts` is young if the first value requested since then is <= it.
+        """
+        since = (now or self.timeline.now) - age_ms * MS
+        first = bisect_right(self._timestamp_requests, (since, FOREVER))
+        return first < len(self._timestamp_requests) and self._timestamp_requests[first][1] <= ts
+
+    def on_timestamp(self, node: int, ts: int, after: int, asked_at: int) -> None:
+        """Checks a timestamp from the oracle. `after` was the largest issued timestamp when it was requested."""
+        require(ts not in self.issued, "14 oracle", f"{ts} was issued twice")
+        require(ts > after, "14 oracle", f"{ts} was issued although {after} had been issued before its request")
+        self.issued[ts] = node
+        insort(self._timestamp_requests, (asked_at, ts))

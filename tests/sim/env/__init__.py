@@ -1,0 +1,1 @@
+"""Simulates the environment of the nodes: time, network, disks and processes."""

@@ -1,0 +1,62 @@
+"""When a row changes in one store without breaking a checksum, the replicas detect and repair it by themselves."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodes.core.engine import Engine
+from nodes.replicas.consistency_check import INTERVAL_TICKS
+from nodes.replicas.driver import Driver
+from nodes.storage.sqlite.engine import SqliteEngine
+from tests.sim.env.timeline import SECOND
+from tests.sim.simulation import Simulation
+from txstore.protocol import ids
+
+CODE = ids.group_code("s1")
+PERIOD = INTERVAL_TICKS * SECOND // 20
+
+
+def change_a_row(simulation: Simulation, driver: Driver) -> None:
+    """Changes the rows of the first table that has suitable ones."""
+    driver.groups[CODE].flush()
+    engine = simulation.cluster.nodes[driver.node].stores.live["s1"]
+    assert isinstance(engine, SqliteEngine)
+    engine._roll_back()
+    for table in engine.tables():
+        column = table.columns[-1].name
+        named = [name for (name,) in engine._main.read("SELECT name FROM sqlite_master")]
+        if table.physical in named and engine._main.read(f"SELECT 1 FROM {table.physical} WHERE {column} < 1000"):
+            engine._main.execute(f"UPDATE {table.physical} SET {column} = {column} + 1")
+            return
+    raise AssertionError("there is no row to change")
+
+
+def rows_of(driver: Driver) -> list[str]:
+    driver.groups[CODE].flush()
+    store: Engine = driver.groups[CODE].store  # type: ignore[assignment]
+    assert isinstance(store, SqliteEngine)
+    named = [name for (name,) in store._main.read("SELECT name FROM sqlite_master ORDER BY name")]
+    tables = [table.physical for table in store.tables() if table.physical in named]
+    return [repr(store._main.read(f"SELECT * FROM {table}")) for table in tables]
+
+
+@pytest.mark.parametrize("is_leader", [False, True], ids=["a follower", "the leader"])
+def test_a_replica_that_differs_from_the_majority_gets_a_new_store(is_leader: bool) -> None:
+    simulation = Simulation(11, "calm")
+    try:
+        simulation.set_up()
+        simulation.cluster.run(5 * SECOND)
+        drivers = simulation.cluster.drivers()
+        wrong = next(each for each in drivers if bool(each.groups[CODE].served_epoch) == is_leader)
+        sound = rows_of(wrong)
+        change_a_row(simulation, wrong)
+        assert rows_of(wrong) != sound
+        before = wrong.groups[CODE]
+        simulation.cluster.run(2 * PERIOD + 10 * SECOND)
+        assert "differ from those that a majority" in before.stopped
+        for driver in drivers:
+            assert driver.groups[CODE].stop_reason == ""
+            assert rows_of(driver) == sound
+        assert [driver.node for driver in drivers if driver.groups[CODE].consistency.fully_compared_at is not None]
+    finally:
+        simulation.cluster.close()

@@ -1,0 +1,1 @@
+"""Records a simulated run, and draws it as a message sequence chart."""

@@ -1,0 +1,1 @@
+"""Generates the clients' requests of a simulated run."""

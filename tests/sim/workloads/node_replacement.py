@@ -1,0 +1,91 @@
+"""Replaces a node in the middle of a run, as an operator would.
+
+Either the new node is added first, or the old one is removed first and the new one restores the missing replicas. The
+old node is often dead for good, or crashes meanwhile. Gateways may lose a command, so it is repeated. In the end no
+group may contain the old node, and every group must have all its replicas.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from nodes.core.membership import ADD, REMOVE, REPLACE, MembershipCommand, NodeDescriptor
+from tests.sim.checks.reference_model import Violation
+from tests.sim.env.timeline import MS, SECOND
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.requests import NodeRemovals
+
+if TYPE_CHECKING:
+    from tests.sim.simulation import Simulation
+
+RETRY_INTERVAL = 400 * MS
+
+
+class NodeReplacement:
+    """`plan` schedules the replacement. After the faults, `why_not_done` describes what is still missing."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation = simulation
+        self.leaving: list[int] = []
+        self._commands: list[MembershipCommand] = []
+
+    def plan(self) -> None:
+        rng, schedule = self.simulation.schedule.rng, self.simulation.schedule
+        schedule.at(int(rng.uniform(0, 4) * SECOND), "replace a node", self._begin)
+
+    def _begin(self) -> None:
+        cluster, rng = self.simulation.cluster, self.simulation.schedule.rng
+        leaving, newcomer = rng.choice(cluster.members()), max(cluster.nodes) + 1
+        self.leaving.append(leaving)
+        if rng.random() < 0.5:
+            cluster.decommission(leaving)
+        cluster.add(newcomer)
+        descriptor = NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer)
+        join = MembershipCommand(ADD, newcomer, descriptor=descriptor)
+        self._commands += rng.choices(
+            (
+                [join, MembershipCommand(REPLACE, leaving, newcomer)],
+                [join, MembershipCommand(REMOVE, leaving)],
+                [MembershipCommand(REMOVE, leaving, allow_fewer=True), join],
+            ),
+            (5, 2, 3),
+        )[0]
+        self._send_command()
+
+    def _send_command(self) -> None:
+        """Sends the next command to a random node, and repeats it until it is recorded."""
+        cluster, rng = self.simulation.cluster, self.simulation.schedule.rng
+        if not self._commands:
+            return
+        command = self._commands[0]
+        nodes = [node for node in cluster.members() if cluster.nodes[node].process is not None]
+        process = cluster.nodes[rng.choice(nodes)].process if nodes else None
+        driver = process.driver if process is not None else None
+
+        def callback(response: NodeRemovals | StoreError) -> None:
+            if isinstance(response, StoreError) and not isinstance(response, Unavailable | OutcomeUnknown):
+                raise Violation("15 orders", f"{command} is refused: {response}")
+            if isinstance(response, NodeRemovals) and self._commands[:1] == [command]:
+                self._commands.pop(0)
+
+        def ask() -> None:
+            assert driver is not None, "a running node has a driver"
+            driver.gateway.rpc.change_nodes(command, 2_000, callback)
+            driver.wake()
+
+        if process is not None and driver is not None:
+            cluster.log_event(f"order: {command.action} n{command.node}", driver.node, ">")
+            process.do(ask)
+        self.simulation.schedule.later(RETRY_INTERVAL, self._send_command)
+
+    def why_not_done(self) -> str:
+        if self._commands:
+            return f"{self._commands[0]} is not recorded yet"
+        for driver in self.simulation.cluster.drivers():
+            for name, members in driver.placement.all_members().items():
+                for node in self.leaving:
+                    if node in members.all:
+                        return f"n{driver.node} still lists n{node} as a member of {name}"
+                if len(members.voters) != len(driver.placement.initial_members[name]):
+                    return f"n{driver.node} lists {members.voters} as the voters of {name}"
+        return ""

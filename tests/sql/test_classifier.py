@@ -1,0 +1,40 @@
+"""Tests how statements are classified."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodes.sql import text
+from txstore.errors import NotSupported
+from txstore.protocol.classifier import is_dml, is_transaction_boundary, is_truncate
+
+REFUSED = {
+    "CREATE OR REPLACE FUNCTION": "f() RETURNS int BEGIN ATOMIC SELECT 1; END",
+    "CREATE GLOBAL TEMPORARY TABLE": "t ()",
+    "CREATE CONSTRAINT TRIGGER": "t",
+    "CREATE OPERATOR": "+ (FUNCTION = f)",
+    "DROP TEXT SEARCH DICTIONARY": "d",
+    "DROP MATERIALIZED VIEW": "v",
+    "ALTER DEFAULT PRIVILEGES": "GRANT ALL ON TABLES TO u",
+    "ALTER TYPE … RENAME VALUE": "'a' TO 'b'",
+    "REFRESH MATERIALIZED VIEW": "v",
+    "EXPLAIN CREATE TABLE": "t AS SELECT 1",
+    "CHECKPOINT": "",
+}
+
+
+@pytest.mark.parametrize("command", REFUSED)
+def test_a_refusal_names_its_command(command: str) -> None:
+    with pytest.raises(NotSupported, match=f"^{command} as a statement"):
+        text.read(f"{command.replace('…', 's.t')} {REFUSED[command]}", text.NUMBERED)
+
+
+@pytest.mark.parametrize("comment", ["", "-- SELECT\n", "/* /* */ SELECT */"])
+def test_a_comment_does_not_hide_a_command(comment: str) -> None:
+    for sql in ("; COMMIT", "end", "START /**/ TRANSACTION", "PREPARE TRANSACTION 'a'", "ROLLBACK -- to a"):
+        assert is_transaction_boundary(comment + sql)
+        assert not is_dml(comment + sql)
+    for sql in ("", "ROLLBACK WORK TO a", "PREPARE a AS SELECT", "SELECT 'commit'"):
+        assert not is_transaction_boundary(comment + sql)
+    assert is_dml(comment + "((SELECT 1))")
+    assert is_truncate(comment + "TRUNCATE t")

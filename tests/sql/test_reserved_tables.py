@@ -1,0 +1,73 @@
+"""Some tables are reserved for programs with the cluster secret. Users of the web server may only read them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sql.differential import StoreClient
+from txstore.client import Cluster
+from txstore.errors import BadRequest
+from txstore.protocol.requests import Request, Statement
+
+ALICE = 7
+
+
+@pytest.fixture
+def alice(store: StoreClient) -> Cluster:
+    tables = [f"CREATE TABLE {name} (id SERIAL PRIMARY KEY, v BIGINT)" for name in ("txstore_kept", "mine")]
+    store.client.execute_many([(sql, []) for sql in (*tables, "CREATE VIEW shown AS TABLE txstore_kept")])
+    return store.client.on_behalf_of(ALICE)
+
+
+def is_denied(client: Cluster, *statements: Statement) -> bool:
+    try:
+        client.submit(Request(list(statements)))
+    except BadRequest as error:
+        return error.info.sqlstate == "42501"
+    return False
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "INSERT INTO txstore_kept VALUES (1, 1)",
+        "UPDATE Txstore_Kept SET v = 1",
+        "DELETE FROM txstore_kept",
+        "SELECT v FROM txstore_kept FOR UPDATE",
+        "SELECT 1 FROM mine JOIN txstore_kept USING (id) FOR UPDATE",
+        "WITH gone AS (DELETE FROM txstore_kept) SELECT 1",
+        "MERGE INTO txstore_kept USING mine ON true WHEN MATCHED THEN DELETE",
+        "DELETE FROM shown",
+        "SELECT setval('txstore_kept_id_seq', 5)",
+        "ALTER TABLE txstore_kept ADD COLUMN w INT",
+        "ALTER TABLE txstore_kept RENAME TO taken",
+        "ALTER TABLE mine RENAME TO txstore_mine",
+        "ALTER TABLE mine ADD FOREIGN KEY (v) REFERENCES txstore_kept",
+        "CREATE UNIQUE INDEX single ON txstore_kept (v)",
+        "TRUNCATE txstore_kept",
+        "DROP TABLE txstore_kept CASCADE",
+        "CREATE TABLE txstore_new (id INT PRIMARY KEY)",
+    ],
+)
+def test_only_a_program_may_change_reserved_tables(store: StoreClient, alice: Cluster, sql: str) -> None:
+    assert is_denied(alice, Statement(sql))
+    store.execute(sql)
+
+
+def test_a_user_may_read_reserved_tables_and_change_other_tables(alice: Cluster) -> None:
+    alice.execute_many([("SELECT v FROM txstore_kept", []), ("INSERT INTO mine TABLE txstore_kept", [])])
+
+
+def test_one_forbidden_statement_refuses_the_request(alice: Cluster) -> None:
+    assert is_denied(alice, Statement("UPDATE mine SET v = 1"), Statement("DELETE FROM txstore_kept"))
+
+
+def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(alice: Cluster) -> None:
+    own = Statement("INSERT INTO txstore_kept VALUES (1, 1)", is_internal=True)
+    assert is_denied(alice, own, Statement("DELETE FROM txstore_kept"))
+    assert alice.submit(Request([own])).results[0].row_count == 1
+
+
+def test_a_user_cannot_skip_constraints_as_a_restore_does(alice: Cluster) -> None:
+    assert is_denied(alice, Statement("INSERT INTO mine SELECT 1, 1", is_restore=True))
+    assert is_denied(alice, Statement("CREATE SEQUENCE wheel", is_restore=True))

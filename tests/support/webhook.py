@@ -1,0 +1,51 @@
+"""A real HTTP server that records POST requests and answers with the statuses that the test sets."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+
+class WebhookReceiver:
+    """Answers with each of `statuses` in turn, then with 204. Only the bodies that have the fields of `about` use up
+    `statuses`. `got` holds each body with its content type."""
+
+    def __init__(self) -> None:
+        self.statuses: list[int] = []
+        self.about: dict[str, str] = {}
+        self.got: list[dict[str, Any]] = []
+        receiver = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                receiver.got.append(body | {"type": self.headers["Content-Type"]})
+                is_meant = receiver.statuses and receiver.about.items() <= body.items()
+                self.send_response(receiver.statuses.pop(0) if is_meant else 204)
+                self.send_header("Location", "/elsewhere")
+                self.send_header("Content-Length", "0")
+                self.end_headers()
+
+            def log_message(self, *_: object) -> None:
+                pass
+
+        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server.server_port}/hook"
+
+
+@contextmanager
+def receiving() -> Iterator[WebhookReceiver]:
+    """Runs a receiver on a free port of 127.0.0.1."""
+    found = WebhookReceiver()
+    thread = threading.Thread(target=found.server.serve_forever)
+    thread.start()
+    try:
+        yield found
+    finally:
+        found.server.shutdown()
+        thread.join()
+        found.server.server_close()

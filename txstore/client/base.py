@@ -1,0 +1,420 @@
+"""Defines every call of the client once, as a coroutine (docs/reference/client.md).
+
+`AsyncCluster` inherits them, and `Cluster` wraps each as a blocking method. Every call returns within its timeout or
+raises a StoreError, whose `info.outcome` says whether it happened. The work is done in `submission` (one-shot
+requests), `transaction` (interactive transactions), `rpc` and `pool`. `loading`, `feeds` and `locks` add more calls.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Self, TypeVar
+from uuid import UUID
+
+import msgspec
+
+from txstore.client import arguments
+from txstore.client.arguments import AsOf, Duration
+from txstore.client.environment import ClientEnvironment
+from txstore.client.exchange import Response
+from txstore.client.feeds import FeedMixin
+from txstore.client.loading import BulkMixin
+from txstore.client.lock_table import Fence, conditions_of
+from txstore.client.locks import LockMixin
+from txstore.client.pool import ConnectionPool, PoolLimits, UserChannel
+from txstore.client.rpc import RequestFactory, call_any_node, look_up_status
+from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
+from txstore.client.submission import Submission
+from txstore.client.transaction import AsyncTransaction, run_with_retries
+from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
+from txstore.protocol import ids, messages
+from txstore.protocol.credentials import CLIENT, OPERATOR, Credential
+from txstore.protocol.requests import (
+    ABORTED,
+    NEWEST,
+    CommitsPage,
+    Leadership,
+    NodeRemovals,
+    Reply,
+    Request,
+    Result,
+    SchemaObject,
+    ShardInfo,
+    Statement,
+    TableInfo,
+    Trace,
+    TraceAnnotation,
+    TxnStatus,
+    TxnSummaryPage,
+)
+from txstore.protocol.samples import Sample
+from txstore.protocol.workload import TxnSearch, Workload, is_transaction
+
+TABLES_PER_PAGE = 500
+
+T = TypeVar("T")
+
+
+class BaseCluster(BulkMixin, FeedMixin, LockMixin):
+    """Talks to one cluster. `timeout` is the default for each call, in seconds."""
+
+    _env: type[ClientEnvironment]  # the default, which the blocking and the asyncio subclass each set
+
+    def __init__(self, pool: ConnectionPool, timeout: float, user: int = 0) -> None:
+        if not 0 < timeout < math.inf:
+            raise ValueError(f"a timeout is a number of seconds above 0, not {timeout}")
+        self._pool = pool
+        self._timeout = timeout
+        self._channel = UserChannel(pool, user)
+
+    @classmethod
+    def connect(
+        cls,
+        addresses: str,
+        *,
+        secret: bytes | str | Path,
+        is_operator: bool = False,
+        timeout: float = 10.0,
+        max_connections: int = 64,
+        idle_timeout: float = 60.0,
+        connect_timeout: float = 1.0,
+        env: ClientEnvironment | None = None,
+    ) -> Self:
+        """Returns a client for the nodes at `"host:port,host:port"`, without connecting yet. Raises ValueError for a
+        malformed address, an empty secret, or a limit that is not positive.
+
+        `secret` is the client credential, or the operator credential if `is_operator`. Pass the contents of its file,
+        or a Path, which is read again when the file changes. `timeout` is the default for each call. A call waits if
+        all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
+        node that does not answer within `connect_timeout` is skipped. All times are in seconds.
+        """
+        credential = Credential.given(OPERATOR if is_operator else CLIENT, secret)
+        nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
+        limits = PoolLimits(max_connections, idle_timeout, connect_timeout)
+        return cls(ConnectionPool(nodes, credential, env or cls._env(), limits), timeout)
+
+    def on_behalf_of(self, user: int) -> Self:
+        """Returns a client whose transactions belong to `user`. It is cheap to create, shares this client's
+        connections, and closes with it. The program numbers its users from 1 to 16,777,215, and 0 is the program
+        itself. Other numbers raise BadRequest."""
+        return type(self)(self._pool, self._timeout, user)
+
+    async def close(self) -> None:
+        """Closes the idle connections. Later calls raise Unavailable."""
+        self._pool.close()
+
+    async def submit(self, request: Request, in_order: bool = False, fence: Fence = "") -> Reply:
+        """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its status stays unknown. With
+        `in_order`, it goes to the first address that answers, instead of the best gateway. With a `fence`, which is a
+        lock or the id of its lease, it raises LockLost unless that lock is held."""
+        if fence not in ("", ()):
+            request = msgspec.structs.replace(request, conditions=conditions_of(fence))
+        return await Submission(self._channel, request, in_order).run()
+
+    async def execute(
+        self,
+        sql: str,
+        params: Params = (),
+        expect_rows: int = -1,
+        timeout: float | None = None,
+        idempotency_key: str | UUID = "",
+        fence: Fence = "",
+    ) -> Result:
+        """Runs one statement as a transaction. Raises ResultsLost if it committed but the reply was lost. With an
+        `idempotency_key` it happens at most once, and every repeat returns the same result."""
+        request = self._request([statement(sql, params, expect_rows)], timeout, idempotency_key)
+        return _only_result(await self.submit(request, fence=fence))
+
+    async def execute_many(
+        self,
+        statements: StatementTuples,
+        expect_rows: int = -1,
+        timeout: float | None = None,
+        idempotency_key: str | UUID = "",
+        as_of: AsOf = "",
+        max_staleness: Duration = 0,
+        session_token: int | str = 0,
+        fence: Fence = "",
+    ) -> Reply:
+        """Runs several statements as one transaction, in one round trip. `expect_rows` is the default for each. With an
+        `idempotency_key` they happen at most once, and the reply's `repeated` says that an earlier call ran them. See
+        `query` for `session_token`, and for `as_of` and `max_staleness`, which allow only SELECTs."""
+        steps, staleness_ms = build_statements(statements, expect_rows), arguments.staleness_ms(max_staleness)
+        request = self._request(steps, timeout, idempotency_key, as_of, staleness_ms, session_token)
+        return await self.submit(request, fence=fence)
+
+    async def query(
+        self,
+        sql: str,
+        params: Params = (),
+        timeout: float | None = None,
+        as_of: AsOf = "",
+        max_staleness: Duration = 0,
+        session_token: int | str = 0,
+    ) -> Rows:
+        """Runs a SELECT on a snapshot and returns its rows.
+
+        `as_of` reads the past: pass a timestamp from a reply, an aware datetime, or an age ("-5s" or a timedelta).
+        Raises SnapshotTooOld if that history is gone. `max_staleness` (seconds or a timedelta) accepts data of that
+        age, so that nearby replicas can answer. With the `session_token` of an earlier reply or `Rows`, the query sees
+        everything that the earlier request read or wrote.
+        """
+        steps, staleness_ms = [statement(sql, params)], arguments.staleness_ms(max_staleness)
+        request = self._request(steps, timeout, as_of=as_of, staleness_ms=staleness_ms, session_token=session_token)
+        request.read_only = True
+        reply = await self.submit(request)
+        return Rows(_only_result(reply), reply.session_token)
+
+    def transaction(self, timeout: float | None = None, priority: str = "", fence: Fence = "") -> AsyncTransaction:
+        """Returns an interactive transaction, which `with` begins and commits. `timeout` applies to each call in it. To
+        keep the priority of an aborted transaction, pass its error's `info.detail["age"]` as `priority`."""
+        seconds = self._seconds(timeout)
+        return AsyncTransaction(self._channel, lambda: seconds, priority, fence=fence)
+
+    def attach(self, id: str, timeout: float | None = None, fence: Fence = "") -> AsyncTransaction:
+        """Attaches to an open transaction, which another client may have begun. Raises NotFound for an invalid id. Its
+        requests are not numbered, so a statement whose reply is lost raises Unavailable and may have run."""
+        seconds = self._seconds(timeout)
+        return AsyncTransaction(
+            self._channel, lambda: seconds, id=arguments.checked_id(id, allows_key=False), fence=fence
+        )
+
+    async def run(
+        self,
+        function: Callable[..., Awaitable[T]],
+        *args: Any,
+        timeout: float | None = None,
+        fence: Fence = "",
+        **kwargs: Any,
+    ) -> T:
+        """Calls `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns its result. If the
+        transaction loses a conflict or its node, the function runs again in a new one of the same priority, until the
+        timeout. So it should have no other side effects."""
+        return await run_with_retries(
+            self._channel, self._seconds(timeout), lambda txn: function(txn, *args, **kwargs), fence
+        )
+
+    async def txn_status(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> TxnStatus:
+        """Returns the status of a transaction, by id or key. Raises NotFound for an id that is not from this cluster,
+        or an unknown key. For a key, pass as `since` a time or cluster timestamp from before its first use: the state
+        is then *expired* if its record may have been deleted."""
+        id, seconds = arguments.checked_id(id), self._seconds(timeout)
+        return await look_up_status(self._channel, id, fence=False, seconds=seconds, since=arguments.timestamp(since))
+
+    async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> TxnStatus:
+        """Works like `txn_status`, and guarantees that a transaction that has not committed yet never will. For a key,
+        this holds as long as its record is kept. An expired key is not fenced."""
+        id, seconds = arguments.checked_id(id), self._seconds(timeout)
+        return await look_up_status(self._channel, id, fence=True, seconds=seconds, since=arguments.timestamp(since))
+
+    async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
+        """Returns the nodes, groups, leaders and lag. With `wide`, the contacted node also asks all others."""
+        return (
+            await self._call(lambda number, ms: messages.StatusRequest(number, wide), messages.StatusResponse, timeout)
+        ).status
+
+    async def metrics(self, timeout: float | None = None) -> list[Sample]:
+        """Returns the samples of all nodes that answer, each with the label `node` (docs/reference/metrics.md)."""
+        return (
+            await self._call(lambda number, ms: messages.MetricsRequest(number), messages.MetricsResponse, timeout)
+        ).samples
+
+    async def running(self, timeout: float | None = None) -> Workload:
+        """Returns the oldest requests and open transactions of each node in `running`, and their `locks`."""
+        return await self._workload(lambda number, ms: messages.ActivityRequest(number), timeout)
+
+    async def cancel(self, id: str, timeout: float | None = None) -> bool:
+        """Ends the transaction or read that `running` lists under `id`. Returns False if that came too late: the
+        transaction has committed, or the read is over. Only its user and operators may end it."""
+        try:
+            found = await self._workload(lambda number, ms: messages.CancelRequest(number, id), timeout)
+        except Unavailable:
+            if not is_transaction(id):
+                raise
+            found = Workload()  # the fence decides, or says that the outcome is unknown
+        newest = found.running[0].id if found.running else id  # it may have been listed before its first attempt
+        if is_transaction(newest):
+            return (await self.fence(newest, timeout)).state == ABORTED
+        if found.silent and not found.running:
+            raise Unavailable(f"n{found.silent[0]} did not answer, so the read may still run there; ask again")
+        return bool(found.running)
+
+    async def statistics(self, after: Mapping[int, int] | None = None, timeout: float | None = None) -> Workload:
+        """Returns recent statistics in `periods`. `after` maps nodes to the last period that the caller has."""
+        return await self._workload(lambda number, ms: messages.StatisticsRequest(number, dict(after or {})), timeout)
+
+    async def table_sizes(self, timeout: float | None = None) -> Workload:
+        """Returns the last measured `sizes`, and starts a new measurement if one is due. The first call finds none."""
+        return await self._workload(lambda number, ms: messages.TableSizesRequest(number), timeout)
+
+    async def transactions(
+        self,
+        filter: str = NEWEST,
+        limit: int = 50,
+        after: str = "",
+        timeout: float | None = None,
+        search: TxnSearch | None = None,
+    ) -> TxnSummaryPage:
+        """Returns a page of the `newest`, `slow`, `aborted` or `in_doubt` transactions that the nodes remember.
+        `after` is the `next` of the previous page. Raises BadRequest for a wrong filter, limit, cursor or search."""
+
+        def make_request(number: int, ms: int) -> messages.TransactionsRequest:
+            if search is None or search == TxnSearch():
+                return messages.TransactionsRequest(number, filter, limit, after)
+            return messages.TransactionSearchRequest(number, filter, limit, after, search=search)
+
+        return (await self._call(make_request, messages.TransactionsResponse, timeout)).page
+
+    async def trace(self, id: str, timeout: float | None = None) -> Trace:
+        """Returns the remembered steps and the status of a transaction, by id or key. Raises NotFound for an id that is
+        not from this cluster, or a key under which nothing was committed."""
+        known = arguments.checked_id(id)
+        if ids.is_key(known):
+            known = (await self.txn_status(known, timeout)).transaction
+            if not known:
+                raise NotFound("nothing was committed under this key", transaction=id)
+        return (
+            await self._call(lambda number, ms: messages.TraceRequest(number, known), messages.TraceResponse, timeout)
+        ).trace
+
+    async def commits(
+        self, commit_group: str, first_ts: int, last_ts: int, after: str = "", timeout: float | None = None
+    ) -> CommitsPage:
+        """Returns a page of the transactions that the group `commit_group` committed from `first_ts` to `last_ts`.
+        `after` is the `next` of the previous page. Raises NotFound for an unknown group, BadRequest for a wrong
+        range."""
+        response = await self._call(
+            lambda n, ms: messages.CommitsRequest(n, commit_group, first_ts, last_ts, after),
+            messages.CommitsResponse,
+            timeout,
+        )
+        return response.page
+
+    async def annotate(
+        self, annotations: Iterable[tuple[str, int, str, str, str]], timeout: float | None = None
+    ) -> None:
+        """Adds steps that this program took elsewhere, such as in its own databases, to the traces of transactions. An
+        annotation is (id, microseconds since 1970, step, group, detail): `(reply.id, at_us, "prepared", "billing",
+        "")`. A call takes at most 500 of them. If it raises an error, the nodes keep none of them."""
+        try:
+            checked = msgspec.convert(list(annotations), list[TraceAnnotation])
+        except msgspec.ValidationError as error:
+            raise BadRequest(f"a note is (id, at_us, step, group, detail): {error}; none was kept") from error
+        await self._call(
+            lambda number, ms: messages.AnnotateRequest(number, checked), messages.AnnotateResponse, timeout
+        )
+
+    async def tables(self, after: str = "", limit: int | None = None, timeout: float | None = None) -> list[TableInfo]:
+        """Returns up to `limit` tables whose names come after `after`, in bytewise order."""
+        found: list[TableInfo] = []
+        while limit is None or len(found) < limit:
+            page_size = TABLES_PER_PAGE if limit is None else min(TABLES_PER_PAGE, limit - len(found))
+            page = await self._tables("", found[-1].name if found else after, page_size, timeout)
+            found += page
+            if len(page) < page_size:
+                break
+        return found
+
+    async def table(self, name: str, timeout: float | None = None) -> TableInfo:
+        """Returns a table by its name in the catalog (`accounts`, without quotes). Raises NotFound."""
+        found = await self._tables(name, after="", page_size=1, timeout=timeout) if name else []
+        if not found:
+            raise NotFound(f'relation "{name}" does not exist', sqlstate="42P01")
+        return found[0]
+
+    async def definitions(self, timeout: float | None = None) -> list[SchemaObject]:
+        """Returns all objects of the schema, by their ids. A schema change between two pages may show in part."""
+        found: list[SchemaObject] = []
+
+        def make_request(number: int, ms: int) -> messages.DefinitionsRequest:
+            return messages.DefinitionsRequest(number, found[-1].id if found else 0, ms)
+
+        while page := (await self._call(make_request, messages.DefinitionsResponse, timeout)).definitions:
+            found.extend(page)
+        return found
+
+    async def shards(self, timeout: float | None = None) -> list[ShardInfo]:
+        """Returns every shard with its slots and nodes, `s0` first."""
+        return (
+            await self._call(lambda number, ms: messages.ShardsRequest(number), messages.ShardsResponse, timeout)
+        ).shards
+
+    async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> Leadership:
+        """Makes the node the group's leader, and returns once it leads. Raises NotFound if the group does not exist or
+        has no replica there, and Unavailable while the node is down or far behind. The group's preferred leader takes
+        over again the next time that it returns from an outage."""
+        return (
+            await self._call(
+                lambda number, ms: messages.TransferLeaderRequest(number, group, node, ms),
+                messages.TransferLeaderResponse,
+                timeout,
+            )
+        ).leadership
+
+    async def add_node(self, node: int, timeout: float | None = None) -> NodeRemovals:
+        """Admits a node, and returns once that is recorded. Raises NotFound if the node has not asked to join."""
+        return await self._change_nodes("add", node, successor=0, fewer=False, timeout=timeout)
+
+    async def remove_node(self, node: int, fewer: bool = False, timeout: float | None = None) -> NodeRemovals:
+        """Removes a node, and returns once that is recorded; its replicas then move in the background. Raises
+        BadRequest if too few nodes would remain for all replicas, unless `fewer` is set."""
+        return await self._change_nodes("remove", node, successor=0, fewer=fewer, timeout=timeout)
+
+    async def replace_node(self, node: int, successor: int, timeout: float | None = None) -> NodeRemovals:
+        """Replaces a live or dead node with `successor`, which must have been added. Returns once that is recorded; the
+        replicas then move in the background."""
+        return await self._change_nodes("replace", node, successor, fewer=False, timeout=timeout)
+
+    async def _change_nodes(
+        self, action: str, node: int, successor: int, fewer: bool, timeout: float | None
+    ) -> NodeRemovals:
+        def make_request(number: int, ms: int) -> messages.ChangeNodesRequest:
+            return messages.ChangeNodesRequest(number, action, node, successor, fewer, ms)
+
+        return (await self._call(make_request, messages.ChangeNodesResponse, timeout)).nodes
+
+    async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[TableInfo]:
+        return (
+            await self._call(
+                lambda number, ms: messages.TablesRequest(number, name, after, page_size, ms),
+                messages.TablesResponse,
+                timeout,
+            )
+        ).tables
+
+    async def _workload(self, make_request: RequestFactory, timeout: float | None) -> Workload:
+        return (await self._call(make_request, messages.WorkloadResponse, timeout)).workload
+
+    async def _call(self, make_request: RequestFactory, response: type[Response], timeout: float | None) -> Response:
+        """Sends a request that is safe to repeat."""
+        return await call_any_node(self._channel, make_request, response, self._seconds(timeout))
+
+    def _request(
+        self,
+        statements: list[Statement],
+        timeout: float | None,
+        key: str | UUID = "",
+        as_of: AsOf = "",
+        staleness_ms: int = 0,
+        session_token: int | str = 0,
+    ) -> Request:
+        key, timeout_ms = arguments.key(key), round(self._seconds(timeout) * 1000)
+        return Request(
+            statements, timeout_ms, None, key, arguments.as_of_text(as_of), staleness_ms, arguments.token(session_token)
+        )
+
+    def _seconds(self, timeout: float | None) -> float:
+        if timeout is None:
+            return self._timeout
+        if not 0 < timeout < math.inf:
+            raise BadRequest(f"a timeout is a number of seconds above 0, not {timeout}; nothing was asked")
+        return timeout
+
+
+def _only_result(reply: Reply) -> Result:
+    if reply.results_lost:
+        raise ResultsLost("the transaction is committed, but its answer was lost", transaction=reply.id)
+    return reply.results[0]

@@ -1,0 +1,78 @@
+"""Reads a file that an untrusted client has sent, in a process with little memory, time and priority.
+
+A small Parquet file can unpack to gigabytes, and parsing holds the GIL. So a web server must not do either itself.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import resource
+import subprocess
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+import msgspec
+
+from txstore.client.bulk import formats
+from txstore.client.bulk.records import Record
+from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+
+MAX_ROWS, MAX_BYTES = 50_000, MAX_MESSAGE_BYTES  # the bytes are those of the rows as JSON objects
+MEMORY_BYTES, CPU_S, TIMEOUT_S = 512 << 20, 5, 30
+LOW_MEMORY_ENV = {
+    "ARROW_DEFAULT_MEMORY_POOL": "system",
+    "OMP_NUM_THREADS": "1",
+}  # or libraries reserve that memory at once
+
+_log = logging.getLogger("txstore.api")
+_decode = msgspec.msgpack.Decoder(tuple[list[tuple[int, list[str], bytes]], ErrorInfo | None]).decode
+
+
+def read_in_process(format: str, data: bytes) -> list[Record]:
+    """Returns the records, with names only where they change. Raises like the readers, and TooLarge."""
+    found: list[Record] = []
+    names: Collection[str] = ()
+    size = 0
+    for record in formats.reader(format, io.BytesIO(data)):
+        found.append(Record(record.line, () if record.names == names else record.names, record.text))
+        names, size = record.names, size + len(record.text)
+        if len(found) > MAX_ROWS or size > MAX_BYTES:
+            message = f"one request loads at most {MAX_ROWS} rows, which may have {MAX_BYTES >> 20} MiB as JSON lines"
+            raise TooLarge(f"{message}: split the file", detail={"line": record.line})
+    return found
+
+
+def read_in_sandbox(format: str, data: bytes) -> list[Record]:
+    """Works like `read_in_process`, in a new process that gets none of this one's environment."""
+    environment = {"PYTHONPATH": str(Path(__file__).resolve().parents[3]), **LOW_MEMORY_ENV}
+    command = [sys.executable, "-P", "-m", __name__, format]
+    try:
+        process = subprocess.run(command, input=data, capture_output=True, env=environment, timeout=TIMEOUT_S)
+    except (subprocess.TimeoutExpired, OSError) as error:
+        raise Unavailable("this machine is too busy to read the file; nothing happened") from error
+    if process.returncode:
+        _log.warning("a reader of %s ended with %s: %s", format, process.returncode, process.stderr.splitlines()[-1:])
+        raise TooLarge("reading the file takes too much memory or time: split it; nothing happened")
+    found, failure = _decode(process.stdout)
+    if failure is not None:
+        raise StoreError.of(failure)
+    return [Record(*each) for each in found]
+
+
+def main() -> None:
+    os.nice(10)
+    for limit, value in ((resource.RLIMIT_DATA, MEMORY_BYTES), (resource.RLIMIT_CPU, CPU_S), (resource.RLIMIT_CORE, 0)):
+        resource.setrlimit(limit, (value, value))
+    try:
+        answer = msgspec.msgpack.encode((read_in_process(sys.argv[1], sys.stdin.buffer.read()), None))
+    except StoreError as error:
+        answer = msgspec.msgpack.encode(([], error.info))
+    sys.stdout.buffer.write(answer)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,111 @@
+"""Defines what the client needs from its environment: a clock, randomness, sleep, sockets, wake-ups and tasks.
+
+The client's logic is written once, as coroutines over these interfaces, whose implementations make no decisions. In
+`threads.py` they block instead of suspending, so a coroutine finishes in one step. In `aio/` they suspend.
+
+*Invariant*: every wait has a timeout.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine
+from typing import Any, Protocol
+
+Address = tuple[str, int]
+
+
+class Socket(Protocol):
+    """One call at a time uses a socket. `close` may be called twice."""
+
+    async def send(self, data: bytes, seconds: float) -> None:
+        """Sends all the data. After an OSError, including TimeoutError, the remainder is never sent."""
+
+    async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
+        """Returns the received bytes, or b"" at a clean end of the stream. Raises TimeoutError or another OSError. It
+        may wait up to `seconds` for `min_bytes` bytes, and then returns those that have arrived."""
+
+    def is_idle(self) -> bool:
+        """Returns whether the socket is open and has nothing to read, not even the end of the stream."""
+
+    def close(self) -> None: ...
+
+    def abandon(self) -> None:
+        """Drops the socket without notifying the peer, after a fork or after its event loop has ended."""
+
+
+class Wakeup(Protocol):
+    """Wakes one call that waits in a queue."""
+
+    async def wait(self, seconds: float) -> None:
+        """Waits for `set` or for the timeout."""
+
+    def set(self) -> None:
+        """Wakes the waiter. Any thread of the client may call it, at most once."""
+
+
+class ClientEnvironment(ABC):
+    """Each client has one instance. Tests supply their own."""
+
+    def now(self) -> float:
+        """Returns monotonic seconds."""
+        return time.monotonic()
+
+    def random(self) -> float:
+        """Returns a random number in [0, 1)."""
+        return random.random()
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    async def dial(self, address: Address, seconds: float) -> Socket:
+        """Resolves the name and connects within `seconds`, or raises OSError."""
+
+    @abstractmethod
+    def new_wakeup(self) -> Wakeup: ...
+
+    @abstractmethod
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs the work in the background, where cancelling the caller does not reach it."""
+
+    def has_moved(self) -> bool:
+        """Returns whether the client has moved to another loop or process and must abandon its sockets. Raises
+        RuntimeError if its old loop is still open."""
+        return False
+
+
+class Deadline:
+    __slots__ = ("_at", "_env")
+
+    def __init__(self, env: ClientEnvironment, seconds: float) -> None:
+        self._env = env
+        self._at = env.now() + seconds
+
+    def left(self) -> float:
+        """Returns the remaining seconds, which are negative after the deadline."""
+        return self._at - self._env.now()
+
+    def earlier(self, seconds: float) -> Deadline:
+        return Deadline(self._env, self.left() - seconds)
+
+
+class Backoff:
+    """Implements exponential backoff with jitter."""
+
+    FIRST_S, MAX_S = 0.005, 0.25
+
+    def __init__(self, env: ClientEnvironment) -> None:
+        self._env = env
+        self._delay = self.FIRST_S
+
+    async def pause(self, left: float) -> bool:
+        """Sleeps and returns True. Returns False at once if the pause would use up the seconds that are `left`."""
+        seconds = self._delay * (0.5 + self._env.random() / 2)
+        self._delay = min(self._delay * 2, self.MAX_S)
+        if seconds >= left:
+            return False
+        await self._env.sleep(seconds)
+        return True

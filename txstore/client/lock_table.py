@@ -1,0 +1,168 @@
+"""Defines the table of named locks, and the transactions on it. It does no I/O, so the simulator runs them too.
+
+A row is one *claim* to a lock, which either waits or has been granted as a *lease*. It counts until it `expires`. That
+and the `ticket`, which orders the queue, are timestamps of the oracle, which the gateway adds as the last parameter.
+
+*Invariant*: a grant deletes the expired claims, and a fence reads its own claim, under the usual row locks. So a fenced
+transaction is serialized before every later grant that conflicts with its lease, whatever clocks and pauses do.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from contextlib import suppress
+from datetime import datetime
+from typing import NamedTuple, Protocol
+
+from txstore.errors import BadRequest
+from txstore.protocol import ids
+from txstore.protocol.requests import Statement, Value
+
+CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
+    name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
+    ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
+) SHARD BY (name)"""
+NO_TICKET = (1 << 63) - 1  # the ticket of a claim that has not queued
+LEASE_PATTERN = r"[0-9a-f]{32}[A-Za-z0-9_-]{2,400}"
+MAX_NAME_BYTES = 300  # of a name, and of a holder
+
+_CLEAR = "DELETE FROM txstore_locks WHERE name = $1 AND (claim = $2 OR expires <= $3)"
+_AHEAD = """SELECT claim FROM txstore_locks WHERE name = $1 AND claim <> $2 AND (lease <> '' OR ticket < $3)
+    AND NOT (is_shared AND $4) AND expires > $5 LIMIT 50"""
+_INSERT = "INSERT INTO txstore_locks VALUES ($1, $2, $3, $4, $5, $6, $7, $8::bigint + $9::bigint)"
+_HELD = "name = $1 AND claim = $2 AND lease = $3"
+_IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"
+_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
+_RENEW = f"UPDATE txstore_locks SET expires = $5::bigint + $6::bigint WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"
+_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
+_LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
+    WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""
+
+
+class LeaseHolder(Protocol):
+    @property
+    def lease(self) -> str:
+        """Returns the id of its lease."""
+
+
+Fence = LeaseHolder | str | tuple[LeaseHolder | str, ...]
+"""A lock or the id of a lease, or a tuple of these. "" and () mean none."""
+
+
+class ClaimRequest(NamedTuple):
+    """Describes a claim. `claim` has 16 random hexadecimal digits, and `owner` is the user's number."""
+
+    name: str
+    claim: str
+    is_shared: bool
+    holder: str
+    owner: int
+
+
+class Claim(NamedTuple):
+    """Someone holds the lock `name`, or waits for it. `holder` is the text by which it has described itself."""
+
+    name: str
+    id: str
+    is_held: bool
+    is_shared: bool
+    holder: str
+    owner: int
+    expires_at: datetime
+
+    @classmethod
+    def of(cls, row: list[Value]) -> Claim:
+        return cls._make([*row[:-1], ids.time_at(row[-1])])
+
+
+def claims_ahead(request: ClaimRequest, ticket: int) -> list[Statement]:
+    """Returns some of the claims that must end before this one can be granted."""
+    return [_with_timestamp(_AHEAD, [request.name, request.claim, ticket, request.is_shared])]
+
+
+def queue(request: ClaimRequest, ticket: int, seconds: float) -> list[Statement]:
+    """Keeps the claim's place in the queue for that long."""
+    return [_with_timestamp(_CLEAR, [request.name, request.claim]), _insert(request, "", ticket, seconds)]
+
+
+def grant(request: ClaimRequest, ticket: int, nonce: str, seconds: float) -> list[Statement]:
+    """Fails with ExpectationFailed unless the lock is free. Each attempt needs a new `nonce` of 16 hexadecimal digits,
+    so that one which commits late cannot bring back a lease that has ended."""
+    is_free = _with_timestamp(_AHEAD, [request.name, request.claim, ticket, request.is_shared], expect_rows=0)
+    return [_with_timestamp(_CLEAR, [request.name, request.claim]), is_free, _insert(request, nonce, ticket, seconds)]
+
+
+def withdraw(request: ClaimRequest) -> list[Statement]:
+    return [_with_timestamp(_CLEAR, [request.name, request.claim])]
+
+
+def renew(lease: str, owner: int, seconds: float) -> list[Statement]:
+    """Fails with ExpectationFailed if the lease has ended, or belongs to another user."""
+    return [_with_timestamp(_RENEW, [*_parse_lease(lease), owner, _to_ts_units(seconds)], expect_rows=1)]
+
+
+def release(lease: str, owner: int) -> list[Statement]:
+    return [Statement(_RELEASE, [*_parse_lease(lease), owner], is_internal=True)]
+
+
+def listing(name: str, limit: int) -> list[Statement]:
+    return [_with_timestamp(_LIST.format("name = $1" if name else "name > $1"), [name, limit])]
+
+
+def lease_id(request: ClaimRequest, nonce: str) -> str:
+    return request.claim + nonce + base64.urlsafe_b64encode(request.name.encode()).decode().rstrip("=")
+
+
+def name_of(lease: str) -> str:
+    """Returns the name of the lease's lock."""
+    return str(_parse_lease(lease)[0])
+
+
+def conditions_of(fence: Fence) -> list[Statement]:
+    """Returns the conditions of a request or a commit that check the fence."""
+    given = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
+    return [
+        _with_timestamp(_FENCE, _parse_lease(each if isinstance(each, str) else each.lease), expect_rows=1)
+        for each in given
+    ]
+
+
+def check_text(what: str, text: object, may_be_empty: bool = False) -> None:
+    """Raises BadRequest unless the text can be a name or a holder."""
+    is_text = isinstance(text, str) and text.isprintable() and len(text.encode()) <= MAX_NAME_BYTES
+    if not is_text or not (text or may_be_empty):
+        raise BadRequest(f"a lock's {what} is a printable text of 1 to {MAX_NAME_BYTES} bytes; nothing was asked")
+
+
+def _parse_lease(lease: str) -> list[Value]:
+    """Returns the name, the claim and the nonce. A garbled name becomes "", which no lock has."""
+    if not re.fullmatch(LEASE_PATTERN, lease):
+        raise BadRequest(f"{lease[:80]!r} is not the id of a lease; nothing was asked")
+    name = ""
+    with suppress(ValueError):
+        name = base64.urlsafe_b64decode(f"{lease[32:]}==").decode()
+    return [name if name.isprintable() else "", lease[:16], lease[16:32]]
+
+
+def _insert(request: ClaimRequest, nonce: str, ticket: int, seconds: float) -> Statement:
+    values = [
+        request.name,
+        request.claim,
+        nonce,
+        request.is_shared,
+        request.holder,
+        request.owner,
+        ticket,
+        _to_ts_units(seconds),
+    ]
+    return _with_timestamp(_INSERT, values)
+
+
+def _with_timestamp(sql: str, params: list[Value], expect_rows: int = -1) -> Statement:
+    return Statement(sql, params, expect_rows, is_internal=True, appends_timestamp=True)
+
+
+def _to_ts_units(seconds: float) -> int:
+    """Converts to the unit of timestamps."""
+    return round(seconds * 1_000) << 16

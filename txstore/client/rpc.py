@@ -1,0 +1,92 @@
+"""Sends requests that are safe to repeat, such as the status of an id, a fence, or the state of the cluster.
+
+A request goes to one node after another until it gets an answer or a permanent error, or until its time is up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from txstore.client.environment import Backoff, Deadline
+from txstore.client.exchange import NotSent, Response, ResponseLost
+from txstore.client.pool import NodeDown, UserChannel
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupRequest, TxnLookupResponse
+from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
+
+RESPONSE_MARGIN_S = 0.1
+
+RequestFactory = Callable[[int, int], FromClient]
+"""Builds the message from its number and the milliseconds that are left for its answer."""
+
+
+async def call_any_node(
+    channel: UserChannel, make_request: RequestFactory, response_type: type[Response], seconds: float
+) -> Response:
+    """Returns the first answer. Raises the node's error, or Unavailable if no node answered in time."""
+    deadline, backoff = Deadline(channel.env, seconds), Backoff(channel.env)
+    while True:
+        try:
+            return await _try_each_node(channel, make_request, response_type, deadline)
+        except StoreError as error:
+            if not error.info.retryable or not await backoff.pause(deadline.left()):
+                raise
+
+
+async def _try_each_node(
+    channel: UserChannel, make_request: RequestFactory, response_type: type[Response], deadline: Deadline
+) -> Response:
+    """Tries each node once and waits half of the remaining time for it. The node gets a slightly shorter timeout, so
+    that its own timeout error can still arrive."""
+    reasons, candidates = [], channel.candidates()
+    while candidates:
+        until = deadline.earlier(deadline.left() / 2)
+        margin = min(RESPONSE_MARGIN_S, until.left() / 5)
+        try:
+            reply, _ = await channel.call(
+                candidates,
+                lambda number: make_request(number, milliseconds(until.left() - margin)),  # noqa: B023 (used at once)
+                response_type,
+                begin=until,
+                until=until,
+                should_give_up=lambda attempt_id: True,
+            )
+        except (NodeDown, NotSent, ResponseLost) as error:
+            reasons.append(str(error))
+            continue
+        if isinstance(reply, ErrorResponse):
+            raise StoreError.of(reply.error)
+        return reply
+    raise Unavailable(f"no node answers: {'; '.join(reasons)}")
+
+
+async def look_up_status(channel: UserChannel, id: str, fence: bool, seconds: float, since: int = 0) -> TxnStatus:
+    """Returns the status of an id or key, after fencing it if `fence`. Raises OutcomeUnknown instead of Unavailable,
+    whose "did not happen" could be mistaken for the status. An unconfirmed fence may have taken effect."""
+    try:
+        return (
+            await call_any_node(
+                channel, lambda number, ms: TxnLookupRequest(number, id, fence, ms, since), TxnLookupResponse, seconds
+            )
+        ).status
+    except Unavailable as error:
+        message = "the fence was not confirmed" if fence else "the fate could not be learnt; ask again"
+        raise OutcomeUnknown(f"{message}: {error}", transaction=id, retryable=True) from error
+
+
+async def fence_attempt(channel: UserChannel, id: str, reason: str, seconds: float) -> int:
+    """Fences an attempt whose answer was lost, and returns its commit timestamp. Raises Unavailable if it will never
+    commit, and OutcomeUnknown if its status stays unknown. `reason` says how the answer was lost."""
+    try:
+        status = await look_up_status(channel, id, fence=True, seconds=seconds)
+    except StoreError as error:
+        raise OutcomeUnknown(f"{reason}; its fate could not be learnt: {error}", transaction=id) from error
+    if status.state == COMMITTED:
+        return status.commit_ts
+    if status.state == ABORTED:
+        raise Unavailable(f"{reason}; the attempt did not happen", transaction=id)
+    raise OutcomeUnknown(f"{reason}; its fate is {status.state}", transaction=id)
+
+
+def milliseconds(seconds: float) -> int:
+    return max(1, int(seconds * 1000))

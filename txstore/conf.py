@@ -1,0 +1,37 @@
+"""Creates this process's client from Django's settings:
+
+    TXSTORE_NODES_AT = "10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101"
+    TXSTORE_SECRET = os.environ["TXSTORE_SECRET"]
+
+Instead of these, `STORE_CLIENT` may name a function that gives the client; txstore's own web server does so, because
+its data directory knows which nodes there are.
+"""
+
+from __future__ import annotations
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from txstore.client import Cluster
+from txstore.once import once
+
+
+def get_cluster() -> Cluster:
+    """Returns the client without connecting. Raises ImproperlyConfigured, naming the setting at fault."""
+    if path := getattr(settings, "STORE_CLIENT", ""):
+        found: Cluster = import_string(path)()
+        return found
+    for name in ("TXSTORE_NODES_AT", "TXSTORE_SECRET"):
+        if not getattr(settings, name, ""):
+            raise ImproperlyConfigured(f"{name} is missing in the settings: txstore's client needs it.")
+    return _connect(settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET)
+
+
+@once
+def _connect(addresses: str, secret: str) -> Cluster:
+    """Returns the one client of this process. Threads share it, and it survives a fork."""
+    try:
+        return Cluster.connect(addresses, secret=secret)
+    except ValueError as error:
+        raise ImproperlyConfigured(f"TXSTORE_NODES_AT or TXSTORE_SECRET cannot be used: {error}") from error

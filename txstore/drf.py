@@ -1,0 +1,60 @@
+"""Provides an exception handler for Django REST framework. A traceback goes only to the log."""
+
+from __future__ import annotations
+
+import logging
+import math
+import sqlite3
+from typing import Any
+
+from django.core.exceptions import SuspiciousOperation
+from django.db import OperationalError
+from rest_framework import exceptions
+from rest_framework.response import Response
+
+from txstore.errors import ErrorInfo, StoreError
+from txstore.problems import MALFORMED, PROBLEM_JSON, RETRY_AFTER_S, headers, internal_error_info, problem
+
+UNWRITABLE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN)
+logger = logging.getLogger("txstore.api")
+_CODE_OF_EXCEPTION: list[tuple[type[exceptions.APIException], str]] = [
+    (exceptions.NotAuthenticated, "unauthenticated"),
+    (exceptions.AuthenticationFailed, "unauthenticated"),
+    (exceptions.PermissionDenied, "forbidden"),
+    (exceptions.NotFound, "not_found"),
+    (exceptions.MethodNotAllowed, "method_not_allowed"),
+    (exceptions.Throttled, "too_many_requests"),
+    (exceptions.UnsupportedMediaType, "unsupported_media_type"),
+    (exceptions.ParseError, "bad_request"),
+]
+
+
+def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
+    """Handles, for DRF, any exception of a view, a parser or the authentication."""
+    if isinstance(error, StoreError):
+        return _response(error.info, headers(error.info))
+    if isinstance(error, exceptions.APIException):
+        return _of_api_exception(error)
+    if isinstance(error, SuspiciousOperation):  # for example, too many query parameters
+        return _response(MALFORMED)
+    if isinstance(error, OperationalError) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in UNWRITABLE:
+        message = f"Django's own database cannot be written now ({error}); nothing happened. Make room on its disk."
+        return _response(ErrorInfo("unavailable", message, retryable=True), {"Retry-After": str(RETRY_AFTER_S)})
+    request = context["request"]
+    logger.error("%s %s failed", request.method, request.path, exc_info=error)
+    return _response(internal_error_info(request.method))
+
+
+def _of_api_exception(error: exceptions.APIException) -> Response:
+    code = next((code for kind, code in _CODE_OF_EXCEPTION if isinstance(error, kind)), "internal")
+    if isinstance(error, exceptions.Throttled):
+        seconds = math.ceil(error.wait or RETRY_AFTER_S)
+        message = f"The caller has used up its requests. The next one is allowed in {seconds} s."
+        return _response(ErrorInfo(code, message, retryable=True), {"Retry-After": str(seconds)})
+    auth_header = getattr(error, "auth_header", None)
+    return _response(ErrorInfo(code, str(error.detail)), {"WWW-Authenticate": auth_header} if auth_header else {})
+
+
+def _response(info: ErrorInfo, extra: dict[str, str] | None = None) -> Response:
+    body = problem(info)
+    return Response(body, status=body["status"], headers=extra, content_type=PROBLEM_JSON)

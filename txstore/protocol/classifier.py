@@ -1,0 +1,136 @@
+"""Classifies SQL statements by their tokens, for the client, the servers and the nodes.
+
+Nothing here parses or validates: that is left to PostgreSQL. `tokens` are the texts of one statement's tokens
+(lexer.py). The functions that take `sql` stay cheap for a long text.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import dropwhile, islice, pairwise
+
+from txstore.protocol.lexer import scan
+
+READ, WRITE, DDL, UTILITY = "read", "write", "ddl", "utility"  # a session runs utility statements without the store
+TRANSACTION_ENDS = ("commit", "end", "rollback", "abort")
+
+_WRITES = frozenset(("insert", "update", "delete", "merge"))
+_DML = _WRITES | {"select", "with", "values", "table", "call"}
+_DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
+_UTILITY = frozenset((
+    *TRANSACTION_ENDS, "analyze", "begin", "close", "copy", "deallocate", "declare", "discard", "execute", "fetch",
+    "listen", "lock", "move", "notify", "prepare", "release", "reset", "savepoint", "set", "show", "start", "unlisten",
+    "vacuum",
+))  # fmt: skip
+_OTHER_COMMANDS = frozenset((
+    "analyse", "call", "checkpoint", "cluster", "comment", "do", "explain", "grant", "import", "load", "reassign",
+    "refresh", "reindex", "revoke", "security", "truncate",
+))  # fmt: skip
+_LOCKING = frozenset(("for", token) for token in ("update", "share", "no", "key"))
+_NOT_IN_TAGS = ("or", "replace", "recursive", "unique", "unlogged")
+_MODIFIERS = "or replace|global|local|temp|temporary|unlogged|recursive|unique|constraint|default|trusted|procedural"
+_OBJECTS = (  # those with more than one word
+    "access method|event trigger|foreign data wrapper|foreign table|large object|materialized view"
+    r"|operator class|operator family|text search \w+|user mapping"
+)
+_COMMAND = re.compile(
+    rf"(alter default privileges|(create|alter|drop)( ({_MODIFIERS})\b)*( ({_OBJECTS}|\w+))?"
+    "|(commit|rollback) prepared|(prepare|start) transaction|rollback to|release savepoint|import foreign schema"
+    "|reassign owned|refresh materialized view|security label|set (constraints|role|session authorization|transaction)"
+    f"|{'|'.join(sorted(_UTILITY | _OTHER_COMMANDS))})(?= |$)"
+)
+_TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|value|to)|owner to|set( schema)?) ")
+_SUPPORTED_DDL = re.compile(
+    r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
+    r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
+)
+_ALTERED = re.compile(r"alter \S+ (if exists )?(only )?\S+ (\. \S+ )*(\* )?")
+_DESTRUCTIVE = re.compile(r"(drop|rename|set schema) |alter (?:column )?+\S+ (drop|type|set data type|set expression) ")
+_RESTART = re.compile(r"(?!add |owned )(?:alter (?:column )?+\S+ )?+(?:\S+ )*?(restart) ")
+_MAY_WRITE = re.compile(r"\b(for|nextval|setval)\b", re.I)
+
+
+def classify(tokens: list[str]) -> tuple[str, str]:
+    """Returns the kind of a statement and its command tag. An unknown one is a READ, which the store will refuse."""
+    tokens = tokens[next((at for at, token in enumerate(tokens) if token != "("), 0) :]
+    first = tokens[0]
+    if tokens[:2] == ["set", "constraints"] or first == "explain":
+        return READ, "EXPLAIN" if first == "explain" else "SET CONSTRAINTS"
+    if first in _UTILITY:
+        return UTILITY, first.upper()
+    if first in _DDL:
+        noun = next((each for each in tokens[1:] if each not in _NOT_IN_TAGS), "")
+        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {noun:.20}".upper())
+    depth, verb, writes = 0, first, first in _WRITES
+    for before, token in pairwise(tokens) if first == "with" else ():
+        depth += (before == "(") - (before == ")")
+        is_update = token == "update" and before not in ("for", "key", "as", ".", ",", "select")
+        writes = writes or is_update or (before, token) in (("insert", "into"), ("merge", "into"), ("delete", "from"))
+        if verb == "with" and depth == 0 and token in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
+            verb, writes = token, writes or token in _WRITES
+    return WRITE if writes else READ, "INSERT 0" if verb == "insert" else verb.upper() if verb in _WRITES else "SELECT"
+
+
+def command_name(tokens: list[str]) -> str:
+    """Returns the whole name of a command, such as CREATE OR REPLACE FUNCTION, or "" if it may be a query."""
+    head = " ".join(tokens[:8])
+    if found := _TYPE_CHANGE.match(head):
+        return f"ALTER TYPE … {found[1].upper()}"
+    found = _COMMAND.match(head)
+    return found[0][:60].upper() if found else ""
+
+
+def is_supported_ddl(tokens: list[str]) -> bool:
+    return _SUPPORTED_DDL.match(" ".join(tokens[:8])) is not None
+
+
+def locks_rows(tokens: list[str]) -> bool:
+    """Returns whether a query has FOR UPDATE or another locking clause."""
+    return "for" in tokens and not _LOCKING.isdisjoint(pairwise(tokens))
+
+
+def destructive_action(tokens: list[str], tag: str) -> str:
+    """Returns the name of a schema change that loses values, a definition or a name, and otherwise ""."""
+    if tokens[0] in ("drop", "truncate"):
+        return tag
+    if tokens[:3] == ["create", "or", "replace"] and tag == "CREATE VIEW":
+        return "CREATE OR REPLACE VIEW"
+    depth, outer = 0, list[str]()
+    for token in tokens:
+        if not depth:
+            outer.append("quoted " if token[-1] in "\"'$" else f"{token} ")
+        depth += (token in ("(", "[")) - (token in (")", "]"))
+    head = _ALTERED.match(text := "".join(outer).replace(" u & quoted", " quoted").replace(" uescape quoted", ""))
+    for action in text[head.end() :].split(", ") if head else ():
+        if found := _DESTRUCTIVE.match(action) or _RESTART.match(action):
+            return f"{tag} ... {(found[1] or found[2]).upper()}"
+    return ""
+
+
+def is_dml(sql: str) -> bool:
+    """Returns whether a text begins with a statement that reads or writes rows."""
+    return not _DML.isdisjoint(_first_tokens(sql, 1, skipping="("))
+
+
+def is_truncate(sql: str) -> bool:
+    return _first_tokens(sql, 1, skipping=";") == ["truncate"]
+
+
+def is_transaction_boundary(sql: str) -> bool:
+    """Returns whether the first statement of a text starts, prepares or ends a transaction."""
+    match _first_tokens(sql, 3, skipping=";"):
+        case ["rollback", *rest]:
+            return "to" not in rest
+        case ["start" | "prepare", "transaction", *_] | ["begin" | "commit" | "end" | "abort", *_]:
+            return True
+    return False
+
+
+def is_plain_select(sql: str) -> bool:
+    """Returns True only for a SELECT that neither locks rows nor calls a sequence. The client asks this about every
+    request, so it does not split the text, and returns False in doubt."""
+    return sql[:6].lower() == "select" and _MAY_WRITE.search(sql) is None
+
+
+def _first_tokens(sql: str, count: int, skipping: str) -> list[str]:
+    return list(islice(dropwhile(skipping.__eq__, (text for text, _, _ in scan(sql))), count))

@@ -1,0 +1,30 @@
+"""Encrypts database passwords and SCRAM verifiers with Fernet, using a key derived from Django's secret key."""
+
+from __future__ import annotations
+
+import base64
+
+from cryptography.fernet import Fernet, InvalidToken
+from django.utils.crypto import salted_hmac
+
+SALT = "txstore.databases.passwords"  # stored passwords depend on this text
+
+
+class DecryptionError(Exception):
+    """Django's secret key has changed since the password was stored."""
+
+
+def encrypt(password: str) -> str:
+    return _cipher().encrypt(password.encode()).decode()
+
+
+def decrypt(text: str) -> str:
+    """Raises Unreadable if the password was encrypted with another key."""
+    try:
+        return _cipher().decrypt(text.encode()).decode()
+    except InvalidToken as error:
+        raise DecryptionError from error
+
+
+def _cipher() -> Fernet:
+    return Fernet(base64.urlsafe_b64encode(salted_hmac(SALT, "key", algorithm="sha256").digest()))

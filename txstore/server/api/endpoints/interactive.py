@@ -1,0 +1,96 @@
+"""Statements, savepoints, commit and rollback of an interactive transaction.
+
+The transaction lives on a node, so any web server can take any of these requests. They carry no sequence number, so
+the web server does not repeat one whose answer was lost. It reports the loss to the caller.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.errors import BadRequest
+from txstore.protocol.json_values import result_to_json
+from txstore.protocol.requests import ABORTED, ACTIVE
+from txstore.server import store
+from txstore.server.api import examples, fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.endpoints.transactions import Reply, Result, Statements
+from txstore.server.api.endpoints.txn_status import read_id
+from txstore.server.api.fields import Input, TransactionId, matching
+from txstore.server.api.permissions import ABORT_PERMISSIONS, ends_as_operator
+from txstore.server.operations import audit
+
+NAME = matching("[A-Za-z_][A-Za-z0-9_]{0,62}", "1 to 63 letters, digits and underscores, and not start with a digit")
+SavepointName = Annotated[str, NAME, Meta(title="savepoint")]
+
+
+class Savepoint(Input):
+    name: SavepointName
+
+
+class Commit(fields.Timeout):
+    fence: fields.Fence = ""
+
+
+class Open(Struct):
+    links = dict.fromkeys(("run_statements", "commit", "rollback"), "/id")
+
+    id: TransactionId
+    state: Literal[ACTIVE]
+
+
+@fields.schema_name("Ran")
+class StatementsReply(Open):
+    results: list[Result]
+
+
+class RolledBack(Struct):
+    links = {"fate": "/id"}
+
+    id: TransactionId
+    state: Literal[ABORTED]
+
+
+class StatementsView(StoreView):
+    @endpoint("run_statements", "Run statements in an open transaction", errors=(409,), examples=examples.STATEMENTS)
+    def post(self, request: Request, id: TransactionId, body: Statements) -> StatementsReply:
+        statements = body.checked()
+        if any(body.databases()):
+            raise BadRequest('A "database" takes part in a one-shot transaction, not in an interactive one.')
+        results = store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000).submit(statements)
+        return StatementsReply(id, ACTIVE, [result_to_json(result) for result in results])
+
+
+class CommitView(StoreView):
+    @endpoint("commit", "Commit an open transaction", errors=(409, 504))
+    def post(self, request: Request, id: TransactionId, body: Commit) -> Reply:
+        return Reply.of(store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000, body.fence).commit())
+
+
+class RollbackView(StoreView):
+    required_permissions = {"POST": ABORT_PERMISSIONS}
+
+    @endpoint("rollback", "Roll an open transaction back", errors=(409,))
+    def post(self, request: Request, id: TransactionId, body: fields.Nothing) -> RolledBack:
+        if ends_as_operator(request.user, read_id(id)):
+            audit.roll_back(id, request.user.get_username(), "REST")
+        else:
+            store.on_behalf_of(request.user).attach(id).rollback()
+        return RolledBack(id, ABORTED)
+
+
+class SavepointsView(StoreView):
+    @endpoint("savepoint", "Make a savepoint in an open transaction", errors=(409,), examples=examples.SAVEPOINTS)
+    def post(self, request: Request, id: TransactionId, body: Savepoint) -> Open:
+        store.on_behalf_of(request.user).attach(id).savepoint(body.name)
+        return Open(id, ACTIVE)
+
+
+class RollbackToView(StoreView):
+    @endpoint("rollback_to_savepoint", "Undo everything after a savepoint", errors=(409,))
+    def post(self, request: Request, id: TransactionId, name: SavepointName, body: fields.Nothing) -> Open:
+        store.on_behalf_of(request.user).attach(id).rollback_to(name)
+        return Open(id, ACTIVE)

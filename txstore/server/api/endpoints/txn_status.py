@@ -1,0 +1,93 @@
+"""Reports whether a transaction committed, and fences one whose outcome is still open."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from msgspec import Meta, Struct
+from rest_framework.request import Request
+
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, Forbidden, NotFound
+from txstore.protocol import ids, requests
+from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
+from txstore.protocol.workload import is_transaction
+from txstore.server import store
+from txstore.server.api import fields
+from txstore.server.api.base import StoreView, endpoint
+from txstore.server.api.fields import Timestamp, about, matching, timestamp
+from txstore.server.api.permissions import ABORT_PERMISSIONS, denial_message, ends_as_operator
+from txstore.server.models import READ, WRITE
+from txstore.server.operations import audit
+
+KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
+IdOrKey = Annotated[
+    str,
+    matching(f"({fields.ID_PATTERN}|{KEY_PATTERN})"),
+    Meta(title="transaction", description="A transaction id of this cluster, or the Idempotency-Key of a request."),
+]
+
+
+RunningId = Annotated[
+    str,
+    matching(f"[rt]{fields.ID_PATTERN[1:]}"),
+    Meta(title="transaction", description="The id of a transaction, or of a read in the list of running work."),
+]
+
+
+class Ended(Struct):
+    id: RunningId
+    ended: Annotated[bool, about("False if the transaction had already committed, or the read was over.")]
+
+
+@fields.schema_name("Fate")
+class TxnStatusReply(Struct):
+    id: IdOrKey
+    state: Literal[ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED]
+    outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
+    commit_ts: Timestamp | None
+    reason: str | None
+    transaction: Annotated[str | None, about("The id that was committed under a key.")]
+    known_since: fields.KnownSince | None
+
+    @classmethod
+    def of(cls, status: requests.TxnStatus) -> Self:
+        known_since = fields.time_of(status.known_since) if status.known_since else None
+        return fields.copy_fields(status, cls, commit_ts=timestamp(status.commit_ts), known_since=known_since)
+
+
+class TxnStatusView(StoreView):
+    required_permissions = {"GET": READ, "DELETE": (READ, *ABORT_PERMISSIONS)}
+
+    @endpoint("end", "End a transaction or a read in progress", errors=(504,))
+    def delete(self, request: Request, id: RunningId) -> Ended:
+        if is_transaction(id) and not any(
+            map(request.user.has_perm, ABORT_PERMISSIONS)
+        ):  # its fence writes to a replicated log
+            raise Forbidden(denial_message(request, WRITE))
+        if ends_as_operator(request.user, id):
+            return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))
+        return Ended(id, store.on_behalf_of(request.user).cancel(id))
+
+    @endpoint("fate", "Show whether a transaction committed", errors=(504,))
+    def get(self, request: Request, id: IdOrKey) -> TxnStatusReply:
+        return TxnStatusReply.of(store.on_behalf_of(request.user).txn_status(read_id(id)))
+
+
+class FenceView(StoreView):
+    required_permissions = {"POST": ABORT_PERMISSIONS}
+
+    @endpoint("fence", "Make sure that a transaction is committed or will never be", errors=(504,))
+    def post(self, request: Request, id: IdOrKey, body: fields.Nothing) -> TxnStatusReply:
+        id = read_id(id)
+        if ends_as_operator(request.user, id):
+            return TxnStatusReply.of(audit.resolve(id, request.user.get_username(), "REST"))
+        return TxnStatusReply.of(store.on_behalf_of(request.user).fence(id))
+
+
+def read_id(text: str) -> str:
+    """Returns a transaction id or a key in lower case. Raises NotFound if no transaction can have it."""
+    try:
+        (ids.key_of if ids.is_key(text) else ids.from_text)(text)
+    except ValueError as error:
+        raise NotFound(f"There is no transaction {text[:80]!r}: {error}.") from error
+    return text.lower()

@@ -1,0 +1,335 @@
+"""Defines the data directory, in which `up` keeps all files of a cluster.
+
+This module does not import Django, so the settings, `up`, the worker and tests can all use it. If programs start
+separately (containers, services), the environment says where the secrets and the nodes are.
+
+*Invariants*: `home.toml` is written first, and txstore leaves a directory without it alone. A secret has mode 0600, and
+only a rotation replaces it. Every file is written atomically.
+*Left out*: the files below `nodes/nK/data/`, which belong to the node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+FORMAT = 1
+MAX_NODE = 255
+PROJECT = Path(__file__).resolve().parents[3]
+# In a wheel, documentation and templates are inside the package. In a checkout, they are next to it.
+IS_INSTALLED = (PROJECT / "txstore" / "docs").is_dir()
+DOCS, TEMPLATES = ((PROJECT / "txstore" if IS_INSTALLED else PROJECT) / name for name in ("docs", "templates"))
+# Messages tell the user to type these commands.
+UP, MANAGE = ("txstore up", "txstore") if IS_INSTALLED else ("make up", ".venv/bin/python manage.py")
+BROKER_FOLDERS = ("queue", "control")
+REMOVED = "removed"  # the mark that a removed node leaves in its data
+
+
+class DataDirError(Exception):
+    """The data directory does not allow the request, and nothing was changed. The message is meant for the user."""
+
+
+@dataclass(frozen=True)
+class Topology:
+    """Holds the settings that are fixed when a data directory is created."""
+
+    nodes: int = 3
+    shards: int = 6
+    replicas: int = 3
+    engine: str = "sqlite"
+
+    def as_toml(self) -> str:
+        counts = f"nodes = {self.nodes}\nshards = {self.shards}\nreplicas = {self.replicas}\n"
+        return f'format = {FORMAT}\n{counts}engine = "{self.engine}"\n'
+
+
+class DataDir:
+    """Knows the paths of one data directory, and reads and writes its small files. The constructor touches nothing.
+
+    `secrets_dir` is the folder of the secrets, if they are not in the data directory. `nodes_at` lists the `host:port`
+    of each node, if `up` did not configure the nodes here.
+    """
+
+    def __init__(self, path: Path | str, secrets_dir: Path | str = "", nodes_at: Sequence[str] = ()) -> None:
+        self.path = Path(path).absolute()
+        self.nodes_at = list(nodes_at)
+        folder = Path(secrets_dir or path).absolute()
+        self.topology_file = self.path / "home.toml"
+        self.constants_file = self.path / "constants.toml"
+        self.pid_file = self.path / "up.pid"
+        self.removed_file = self.path / "removed-nodes"
+        self.api_token_file = folder / "api-token"
+        self.admin_password_file = folder / "admin-password"
+        self.secrets = folder
+        self.node_secret_file = folder / "node-secret"
+        self.cluster_secret_file = folder / "cluster-secret"
+        self.operator_secret_file = folder / "operator-secret"
+        self.django_secret_file = folder / "django-secret-key"
+        self.database_file = self.path / "django.sqlite3"
+        self.broker = self.path / "broker"
+
+    @classmethod
+    def from_env(cls) -> DataDir:
+        """Returns the data directory that `TXSTORE_HOME`, `TXSTORE_SECRETS` and `TXSTORE_NODES_AT` describe."""
+        nodes_at = filter(None, (part.strip() for part in os.environ.get("TXSTORE_NODES_AT", "").split(",")))
+        path = os.environ.get("TXSTORE_HOME") or default_path()
+        return cls(path, os.environ.get("TXSTORE_SECRETS", ""), tuple(nodes_at))
+
+    def node_folder(self, node: int) -> Path:
+        return self.path / "nodes" / f"n{node}"
+
+    def node_config(self, node: int) -> Path:
+        return self.node_folder(node) / "config.toml"
+
+    def node_pid_file(self, node: int) -> Path:
+        return self.node_folder(node) / "pid"
+
+    def node_lock_file(self, node: int) -> Path:
+        """Returns the file that a running node keeps locked."""
+        return self.node_folder(node) / "data" / "lock"
+
+    def log_file(self, program: str) -> Path:
+        """Returns the log of `web`, `sql`, `worker` or `beat`. A node's log is in its own folder."""
+        return self.path / "logs" / program
+
+    def exists(self) -> bool:
+        return self.topology_file.exists()
+
+    def has_cluster(self) -> bool:
+        """Returns whether the data directory has the configuration of at least one node."""
+        return self.exists() and bool(self._configured())
+
+    def topology(self) -> Topology:
+        """Returns the data directory's topology. Raises DataDirError if the file is damaged or has another format."""
+        try:
+            stored = tomllib.loads(self.topology_file.read_text())
+            if (found := stored.pop("format")) != FORMAT:
+                advice = "start the version of txstore that wrote it"
+                raise DataDirError(
+                    f"{self.topology_file} has format {found}, but this version reads {FORMAT}: {advice}."
+                )
+            return Topology(**stored)
+        except (tomllib.TOMLDecodeError, KeyError, TypeError) as error:
+            raise DataDirError(f"{self.topology_file} is damaged: {error!r}") from error
+
+    def node_addresses(self) -> list[str]:
+        """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
+        if self.nodes_at:
+            return self.nodes_at
+        if not self.has_cluster():
+            return []
+        known = self._initial_addresses() | self.joined_addresses()
+        return [address for node, address in known.items() if not self.was_removed(node)]
+
+    def credential_file(self, role: str) -> Path:
+        """Returns the credential file of the role `node`, `client` or `operator`."""
+        files = {"node": self.node_secret_file, "client": self.cluster_secret_file}
+        return files.get(role, self.operator_secret_file)
+
+    def _secret_files(self) -> tuple[Path, ...]:
+        """Lists all secrets. `create` adds those that an older data directory lacks."""
+        credentials = (self.node_secret_file, self.cluster_secret_file, self.operator_secret_file)
+        return (self.api_token_file, self.admin_password_file, self.django_secret_file, *credentials)
+
+    def api_token(self) -> str:
+        return self.api_token_file.read_text().strip()
+
+    def admin_password(self) -> str:
+        return self.admin_password_file.read_text().strip()
+
+    def cluster_secret(self) -> str:
+        return self.cluster_secret_file.read_text().strip()
+
+    def django_secret_key(self) -> str:
+        """Returns the stored key. Before the first `up` it returns a random one, so that `manage.py` always loads."""
+        if self.django_secret_file.exists():
+            return self.django_secret_file.read_text().strip()
+        return secrets.token_urlsafe(48)
+
+    def require_own_or_empty(self) -> None:
+        """Raises DataDirError if the directory is neither empty nor a data directory."""
+        if not self.path.exists() or self.exists():
+            return
+        # A first `up` that was killed in its first moments may have left these.
+        own = {self.pid_file, self.topology_file.with_name("home.toml.new")}
+        if not self.path.is_dir() or any(file not in own for file in self.path.iterdir()):
+            raise DataDirError(
+                f"{self.path} is not empty and not a txstore data directory: name another one in TXSTORE_HOME."
+            )
+
+    def create(self, topology: Topology, addresses: dict[int, str], metrics_port: int = 0) -> None:
+        """Creates missing files, and rewrites each current node's configuration, because the ports may have changed. n1
+        serves its metrics on `metrics_port`, n2 on the next port, and so on. With 0, no node serves metrics."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.path.chmod(0o700)
+        if not self.exists():
+            write_atomically(self.topology_file, topology.as_toml())
+        for file in self._secret_files():
+            if not file.exists():
+                write_atomically(file, secrets.token_urlsafe(32))
+        for folder in (self.path / "logs", *(self.broker / name for name in BROKER_FOLDERS)):
+            folder.mkdir(parents=True, exist_ok=True)
+        self.record_removals()
+        for node in set(self.initial_nodes()) & set(addresses):
+            (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
+            write_atomically(self.node_config(node), self._node_config_text(node, topology, addresses, metrics_port))
+        for node, address in self.joined_addresses().items():
+            write_atomically(
+                self.node_config(node), self._node_config_text(node, topology, addresses, metrics_port, address)
+            )
+
+    def check_can_join(self, node: int) -> None:
+        """Raises DataDirError if a new node cannot have this number."""
+        if not self.has_cluster():
+            raise DataDirError(f"{self.path} holds no cluster that a node could join: run `{UP}` first.")
+        initial = self._initial_addresses()
+        if node in initial:
+            raise DataDirError(f"n{node} is an initial node of this cluster; choose an unused number.")
+        if not len(initial) < node <= MAX_NODE:
+            raise DataDirError(f"A new node has a number from {len(initial) + 1} to {MAX_NODE}, not {node}.")
+        if self.was_removed(node):
+            raise DataDirError(
+                f"n{node} was removed from this cluster, and numbers are not reused: choose another one."
+            )
+
+    def create_joining(self, node: int, address: str) -> None:
+        """Creates the folder and the configuration of a joining node. Raises DataDirError if it cannot join."""
+        self.check_can_join(node)
+        (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
+        other = self._newest_config()
+        metrics_port = int(other["metrics"].rpartition(":")[2]) - other["node"] + 1 if "metrics" in other else 0
+        text = self._node_config_text(node, self.topology(), self._initial_addresses(), metrics_port, address)
+        write_atomically(self.node_config(node), text)
+
+    def initial_nodes(self) -> list[int]:
+        """Returns the initial nodes that have not been removed."""
+        return [node for node in range(1, self.topology().nodes + 1) if not self.was_removed(node)]
+
+    def joining_nodes(self) -> list[int]:
+        """Returns the nodes that joined later and have not been removed."""
+        initial = self.topology().nodes
+        return [node for node in self._configured() if node > initial and not self.was_removed(node)]
+
+    def joined_addresses(self) -> dict[int, str]:
+        """Returns the `host:port` of each node that joined later."""
+        configs = {node: tomllib.loads(self.node_config(node).read_text()) for node in self.joining_nodes()}
+        return {node: str(config["listen"]) for node, config in configs.items()}
+
+    def was_removed(self, node: int) -> bool:
+        """Returns whether the node was removed from its cluster, even if its folder is gone."""
+        return (self.node_folder(node) / "data" / REMOVED).exists() or node in self._recorded_removals()
+
+    def record_removals(self) -> None:
+        """Records the removed nodes in the data directory, because their folders may be deleted."""
+        marked = set(self._nodes_with(f"data/{REMOVED}"))
+        known = self._recorded_removals()
+        if not marked <= known:
+            write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | known)))
+
+    def _recorded_removals(self) -> set[int]:
+        try:
+            return {int(name[1:]) for name in self.removed_file.read_text().split() if name[1:].isdecimal()}
+        except FileNotFoundError:
+            return set()
+
+    def _configured(self) -> list[int]:
+        """Returns the nodes that have a configuration here."""
+        return self._nodes_with("config.toml")
+
+    def _nodes_with(self, file: str) -> list[int]:
+        folders = [found.relative_to(self.path / "nodes").parts[0] for found in self.path.glob(f"nodes/n*/{file}")]
+        return sorted(int(name[1:]) for name in folders if name[1:].isdecimal())
+
+    def _newest_config(self) -> dict[str, Any]:
+        """Returns the configuration of a current member. That of a removed node is not rewritten, and may be old."""
+        newest = min(self._configured(), key=lambda node: (self.was_removed(node), node))
+        return tomllib.loads(self.node_config(newest).read_text())
+
+    def _initial_addresses(self) -> dict[int, str]:
+        nodes: dict[str, str] = self._newest_config()["nodes"]
+        return {int(number): nodes[number] for number in sorted(nodes, key=int)}
+
+    def _node_config_text(
+        self, node: int, topology: Topology, addresses: dict[int, str], metrics_port: int, listen: str = ""
+    ) -> str:
+        metrics = f'metrics = "127.0.0.1:{metrics_port + node - 1}"\n' if metrics_port else ""
+        others = {other: at for other, at in self.joined_addresses().items() if other != node} if listen else {}
+        joined = f"\n[joined]\n{_table(others)}" if others else ""
+        return (
+            f"node = {node}\n"
+            f'listen = "{listen or addresses[node]}"\n'
+            f"{metrics}"
+            f"data = {_quoted(self.node_folder(node) / 'data')}\n"
+            f"secrets = {_quoted(self.secrets)}\n"
+            f"shards = {topology.shards}\n"
+            f"replicas = {topology.replicas}\n"
+            f'engine = "{topology.engine}"\n\n'
+            f"[nodes]\n{_table(addresses)}{joined}"
+            f"{self._constants_text()}"
+        )
+
+    def _constants_text(self) -> str:
+        """Returns the user's overrides of constants. The nodes validate them."""
+        return f"\n[constants]\n{self.constants_file.read_text()}" if self.constants_file.exists() else ""
+
+
+def default_path() -> Path:
+    """Returns `var` next to manage.py, or a folder in the user's XDG data directory if txstore is installed."""
+    if not IS_INSTALLED:
+        return PROJECT / "var"
+    folder = Path(os.environ.get("XDG_DATA_HOME", ""))
+    return (folder if folder.is_absolute() else Path.home() / ".local" / "share") / "txstore"
+
+
+def python_path_variables(inherited: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that make `python -m nodes` import this project, whatever the current folder holds."""
+    paths = filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep))
+    paths = [*([] if IS_INSTALLED else [str(PROJECT)]), *map(os.path.abspath, paths)]
+    return {"PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"}
+
+
+@contextlib.contextmanager
+def private_files() -> Iterator[None]:
+    """Sets a umask, so that only the owner can access the files that this process and its children create."""
+    before = os.umask(0o077)
+    try:
+        yield
+    finally:
+        os.umask(before)
+
+
+def write_atomically(path: Path, text: str) -> None:
+    """Writes a file atomically and durably, with mode 0600."""
+    temporary = path.with_name(f"{path.name}.new")
+    temporary.unlink(missing_ok=True)
+    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.rename(path)
+    sync(path.parent)
+
+
+def sync(path: Path) -> None:
+    """Makes a file's contents or a folder's names durable."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _table(addresses: dict[int, str]) -> str:
+    return "".join(f'{number} = "{address}"\n' for number, address in addresses.items())
+
+
+def _quoted(path: Path) -> str:
+    """Returns the path as a TOML string."""
+    text = str(path).replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{text}"'

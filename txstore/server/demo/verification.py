@@ -1,0 +1,111 @@
+"""Checks on one snapshot that the ledger, the balances and the clients' answers agree. `check_invariants` lists the
+invariants."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from monitoring.selfcheck.bank import Transfer, wrong_balances
+from txstore.client import Cluster
+from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN
+from txstore.protocol.requests import Request, Statement
+from txstore.server.demo.accounts import INITIAL_BALANCE, id_ranges
+from txstore.server.demo.traffic import TransferResult
+
+WINDOW_ROWS = 5_000
+
+
+class BankSnapshot(NamedTuple):
+    """Holds the balances by account and the ledger's rows, as of one snapshot."""
+
+    balances: dict[int, int]
+    ledger: list[Transfer]
+    ts: int
+
+
+@dataclass
+class InvariantResult:
+    """States one thing that must hold, and lists the evidence against it."""
+
+    message: str
+    violations: list[str] = field(default_factory=list)
+
+    @property
+    def holds(self) -> bool:
+        return not self.violations
+
+
+def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
+    """Reads the bank on one snapshot. Raises StoreError, or RuntimeError if the tables have foreign rows."""
+    account_parts = list(id_ranges(accounts, WINDOW_ROWS))
+    ledger_parts = list(id_ranges(last_number, WINDOW_ROWS))
+    listed = [
+        Statement("SELECT COUNT(*) FROM demo_accounts"),
+        Statement("SELECT COUNT(*) FROM demo_ledger"),
+        *(
+            Statement("SELECT id, balance FROM demo_accounts WHERE id >= $1 AND id < $2", list(part))
+            for part in account_parts
+        ),
+        *(
+            Statement("SELECT id, source, target, amount FROM demo_ledger WHERE id >= $1 AND id < $2", list(part))
+            for part in ledger_parts
+        ),
+    ]
+    reply = cluster.submit(Request(listed, 60_000, True))
+    pages = [result.rows for result in reply.results]
+    balances = {id: balance for page in pages[2 : 2 + len(account_parts)] for id, balance in page}
+    ledger = [Transfer(*row) for page in pages[2 + len(account_parts) :] for row in page]
+    if [pages[0][0][0], pages[1][0][0]] != [len(balances), len(ledger)]:
+        raise RuntimeError("the demo's tables hold rows that this run did not write: does another program use them?")
+    return BankSnapshot(balances, ledger, reply.ts)
+
+
+def check_invariants(
+    snapshot: BankSnapshot, accounts: int, results: list[TransferResult], resolved: int
+) -> list[InvariantResult]:
+    """Evaluates all invariants. `resolved` counts the transfers whose outcome had to be looked up afterwards."""
+    entries = {entry.number: entry for entry in snapshot.ledger}
+    by_outcome = {
+        outcome: [each for each in results if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)
+    }
+    wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), INITIAL_BALANCE), snapshot.balances, snapshot.ledger)
+    total, wanted = sum(snapshot.balances.values()), accounts * INITIAL_BALANCE
+    return [
+        InvariantResult(
+            f"the money is all there: {total:,} on {len(snapshot.balances):,} accounts",
+            [] if (total, len(snapshot.balances)) == (wanted, accounts) else [f"{wanted:,} on {accounts:,} there were"],
+        ),
+        InvariantResult("each balance is what it was plus its ledger entries", wrong),
+        InvariantResult(
+            f"each of {len(by_outcome[HAPPENED]):,} acknowledged transfers is in the ledger, as it was asked for",
+            _missing(entries, by_outcome[HAPPENED]),
+        ),
+        InvariantResult(
+            f"none of {len(by_outcome[DID_NOT_HAPPEN]):,} that did not happen is in the ledger",
+            [
+                f"{each.transfer} ({each.code})"
+                for each in by_outcome[DID_NOT_HAPPEN]
+                if each.transfer.number in entries
+            ],
+        ),
+        InvariantResult("the ledger holds nothing that was not asked for", _unrequested(snapshot.ledger, results)),
+        InvariantResult(
+            f"all {resolved:,} whose answer was lost agree with their status, looked up by key",
+            [f"{each.transfer} ({each.key})" for each in results if each.outcome == UNKNOWN],
+        ),
+    ]
+
+
+def _missing(entries: dict[int, Transfer], acknowledged: Iterable[TransferResult]) -> list[str]:
+    return [
+        f"{each.transfer} ({each.key}), the ledger has {entries.get(each.transfer.number)}"
+        for each in acknowledged
+        if entries.get(each.transfer.number) != each.transfer
+    ]
+
+
+def _unrequested(ledger: list[Transfer], results: list[TransferResult]) -> list[str]:
+    requested = {each.transfer for each in results}
+    return [str(entry) for entry in ledger if entry not in requested]

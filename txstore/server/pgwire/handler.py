@@ -1,0 +1,422 @@
+"""Answers the messages of a session, in the simple and the extended protocol.
+
+The source is the chapter "Message Flow" of PostgreSQL's manual. Two look-aheads save round trips to the nodes, and are
+safe because a client must send Sync or Flush before it may wait for an answer. An Execute that Sync follows can be a
+one-shot request. A Describe that Execute follows gets the columns of the result.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from txstore.errors import DID_NOT_HAPPEN, StoreError, TooLarge
+from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.requests import Column
+from txstore.server.pgwire import commands, portals
+from txstore.server.pgwire import settings as guc
+from txstore.server.pgwire.commands import SqlCommand
+from txstore.server.pgwire.errors import FatalError, error_fields, sql_error
+from txstore.server.pgwire.portals import BINARY, Portal, PreparedStatement, formats_for
+from txstore.server.pgwire.session import SqlSession
+from txstore.server.pgwire.statements import cursors, utility
+from txstore.server.pgwire.store.result_sets import ResultSet, size_of
+from txstore.server.pgwire.users import MAX_INLINE_BYTES
+from txstore.server.pgwire.wire import messages, types
+from txstore.server.pgwire.wire.binary import BinaryCodecs
+from txstore.server.pgwire.wire.channel import ClientDisconnected, FrontendChannel
+from txstore.server.pgwire.wire.messages import (
+    BIND,
+    CLOSE,
+    DESCRIBE,
+    EXECUTE,
+    FLUSH,
+    PARSE,
+    QUERY,
+    SYNC,
+    TERMINATE,
+    MessageReader,
+    Row,
+)
+
+MAX_BATCH_STATEMENTS = 1_000
+MAX_VALUE_BYTES = MAX_MESSAGE_BYTES  # of the texts that a message's binary values become
+
+_PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
+_PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
+_NONTRANSACTIONAL_CALL = re.compile(
+    "advisory_(un)?lock|(cancel|terminate)_backend|fence", re.I
+)  # no rollback undoes these
+UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
+_UNKNOWN = 705  # the type of a string literal
+
+
+class ProtocolHandler:
+    def __init__(self, channel: FrontendChannel, session: SqlSession) -> None:
+        self._channel, self._session = channel, session
+        self._is_skipping = False  # after an error in the extended protocol, until Sync
+        self._has_executed = False  # since the last ReadyForQuery
+        self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
+
+    async def run(self) -> None:
+        """Returns when the client sends Terminate. Raises ClientDisconnected or FatalError."""
+        await self._ready()
+        while await self._process_message(
+            *await self._session.message()
+        ):  # an idle session must not keep its last message
+            pass
+
+    async def _process_message(self, kind: bytes, body: bytes) -> bool:
+        """Returns whether the session goes on."""
+        if kind == TERMINATE:
+            return False
+        if kind not in _PASSIVE_MESSAGES:
+            self._session.notifications.set_idle(False)
+            self._session.start_timeouts()
+        if kind not in _HANDLERS:
+            raise FatalError(f"invalid frontend message type {kind[0]}")
+        if not self._is_skipping or kind == SYNC:
+            self._is_skipping = not await self._guarded(self._handle(kind, body)) and kind not in (QUERY, SYNC)
+            if kind in (QUERY, SYNC):
+                await self._guarded(self._end_implicit_block())
+                await self._ready()
+            if self._is_skipping:
+                await self._channel.flush()
+        return True
+
+    async def _handle(self, kind: bytes, body: bytes) -> None:
+        self._session.transactions.interrupts.clear_pending()
+        if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
+            await self._session.user.check()
+        await _HANDLERS[kind](self, MessageReader(body, encoding=self._session.settings.encoding))
+
+    async def _guarded(self, work: Awaitable[None]) -> bool:
+        """Reports an error, which makes the transaction fail. Returns whether there was none."""
+        try:
+            await work
+        except StoreError as error:
+            if error.info.outcome == DID_NOT_HAPPEN:
+                self._channel.check_termination()
+            fields = error_fields(error, self._session.transactions.is_partly_committed)
+            self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
+            self._undescribed = None
+            await self._session.transactions.fail()
+            return False
+        return True
+
+    async def _end_implicit_block(self) -> None:
+        block = self._session.transactions.block
+        if block is None or not block.is_explicit:
+            await self._session.end_block(commits=True)
+
+    async def _ready(self) -> None:
+        settings = self._session.settings
+        for name, value in settings.unreported_changes():
+            self._channel.send(messages.framed(b"S", messages.strings(name, value, encoding=settings.encoding)))
+        block = self._session.transactions.block
+        self._session.notifications.set_idle(block is None)
+        self._has_executed = False
+        self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
+        await self._channel.flush()
+        self._session.timeouts.on_idle(block is not None)
+
+    def _begins_transaction(self) -> bool:
+        """Call it once for each Query or Execute. Only the first of a transaction can run again after a conflict."""
+        is_first = not self._has_executed and self._session.transactions.block is None
+        self._has_executed = True
+        return is_first
+
+    # -- the simple protocol
+
+    async def _on_query(self, fields: MessageReader) -> None:
+        parsed, size = await self._split(fields.string())
+        fields.end()
+        self._session.statements.drop("")
+        if not parsed:
+            self._channel.send(messages.EMPTY_QUERY)
+        with self._session.user.reserving(size):
+            if self._begins_transaction() and (len(parsed) == 1 or all(map(_is_undone_by_rollback, parsed))):
+                await self._session.retries.run(partial(self._run_all, parsed))
+            else:
+                await self._run_all(parsed)
+
+    async def _run_all(self, parsed: Sequence[SqlCommand]) -> None:
+        session, tail = self._session, _start_of_tail(parsed)
+        for at, command in enumerate(parsed):
+            if at:
+                session.start_timeouts()
+            if at == tail and self._can_batch(parsed[at:]):
+                session.check_not_failed(command)
+                for rows in await session.transactions.run_batch(parsed[at:], is_autocommit=True):
+                    self._complete(rows, await self._send_rows(rows))
+                return
+            if len(parsed) > 1 and command.tag == "VACUUM":
+                session.check_not_failed(command)
+                raise sql_error("25001", "VACUUM cannot run inside a transaction block")
+            if command.placeholders:
+                raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
+            is_autocommit = at == len(parsed) - 1 and not (command.kind == WRITE and self._may_fail_encoding(command))
+            rows = await utility.execute(session, Portal(PreparedStatement(command, []), is_autocommit=is_autocommit))
+            count = await self._send_rows(rows)
+            await (self._end_implicit_block() if at == len(parsed) - 1 else session.retries.yield_control())
+            self._complete(rows, count)
+
+    async def _split(self, text: str) -> tuple[Sequence[SqlCommand], int]:
+        """Returns the commands, and the memory that must be reserved for them before anything is awaited."""
+
+        def split() -> tuple[Sequence[SqlCommand], int]:
+            if self._channel.is_closed and len(text) > MAX_INLINE_BYTES:  # it has waited for its turn
+                raise ClientDisconnected
+            parsed = commands.split(text)
+            size = sum([each.size for each in parsed])
+            return parsed, size if size > UNMETERED_BYTES else 0
+
+        return await self._session.user.offload(len(text), split)
+
+    def _can_batch(self, parsed: Sequence[SqlCommand]) -> bool:
+        """Returns whether these last statements of a query can be one request. Its results cannot come in pages, so
+        reads take part only if an idempotency key requires that."""
+        kinds = {each.kind for each in parsed}
+        has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
+        is_one_shot = (kinds == {WRITE} or has_idempotency_key) and not self._session.transactions.has_begun
+        is_one_shot = (
+            is_one_shot and len(parsed) <= MAX_BATCH_STATEMENTS and not any(map(self._may_fail_encoding, parsed))
+        )
+        return len(parsed) > 1 and (kinds == {DDL} or is_one_shot)
+
+    def _may_fail_encoding(self, command: SqlCommand) -> bool:
+        """Returns whether the client's encoding can make the command fail after it has run."""
+        return command.returns_rows and not self._session.settings.encoding.is_unicode
+
+    async def _send_rows(self, rows: ResultSet, given: Sequence[int] | None = None, max_rows: int = 0) -> int:
+        """Sends up to `max_rows` rows, or all, and returns their number. `given` are the formats of the extended
+        protocol, in which the client asks for the columns itself."""
+        count = 0
+        if rows.columns is not None:
+            formats = formats_for(given or (), len(rows.columns))
+            oids = [types.oid_of(each) for each, format in zip(rows.columns, formats, strict=True) if format]
+            encode = portals.encoder(rows.columns, formats, await self._session.codecs(oids))
+            if given is None:
+                self._send_columns(rows.columns, ())
+            async for batch in rows.batches(max_rows):
+                size = size_of(batch) if BINARY in formats else 0
+                await self._session.send_part(rows, size, partial(_data_rows, encode, batch))
+                count += len(batch)
+        return count
+
+    def _send_columns(self, columns: Sequence[Column] | None, given: Sequence[int]) -> None:
+        formats = formats_for(given, len(columns)) if columns else ()
+        self._channel.send(messages.row_description(columns, formats, self._session.settings.encoding))
+
+    def _complete(self, rows: ResultSet, count: int) -> None:
+        tag = f"{rows.tag} {count}" if rows.is_counted else rows.tag
+        self._channel.send(
+            messages.framed(b"C", messages.strings(tag)) if rows.is_exhausted else messages.PORTAL_SUSPENDED
+        )
+
+    # -- the extended protocol
+
+    async def _on_parse(self, fields: MessageReader) -> None:
+        session, name = self._session, fields.string()
+        if not name:
+            session.statements.drop(name)
+        parsed, size = await self._split(fields.string())
+        oids = fields.numbers("I")
+        fields.end()
+        if len(parsed) > 1:
+            raise sql_error("42601", "cannot insert multiple commands into a prepared statement")
+        if name and session.statements.get(name) is not None:
+            raise sql_error("42P05", f'prepared statement "{name:.80}" already exists')
+        statement = PreparedStatement(None, [0 if each == _UNKNOWN else each for each in oids])
+        for command in parsed:
+            session.check_not_failed(command)
+            with session.user.reserving(size):
+                work = len(command.sql) + 4 * len(oids)
+                casts = await session.user_types.casts(oids)
+                statement.command = await session.user.offload(work, partial(command.with_casts, casts))
+                statement.oids += [0] * (command.count - len(oids))
+                if command.kind in (READ, WRITE) and await session.retries.source.next_type() == SYNC:
+                    await utility.describe(session, replace(statement))  # the client only wants to see its errors
+        session.statements.put(name, statement, statement.size)
+        self._channel.send(messages.PARSE_COMPLETE)
+
+    async def _on_bind(self, fields: MessageReader) -> None:
+        session, name = self._session, fields.string()
+        statement = session.statement(fields.string())
+        given, count = fields.numbers("H"), fields.count()
+        cells = await session.user.offload(4 * count, lambda: [fields.cell() for _ in range(count)])
+        portal = Portal(statement, formats=fields.numbers("H"))
+        fields.end()
+        if len(cells) != len(statement.oids):
+            message = f"bind message supplies {len(cells)} parameters, but the statement requires {len(statement.oids)}"
+            raise sql_error("08P01", message)
+        if name and session.portals.get(name) is not None:
+            raise sql_error("42P03", f'portal "{name:.80}" already exists')
+        formats = formats_for(given, len(cells))
+        if any(format == BINARY and not oid for format, oid in zip(formats, statement.oids, strict=True)):
+            await utility.describe(session, statement)
+        oids = [oid if format else types.TEXT for format, oid in zip(formats, statement.oids, strict=True)]
+        portal.params = await session.user.offload(
+            fields.at, partial(_decode_parameters, cells, oids, await session.codecs(oids))
+        )
+        session.portals.put(name, portal, portal.size)
+        self._channel.send(messages.BIND_COMPLETE)
+
+    async def _on_describe(self, fields: MessageReader) -> None:
+        session, kind, name = self._session, fields.take(1), fields.string()
+        fields.end()
+        if kind == b"S":
+            await utility.describe(session, statement := session.statement(name))
+            self._channel.send(messages.parameter_description(statement.oids))
+            self._send_columns(statement.columns, ())
+        elif kind != b"P":
+            raise sql_error("08P01", f"invalid DESCRIBE message subtype {kind[0]}")
+        elif _may_look_ahead(portal := session.portal(name)) and await session.retries.source.next_type() == EXECUTE:
+            self._undescribed = portal
+        else:
+            await self._describe(portal)
+
+    async def _describe(self, portal: Portal) -> None:
+        if portal.rows is None:
+            await utility.describe(self._session, portal.statement)
+        self._send_columns(portal.statement.columns if portal.rows is None else portal.rows.columns, portal.formats)
+
+    async def _on_execute(self, fields: MessageReader) -> None:
+        name, max_rows = fields.string(), max(0, fields.integer())
+        fields.end()
+        portal, undescribed, self._undescribed = self._session.portal(name), self._undescribed, None
+        if undescribed is not None and undescribed is not portal:
+            await self._describe(undescribed)
+        if (command := portal.statement.command) is None:
+            self._channel.send(messages.EMPTY_QUERY)
+            return
+        self._session.check_not_failed(command)
+        retries = self._session.retries
+        execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)
+        is_repeatable = (_is_undone_by_rollback(command) or command.tag == "DEALLOCATE") and not portal.is_holdable
+        if not self._begins_transaction():
+            if not is_repeatable:
+                retries.disable()
+            await execute()
+            if not portal.rows.is_exhausted:  # as in `_run_pipeline`
+                retries.disable()
+        elif is_repeatable and not await self._channel.is_sync_next():
+            restore, size = self._session.checkpoint()
+            await retries.run(partial(self._run_pipeline, restore, execute, portal), size)
+        else:
+            await retries.run(execute)
+
+    async def _run_pipeline(
+        self, restore: Callable[[], None], execute: Callable[[], Awaitable[None]], first: Portal
+    ) -> None:
+        """Makes one attempt at an Execute and the messages that follow it, for as long as they could run again."""
+        session, retries = self._session, self._session.retries
+        restore()
+        self._undescribed = None
+        await execute()
+        if not first.rows.is_exhausted:  # its rows would stay in memory after its Close
+            retries.disable()
+        while retries.source is not self._channel or (
+            retries.can_retry and await self._channel.next_type() in _PIPELINED
+        ):
+            kind, body = await session.message()
+            session.start_timeouts()
+            await self._handle(kind, body)
+        if retries.can_retry:
+            await self._commit_before_sync()
+
+    async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, max_rows: int) -> None:
+        try:
+            if is_first:
+                await self._start(portal, portal.statement.command, max_rows)
+            else:
+                await cursors.check_not_stale(self._session, portal)
+            if describes:
+                await self._describe(portal)
+            count = await self._send_rows(portal.rows, portal.formats, max_rows)
+            if is_first and not portal.rows.is_exhausted:
+                await self._session.retain_portal(name, portal)
+            self._complete(portal.rows, count)
+            await self._commit_before_sync()
+        except StoreError:
+            self._session.portals.drop(name)
+            raise
+
+    async def _commit_before_sync(self) -> None:
+        """Does not leave the commit to a Sync that follows, which could not run the transaction again."""
+        block = self._session.transactions.block
+        is_implicit = block is not None and block.txn is not None and not block.is_explicit
+        if is_implicit and await self._session.retries.source.is_sync_next():
+            await self._end_implicit_block()
+
+    async def _start(self, portal: Portal, command: SqlCommand, max_rows: int) -> None:
+        """A write must not commit before its rows are sent, if sending them can fail."""
+        may_not_fit = max_rows > 0 or portal.may_fail_after_running or self._may_fail_encoding(command)
+        may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
+        portal.is_autocommit = (
+            _may_look_ahead(portal) and not may_fail and await self._session.retries.source.is_sync_next()
+        )
+        portal.rows = await utility.execute(self._session, portal)
+
+    async def _on_close(self, fields: MessageReader) -> None:
+        kind, name = fields.take(1), fields.string()
+        fields.end()
+        if kind not in (b"S", b"P"):
+            raise sql_error("08P01", f"invalid CLOSE message subtype {kind[0]}")
+        (self._session.statements if kind == b"S" else self._session.portals).drop(name)
+        self._channel.send(messages.CLOSE_COMPLETE)
+
+    async def _on_flush(self, _: MessageReader) -> None:
+        await self._channel.flush()
+
+    async def _ignore(self, _: MessageReader) -> None:
+        """Handles Sync, and the rest of a COPY that has failed."""
+
+
+_HANDLERS: dict[bytes, Callable[[ProtocolHandler, MessageReader], Awaitable[None]]] = {
+    QUERY: ProtocolHandler._on_query,
+    PARSE: ProtocolHandler._on_parse,
+    BIND: ProtocolHandler._on_bind,
+    DESCRIBE: ProtocolHandler._on_describe,
+    EXECUTE: ProtocolHandler._on_execute,
+    CLOSE: ProtocolHandler._on_close,
+    FLUSH: ProtocolHandler._on_flush,
+    **dict.fromkeys((SYNC, b"d", b"c", b"f"), ProtocolHandler._ignore),
+}
+
+
+def _start_of_tail(parsed: Sequence[SqlCommand]) -> int:
+    """Returns the place after the last command that the session runs itself, or at which DDL begins or ends."""
+    at = len(parsed)
+    while at and not parsed[at - 1].tokens and (parsed[at - 1].kind == DDL) == (parsed[-1].kind == DDL):
+        at -= 1
+    return at
+
+
+def _is_undone_by_rollback(command: SqlCommand) -> bool:
+    if command.kind == UTILITY:
+        return command.tag in ("SET", "RESET", "SHOW", "NOTIFY")
+    return command.kind != DDL and not (command.tokens and _NONTRANSACTIONAL_CALL.search(command.sql))
+
+
+def _may_look_ahead(portal: Portal) -> bool:
+    """A client need not send another message before it waits for COPY to begin."""
+    command = portal.statement.command
+    return command is not None and command.tag != "COPY"
+
+
+def _data_rows(encode: Callable[[Row], messages.Cells], rows: list[Row]) -> bytes:
+    return b"".join([messages.data_row(encode(row)) for row in rows])
+
+
+def _decode_parameters(cells: messages.Cells, oids: Sequence[int], codecs: BinaryCodecs) -> list[str | None]:
+    """A value in the text format has the id of TEXT, whose binary format is the same."""
+    texts, size = list[str | None](), 0
+    for cell, oid in zip(cells, oids, strict=True):
+        texts.append(None if cell is None else codecs.unpacked(oid, cell))
+        if (size := size + len(texts[-1] or "")) > MAX_VALUE_BYTES:
+            raise TooLarge(f"the parameters have over {MAX_VALUE_BYTES} characters")
+    return texts

@@ -1,0 +1,394 @@
+"""Implements LISTEN, UNLISTEN and NOTIFY, as PostgreSQL's manual describes them.
+
+All three take effect when their transaction commits. A session gets notifications only between its transactions.
+
+Notifications reach the sessions of all SQL servers (docs/architecture/17-change-feeds.md).
+A transaction that notifies writes one row of `txstore_notifications`. While any of its sessions listens, a server
+follows that table's change feed. The rows are overwritten in place, so nobody has to delete them.
+
+*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. The
+listeners of one user cannot delay those of another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from txstore.client.aio import AsyncCluster
+from txstore.client.feeds import FeedReader
+from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
+from txstore.protocol.classifier import UTILITY
+from txstore.protocol.feed import Changes
+from txstore.protocol.requests import Column, Request, Result, Statement
+from txstore.server.pgwire import settings as guc
+from txstore.server.pgwire.commands import SqlCommand, first_call, split
+from txstore.server.pgwire.errors import FatalError, sql_error
+from txstore.server.pgwire.settings import SessionSettings
+from txstore.server.pgwire.store.result_sets import ResultSet
+from txstore.server.pgwire.store.transactions import NotifyAction, Params, TransactionManager
+from txstore.server.pgwire.users import MAX_INLINE_BYTES, MAX_USER_MEMORY_BYTES, RECHECK_INTERVAL_S, UserState
+from txstore.server.pgwire.wire import messages
+from txstore.server.pgwire.wire.channel import FrontendChannel
+
+TABLE = "txstore_notifications"
+LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
+NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
+MAX_ACTION_BYTES = 512 << 10  # in one transaction
+MAX_CHANNELS = 1_000
+MAX_QUEUED_BYTES = 16 << 20
+SELF_NOTIFY_WAIT_S = 1.0
+SLOTS = 16_384  # two sessions that share a slot may conflict, but only if they commit at the same moment
+ENTRY_BYTES = 100  # the memory of a notification, besides its texts
+MAX_BACKLOG_BYTES = 64 << 20
+
+_CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (slot INT PRIMARY KEY, sender INT NOT NULL, sent BYTEA NOT NULL)"
+
+log = logging.getLogger("txstore.pgwire")
+
+Notification = tuple[str, str]
+"""Holds a channel and a payload."""
+
+
+class EncodedNotification(NamedTuple):
+    """Holds a notification as the protocol sends it."""
+
+    commit_ts: int
+    channel: str
+    data: bytes
+
+
+class NotificationBatch(NamedTuple):
+    """Holds the notifications of one page of the feed, which take about `size` bytes."""
+
+    messages: list[EncodedNotification]
+    channels: set[str]
+    size: int
+
+
+class Subscriber(Protocol):
+    user: UserState
+
+    def deliver(self, batch: list[EncodedNotification]) -> None: ...
+    def end(self, error: FatalError) -> None: ...
+
+
+def notify_statements(sender: int, notifications: list[Notification]) -> list[Statement]:
+    """Returns the statements that send notifications when their transaction commits."""
+    slot, sent = sender % SLOTS, msgspec.json.encode(notifications)
+    return [
+        Statement(f"DELETE FROM {TABLE} WHERE slot = $1", [slot], is_internal=True),
+        Statement(f"INSERT INTO {TABLE} VALUES ($1, $2, $3)", [slot, sender, sent], is_internal=True),
+    ]
+
+
+def _batch(page: Changes, channels: set[str]) -> NotificationBatch:
+    found = [
+        EncodedNotification(each.commit_ts, channel, messages.notification(each.after["sender"], channel, payload))
+        for each in page.changes
+        if each.after is not None
+        for channel, payload in msgspec.json.decode(each.after["sent"])
+        if channel in channels
+    ]
+    return NotificationBatch(found, {each.channel for each in found}, size_of(found))
+
+
+def size_of(found: list[EncodedNotification]) -> int:
+    return sum([ENTRY_BYTES + len(each.data) for each in found])
+
+
+class _UserSubscribers:
+    """Serves the listeners of one user, in a task of its own."""
+
+    def __init__(self, user: UserState) -> None:
+        self.subscribers: dict[str, set[Subscriber]] = {}  # by channel
+        self._user, self._batches, self._backlog_bytes = user, asyncio.Queue[NotificationBatch](), 0
+        self._tasks = [asyncio.create_task(work) for work in (self._deliver(), self._check_user())]
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def add(self, batch: NotificationBatch) -> None:
+        if self._backlog_bytes > MAX_BACKLOG_BYTES:
+            self.end(
+                FatalError("this user's listeners cannot keep up with their channels; the connection ends", "54000")
+            )
+        elif not self.subscribers.keys().isdisjoint(batch.channels):
+            self._batches.put_nowait(batch)
+            self._backlog_bytes += batch.size
+
+    def end(self, error: FatalError) -> None:
+        for subscriber in set().union(*self.subscribers.values()):
+            subscriber.end(error)
+
+    async def _deliver(self) -> None:
+        while batch := await self._batches.get():
+            for subscriber in set().union(*[self.subscribers[it] for it in self.subscribers.keys() & batch.channels]):
+                await self._user.time_slicer.take()
+                subscriber.deliver(batch.messages)
+            self._backlog_bytes -= batch.size
+            await asyncio.sleep(0)
+
+    async def _check_user(self) -> None:
+        """A listener sends no statements, before which its rights would be checked."""
+        try:
+            while True:
+                await asyncio.sleep(RECHECK_INTERVAL_S)
+                with suppress(StoreError):
+                    await self._user.check()
+        except FatalError as error:
+            self.end(error)
+
+
+class NotificationHub:
+    """Delivers notifications to a server's sessions. `client` returns the server's own client. The coroutines raise
+    StoreError."""
+
+    def __init__(self, client: Callable[[], AsyncCluster]) -> None:
+        self._client = client
+        self._by_user: dict[UserState, _UserSubscribers] = {}
+        self._has_table = False
+        self._following: asyncio.Task[None] | None = None
+
+    async def create_table(self) -> None:
+        if not self._has_table:
+            try:
+                await self._client().submit(Request([Statement(_CREATE, is_internal=True)]))
+            except StoreError as error:  # its outcome is not that of the user's statement
+                raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
+            self._has_table = True
+
+    async def now(self) -> int:
+        """Returns a timestamp above all commits so far."""
+        return (await self._client().changes(TABLE, until=1)).resolved
+
+    def add(self, channel: str, subscriber: Subscriber, since: int) -> None:
+        """The recipient gets at least the notifications that are committed after this call. `since` is from `now`."""
+        if subscriber.user not in self._by_user:
+            self._by_user[subscriber.user] = _UserSubscribers(subscriber.user)
+        self._by_user[subscriber.user].subscribers.setdefault(channel, set()).add(subscriber)
+        if self._following is None:
+            self._following = asyncio.create_task(self._follow(str(since)))
+
+    def remove(self, channel: str, subscriber: Subscriber) -> None:
+        subscribers = self._by_user[subscriber.user].subscribers
+        subscribers[channel].remove(subscriber)
+        if not subscribers[channel]:
+            del subscribers[channel]
+        if not subscribers:
+            self._by_user.pop(subscriber.user).close()
+        if not self._by_user and self._following is not None:
+            self._following.cancel()
+            self._following = None
+
+    async def _follow(self, position: str) -> None:
+        try:
+            async for page in FeedReader(self._client, TABLE, position, min_poll_s=0):
+                channels = set[str]().union(*[each.subscribers for each in self._by_user.values()])
+                batch = _batch(page, channels)
+                for user_subscribers in list(self._by_user.values()):
+                    user_subscribers.add(batch)
+        except Exception as error:
+            if not isinstance(error, StoreError):
+                log.exception("the delivery of notifications ends because of a bug")
+            self._has_table = False
+            for user_subscribers in list(self._by_user.values()):
+                user_subscribers.end(FatalError(f"notifications may be lost, so the connection ends: {error}", "57P01"))
+
+
+class NotifyCall(NamedTuple):
+    """`query` returns the arguments of each call of pg_notify as a JSON array."""
+
+    query: SqlCommand
+    column: Column
+
+
+def parse_call(command: SqlCommand) -> NotifyCall | None:
+    """Recognizes a SELECT whose only column is a call of pg_notify."""
+    if command.kind != UTILITY and command.tokens and "pg_notify" in command.sql.lower():
+        with suppress(BadRequest):
+            function, arguments, tokens = first_call(command, ["pg_notify"])
+            column = Column(tokens.name() if tokens.take("as") else function, "VOID")
+            if tokens.peek() in ("", "from", "where"):
+                rest = tokens.command.sql[tokens.command.tokens[tokens.at - 1].end :]
+                return NotifyCall(split(f"SELECT to_json(ARRAY[{arguments}]::text[]){rest}")[0], column)
+    return None
+
+
+class SessionNotifications:
+    """`pid` identifies the session as a sender. The coroutines raise StoreError."""
+
+    def __init__(
+        self,
+        user: UserState,
+        pid: int,
+        channel: FrontendChannel,
+        settings: SessionSettings,
+        transactions: TransactionManager,
+        hub: NotificationHub,
+    ) -> None:
+        self.user, self._pid, self._channel = user, pid, channel
+        self._settings, self._transactions, self._hub = settings, transactions, hub
+        self._since: dict[str, int] = {}  # the timestamp from which it listens, by channel
+        self._queue: list[EncodedNotification] = []
+        self._queued_bytes = self._action_bytes = self._delivered_ts = 0
+        self._delivered = asyncio.Event()
+        self._is_idle = self._is_stopped = False
+        channel.on_drained = self._send_queued
+
+    @property
+    def channels(self) -> list[str]:
+        return list(self._since)
+
+    # -- commands
+
+    async def queue_action(self, verb: str, channel: str, payload: str = "") -> None:
+        """Adds a command to the transaction. UNLISTEN takes "" for all channels."""
+        if verb != UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
+            raise sql_error("22023", "channel name too long" if channel else "channel name cannot be empty")
+        if len(payload.encode()) > PAYLOAD_BYTES:
+            raise sql_error("22023", "payload string too long")
+        if verb == NOTIFY:
+            self._transactions.require_writer()
+        if verb == NOTIFY and self._settings[guc.IDEMPOTENCY_KEY]:
+            raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to a transaction that notifies")
+        if verb != UNLISTEN:
+            await self._hub.create_table()
+        notify_actions = self._transactions.current_block().notify_actions
+        size = (
+            (notify_actions[-1].size if notify_actions else 0)
+            + ENTRY_BYTES
+            + len(channel)
+            + len(msgspec.json.encode(payload))
+        )
+        if size > MAX_ACTION_BYTES:
+            message = f"the notifications of a transaction have at most {MAX_ACTION_BYTES >> 10} KiB"
+            raise TooLarge(f"{message}, of which each takes {ENTRY_BYTES} bytes besides its text: use a change feed")
+        if verb != UNLISTEN:
+            self.user.reserve(size - self._action_bytes)
+            self._action_bytes = size
+        notify_actions.append(NotifyAction(verb, channel, payload, size))
+
+    async def run(self, call: NotifyCall, params: Params) -> ResultSet:
+        self._transactions.require_writer()
+        count = 0
+        async for batch in (await self._transactions.run(call.query, params, is_autocommit=False)).batches():
+            for (text,) in batch:
+                arguments = msgspec.json.decode(text or "[]")
+                if len(arguments) != 2 or any(isinstance(each, list) for each in arguments):
+                    raise sql_error("42883", "pg_notify takes a channel and a payload")
+                await self.queue_action(NOTIFY, arguments[0] or "", arguments[1] or "")
+                count += 1
+            await self._channel.yield_control()
+        return ResultSet("SELECT", Result([call.column], [[""] for _ in range(count)]), is_counted=True)
+
+    async def commit(self) -> bool:
+        """Commits the block together with its queued actions. Returns False if it had failed, and was rolled back
+        instead."""
+        transactions, block = self._transactions, self._transactions.current_block()
+        if block.is_failed or not block.notify_actions:
+            return await transactions.commit()
+        before = self._since
+        sent = list(
+            dict.fromkeys([(each.channel, each.payload) for each in block.notify_actions if each.verb == NOTIFY])
+        )
+        try:
+            after = await self._channels_after(block.notify_actions)
+            self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
+            is_large = block.notify_actions[-1].size > MAX_INLINE_BYTES  # it delays the feed, which all users share
+            async with self.user.notifying[block.txn is not None] if is_large else nullcontext():
+                await transactions.commit(notify_statements(self._pid, sent) if sent else [])
+        except StoreError:
+            self._listen(before)
+            await transactions.roll_back()
+            raise
+        self._listen(after)
+        if any(channel in after for channel, _ in sent):
+            await self._wait_for_own(block.commit_ts)
+        return True
+
+    async def _wait_for_own(self, commit_ts: int) -> None:
+        """PostgreSQL delivers a session's own notifications before it is ready again."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SELF_NOTIFY_WAIT_S):
+                while self._delivered_ts < commit_ts:
+                    self._delivered.clear()
+                    await self._delivered.wait()
+
+    def end_block(self) -> None:
+        self.user.release(self._action_bytes)
+        self._action_bytes = 0
+
+    async def _channels_after(self, notify_actions: list[NotifyAction]) -> dict[str, int]:
+        found, now = dict(self._since), 0
+        for verb, channel, _, _ in notify_actions:
+            if verb == LISTEN:
+                now = now or await self._hub.now()
+                found[channel] = self._since.get(channel, now)
+            elif verb == UNLISTEN and channel:
+                found.pop(channel, 0)
+            elif verb == UNLISTEN:
+                found.clear()
+        if len(found) > MAX_CHANNELS:
+            raise TooLarge(f"a session listens on at most {MAX_CHANNELS} channels")
+        return found
+
+    def stop(self) -> None:
+        """Stops listening for good."""
+        self._is_stopped = True
+        self._listen({})
+        self.end_block()
+        self._take_queued()
+
+    def _listen(self, since: dict[str, int]) -> None:
+        since = {} if self._is_stopped else since
+        for channel in since.keys() - self._since.keys():
+            self._hub.add(channel, self, since[channel])
+        for channel in self._since.keys() - since.keys():
+            self._hub.remove(channel, self)
+        self.user.release(4 * ENTRY_BYTES * len(self._since))
+        self.user.hold(4 * ENTRY_BYTES * len(since))
+        self._since = since
+
+    # -- delivery
+
+    def set_idle(self, is_idle: bool) -> None:
+        """Says whether the session is between transactions, and waits for its client."""
+        self._is_idle = is_idle
+        self._send_queued()
+
+    def deliver(self, batch: list[EncodedNotification]) -> None:
+        since = self._since
+        wanted = [each for each in batch if each.commit_ts > since.get(each.channel, each.commit_ts)]
+        size, self._delivered_ts = size_of(wanted), batch[-1].commit_ts
+        self._delivered.set()
+        self._queue += wanted
+        self._queued_bytes += size
+        self.user.hold(size)
+        self._send_queued()
+        if self._queue and (self._queued_bytes > MAX_QUEUED_BYTES or self.user.memory_bytes > MAX_USER_MEMORY_BYTES):
+            message = "too many notifications are unread, or this user's other sessions have used up its memory"
+            self.end(FatalError(f"{message}; the connection ends", "54000"))
+
+    def _send_queued(self) -> None:
+        if self._queue and self._is_idle and self._channel.is_writable:
+            wanted = [each.data for each in self._take_queued() if each.channel in self._since]
+            encoding = self._settings.encoding
+            self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in wanted]))
+
+    def _take_queued(self) -> list[EncodedNotification]:
+        queue, self._queue = self._queue, []
+        self.user.release(self._queued_bytes)
+        self._queued_bytes = 0
+        return queue
+
+    def end(self, error: FatalError) -> None:
+        self._channel.send(messages.error_response(error.fields))
+        self._channel.close()
+        self.stop()

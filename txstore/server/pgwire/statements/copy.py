@@ -1,0 +1,260 @@
+"""Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from txstore.errors import NotSupported, StoreError, TooLarge
+from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.requests import FIRST_TYPE_ID
+from txstore.server.pgwire import commands
+from txstore.server.pgwire.commands import SqlCommand, TokenStream
+from txstore.server.pgwire.errors import FatalError, sql_error
+from txstore.server.pgwire.session import SqlSession
+from txstore.server.pgwire.store.result_sets import CELL_BYTES, size_of
+from txstore.server.pgwire.store.transactions import TransactionManager
+from txstore.server.pgwire.wire import encodings, messages, types
+from txstore.server.pgwire.wire.copy_formats import (
+    MALFORMED,
+    BinaryFormat,
+    CopyFormat,
+    CopyOptions,
+    CsvFormat,
+    TextFormat,
+)
+from txstore.server.pgwire.wire.messages import Row
+
+BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
+MAX_NAME_CHARACTERS = 200
+
+_NO_RETURNING = "COPY of a statement without RETURNING"
+_INVALID_OPTIONS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
+_BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
+_NOT_TABLES = {"v": "view", "S": "sequence"}
+_COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
+    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
+    (SELECT relkind::text FROM pg_class WHERE oid = attrelid)
+FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
+WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+
+
+class CopyColumn(NamedTuple):
+    """Describes a column. Its `type` has no length and is no domain, because a cast would cut a long value."""
+
+    name: str
+    sql: str
+    type: str
+    oid: str
+    generated: str  # how it is generated, or ""
+    relkind: str  # of its relation
+
+
+async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
+    """Returns the number of rows."""
+    start, query, table, names = tokens.at, None, "", list[str]()
+    if tokens.take("("):
+        tokens.skip_parentheses()
+        if (query := tokens.command.part(start + 1, tokens.at - 1)).kind in (UTILITY, DDL):
+            raise sql_error("42601", "COPY needs a query in its parentheses")
+    else:
+        while tokens.name() and tokens.take("."):
+            pass
+        if len(table := tokens.text_since(start)) > MAX_NAME_CHARACTERS:
+            raise sql_error("42622", "the name of the table is too long")
+        while tokens.take(",") if names else tokens.take("("):
+            names.append(tokens.name())
+        if names:
+            tokens.expect(")")
+    direction = tokens.take("to stdout", "from stdin") if query is None else tokens.take("to stdout")
+    if not direction:
+        raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
+    options = _options(tokens, CopyOptions(session.settings.encoding))
+    if options.freezes and direction == "to stdout":
+        raise sql_error("22023", "COPY FREEZE cannot be used with COPY TO")
+    if query is not None:
+        return await _copy_out(session, query, options, is_autocommit)
+    if direction == "to stdout" and is_autocommit and not session.transactions.has_begun:
+        session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
+    targets = await _targets(session.transactions, table, names)
+    if targets and (kind := _NOT_TABLES.get(targets[0].relkind)):
+        if direction == "from stdin":
+            raise sql_error("42809", f'cannot copy to {kind} "{table}"')
+        raise sql_error("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
+    if direction == "from stdin":
+        return await _copy_in(session, table, targets, options)
+    query = _parsed(f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
+    return await _copy_out(session, query, options, is_autocommit)
+
+
+def _parsed(sql: str) -> SqlCommand:
+    return commands.split(sql)[0]._replace(may_read_catalogs=False)
+
+
+def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
+    """Reads the options in parentheses, or in the old form without them."""
+    escape, given = None, set[str]()
+    tokens.take("with")
+    is_listed = tokens.take("(")
+    while tokens.peek() not in ("", ")"):
+        if (name := tokens.name()) in given:
+            raise sql_error("42601", "conflicting or redundant options")
+        if name.startswith("force"):
+            raise NotSupported(f"the option {name.upper()} of COPY")
+        given.add(name)
+        tokens.take("as")
+        is_bare = tokens.peek() in (",", ")") if is_listed else name in ("csv", "binary", "header", "freeze")
+        value = "on" if is_bare else tokens.value() or ""
+        if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
+            options.format = value.lower() if name == "format" else name
+        elif (
+            name in ("delimiter", "quote") and len(value.encode()) == 1 and not re.fullmatch(r"[\r\n\\.a-zN0-9]", value)
+        ):
+            setattr(options, name, value)
+        elif name == "null" and len(value) <= MAX_NAME_CHARACTERS:
+            options.null = value
+        elif name == "header" and value.lower() in _BOOLEANS:
+            options.has_header = _BOOLEANS[value.lower()]
+        elif name == "escape":
+            escape = value
+        elif name == "encoding":
+            options.encoding = encodings.ENCODINGS[encodings.canonical(value)]
+        elif name == "freeze":
+            if value.lower() not in _BOOLEANS:
+                raise sql_error("42601", "freeze requires a Boolean value")
+            options.freezes = _BOOLEANS[value.lower()]
+        else:
+            raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
+        tokens.take(",")
+    if is_listed:
+        tokens.expect(")")
+    tokens.end()
+    for name in _INVALID_OPTIONS.get(options.format, ()):
+        if name in given and (name != "header" or options.has_header):
+            raise NotSupported(f"the option {name.upper()} of COPY in the {options.format} format")
+    if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
+        raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
+    return options
+
+
+async def _format(session: SqlSession, options: CopyOptions, oids: list[int]) -> CopyFormat:
+    if options.format == "binary":
+        return BinaryFormat(oids, await session.codecs(oids))
+    return CsvFormat(options) if options.format == "csv" else TextFormat(options)
+
+
+async def _targets(transactions: TransactionManager, table: str, names: list[str]) -> list[CopyColumn]:
+    rows = await transactions.run(commands.split(_COLUMNS)[0], [table], is_autocommit=True)
+    known = {row[0]: CopyColumn(*row) async for batch in rows.batches() for row in batch}
+    if unknown := [name for name in names if name not in known]:
+        raise sql_error("42703", f'column "{unknown[0]}" of relation "{table}" does not exist')
+    if generated := [name for name in names if known[name].generated]:
+        raise sql_error("42P10", f'column "{generated[0]}" is a generated column')
+    if len(set(names)) < len(names):
+        raise sql_error("42701", "a column is specified more than once")
+    return [known[name] for name in names or known if not known[name].generated]
+
+
+async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions, is_autocommit: bool) -> int:
+    if query.kind == WRITE and not query.returns_rows:  # it must not even advance a sequence
+        raise NotSupported(_NO_RETURNING)
+    rows = await session.transactions.run(query, [], is_autocommit and query.kind == READ)
+    channel, count = session.channel, 0
+    if rows.columns is None:
+        raise NotSupported(_NO_RETURNING)
+    format = await _format(session, options, [types.oid_of(each) for each in rows.columns])
+    channel.send(messages.copy_response(b"H", options.format == "binary", len(rows.columns)))
+    if options.has_header:
+        channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
+    start = format.start  # drivers expect it in one message with the first row
+    async for batch in rows.batches():
+        await session.send_part(rows, size_of(batch), partial(_copy_data, format, start, batch))
+        count += len(batch)
+        start = b"" if count else format.start
+    channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
+    return count
+
+
+def _copy_data(format: CopyFormat, start: bytes, rows: list[Row]) -> bytes:
+    lines = [format.write(row) for row in rows]
+    return b"".join([messages.framed(b"d", line if at else start + line) for at, line in enumerate(lines)])
+
+
+async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], options: CopyOptions) -> int:
+    transactions = session.transactions
+    names = f"({', '.join(each.sql for each in targets)})" if targets else ""
+    values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
+    source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
+    insert = _parsed(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
+    transactions.check_writable(insert)
+    if options.freezes and not transactions.current_block().has_changed_schema:
+        reason = "the table was not created or truncated in the current subtransaction"
+        raise sql_error("55000", f"cannot perform COPY FREEZE because {reason}")
+    oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
+    format, count = await _format(session, options, oids), 0
+    await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
+    async for batch in _batches(session, format):
+        _check_widths(batch, len(targets), table, count + 1)
+        await session.user.check()
+        try:
+            with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
+                await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_autocommit=False)
+        except StoreError as error:
+            raise _with_context(error, f"COPY {table}, in rows {count + 1} to {count + len(batch)}") from None
+        count += len(batch)
+        batch.clear()  # the client may take long to send the next one
+    return count
+
+
+def _check_widths(batch: list[Row], width: int, table: str, first_line: int) -> None:
+    for line, row in enumerate(batch, first_line):
+        if len(row) != width and (width or row != [""]):
+            message = "extra data after last expected column" if len(row) > width else "missing data"
+            raise _with_context(sql_error(MALFORMED, message), f"COPY {table}, row {line}")
+
+
+def _with_context(error: StoreError, where: str) -> StoreError:
+    error.info.detail = {name: value for name, value in error.info.detail.items() if name != "position"}
+    error.info.detail["where"] = where
+    return error
+
+
+async def _batches(session: SqlSession, format: CopyFormat) -> AsyncIterator[list[Row]]:
+    """Reads the client's data a piece at a time. While it waits for more, it keeps only an unfinished batch."""
+    data, wanted, is_last = bytearray(), BATCH_BYTES, False
+    while not is_last:
+        with session.user.reserving(len(data)):
+            pieces = await _read_chunks(session)
+        while pieces:
+            is_last = not pieces[-1]
+            data += pieces.pop()
+            if len(data) >= wanted or is_last:
+                rows = await session.user.offload(len(data), partial(format.read, data, is_last))
+                if len(data) > MAX_MESSAGE_BYTES:
+                    raise TooLarge(f"a row of COPY has at most {MAX_MESSAGE_BYTES} bytes")
+                if rows and wanted > 2 * BATCH_BYTES:  # the first row is long, and may fill a request by itself
+                    yield [rows.pop(0)]
+                wanted = len(data) + max(BATCH_BYTES, len(data) // 16)  # an unfinished row is scanned again each time
+                while rows:
+                    yield rows[:BATCH_ROWS]
+                    del rows[:BATCH_ROWS]
+
+
+async def _read_chunks(session: SqlSession) -> list[memoryview]:
+    """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
+    kind, body = await session.transactions.interrupts.before_timeout(session.message())
+    if kind == b"f":
+        reason = messages.MessageReader(body, encoding=session.settings.encoding).string()
+        raise sql_error("57014", f"COPY from stdin failed: {reason:.200}")
+    if kind not in (b"c", b"d", messages.FLUSH, messages.SYNC):
+        raise FatalError(f"unexpected message type {kind[0]} during COPY from stdin")
+    session.transactions.interrupts.check_for_interrupts()
+    if kind == b"c":
+        return [memoryview(b"")]
+    starts = range(0, len(body) if kind == b"d" else 0, BATCH_BYTES)
+    return [memoryview(body)[at : at + BATCH_BYTES] for at in reversed(starts)]

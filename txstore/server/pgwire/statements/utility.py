@@ -1,0 +1,340 @@
+"""Dispatches utility statements, and runs those for transactions, settings and prepared statements."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+
+from txstore.errors import NotSupported, StoreError
+from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY, WRITE
+from txstore.protocol.requests import Column
+from txstore.server.pgwire import commands
+from txstore.server.pgwire import settings as guc
+from txstore.server.pgwire.commands import CONSTANT, TokenStream
+from txstore.server.pgwire.errors import sql_error
+from txstore.server.pgwire.notifications import NAME_BYTES, NOTIFY, UNLISTEN
+from txstore.server.pgwire.portals import Portal, PreparedStatement
+from txstore.server.pgwire.session import SqlSession
+from txstore.server.pgwire.statements import copy, cursors
+from txstore.server.pgwire.store.result_sets import ResultSet
+from txstore.server.pgwire.wire import types
+
+_LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
+(_FIND_TABLES,) = commands.split("SELECT count(pg_catalog.regclass(t)) FROM json_array_elements_text($1::text::json) t")
+_PHRASES = {
+    "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
+    "session authorization": "session_authorization", "authorization": "session_authorization",
+    "schema": "search_path", "xml option": "xmloption",
+}  # fmt: skip
+
+
+async def execute(session: SqlSession, portal: Portal) -> ResultSet:
+    """Runs a portal's command, or passes it on if it is a statement for the store."""
+    command = portal.statement.command
+    assert command is not None, "an empty statement does not run"
+    session.check_not_failed(command)
+    if command.kind != UTILITY:
+        return await session.execute(portal)
+    tokens = TokenStream(command, portal.params)
+    return await _COMMANDS[tokens.next()](session, tokens, portal)
+
+
+async def describe(session: SqlSession, statement: PreparedStatement) -> None:
+    """Describes a command, or passes it on if it is a statement for the store."""
+    if statement.command is None or statement.command.kind != UTILITY:
+        await session.describe(statement)
+    else:
+        statement.columns, inferred = await _described(session, TokenStream(statement.command), statement)
+        statement.infer(inferred)
+
+
+async def _described(
+    session: SqlSession, tokens: TokenStream, statement: PreparedStatement
+) -> tuple[list[Column] | None, list[int]]:
+    """Returns the command's columns, and the types of its parameters."""
+    match tokens.next():
+        case "show":
+            return [Column(_title(_setting_name(tokens)), "TEXT")], []
+        case "fetch":
+            return cursors.parse_fetch(session, tokens)[0].rows.columns, []
+        case "execute":
+            target = _executable(session, tokens.name())
+            await session.describe(target)
+            return target.columns, []
+        case "declare":
+            query = cursors.parse_declare(tokens).query.with_casts(await session.user_types.casts(statement.oids))
+            return None, types.of_parameters(await session.transactions.describe(query))
+    return None, []
+
+
+# -- transactions
+
+
+async def _begin(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    tokens.take("work", "transaction")
+    is_read_only, block = _access_mode(tokens), session.transactions.current_block()
+    if block.is_explicit:
+        session.transactions.warn("WARNING", "25001", "there is already a transaction in progress")
+    block.is_explicit = True
+    if is_read_only is not None:
+        session.transactions.set_read_only(is_read_only)
+    return ResultSet("BEGIN" if tokens.command.tag == "BEGIN" else "START TRANSACTION")
+
+
+async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    commits = tokens.command.tag in ("COMMIT", "END")
+    if tokens.take("prepared"):
+        raise _no_prepared_transactions()
+    tokens.take("work", "transaction")
+    if not commits and tokens.take("to savepoint", "to"):
+        name = tokens.name()
+        tokens.end()
+        await session.roll_back_to(name)
+        return ResultSet("ROLLBACK")
+    chains, block = tokens.take("and chain", "and no chain") == "and chain", session.transactions.current_block()
+    tokens.end()
+    if chains and not block.is_explicit:
+        raise sql_error("25P01", f"{tokens.command.tag} AND CHAIN can only be used in transaction blocks")
+    if not block.is_explicit:
+        session.transactions.warn("WARNING", "25P01", "there is no transaction in progress")
+    is_committed = await session.end_block(commits)
+    if chains:
+        chained = session.transactions.current_block()
+        is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
+        if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
+            session.transactions.set_read_only(is_read_only)
+        chained.is_explicit, chained.inherited_mode = True, chained.is_read_only
+    return ResultSet("COMMIT" if is_committed else "ROLLBACK")
+
+
+async def _savepoint(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    session.transactions.save(tokens.final_name())
+    return ResultSet("SAVEPOINT")
+
+
+async def _release(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    tokens.take("savepoint")
+    session.transactions.release(tokens.final_name())
+    return ResultSet("RELEASE")
+
+
+async def _lock(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """pg_dump asks for the weakest lock, so that its tables stay as they are. A snapshot does that without a lock."""
+    tokens.take("table")
+    tables, block = _tables(tokens), session.transactions.current_block()
+    if not (tokens.take("in access share mode") and block.is_read_only):
+        raise NotSupported("LOCK TABLE: every transaction is serializable, and FOR UPDATE locks rows")
+    tokens.take("nowait")
+    tokens.end()
+    if not block.is_explicit:
+        raise sql_error("25P01", "LOCK TABLE can only be used in transaction blocks")
+    await session.transactions.snapshot()
+    await session.transactions.run(_FIND_TABLES, [json.dumps(tables)], is_autocommit=False)
+    return ResultSet("LOCK TABLE")
+
+
+# -- settings
+
+
+async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    if tokens.take("session characteristics as transaction"):
+        if (is_read_only := _access_mode(tokens)) is not None:
+            session.set(guc.READ_ONLY, str(is_read_only), is_local=False)
+        return ResultSet("SET")
+    is_local = tokens.take("local", "session") == "local"
+    if tokens.take("transaction snapshot"):
+        raise NotSupported(f"SET TRANSACTION SNAPSHOT: set {guc.AS_OF} to the other session's txstore.snapshot")
+    if tokens.take("transaction"):
+        if (is_read_only := _access_mode(tokens)) is not None:
+            session.transactions.set_read_only(is_read_only)
+        return ResultSet("SET")
+    name, values = _setting_name(tokens), list[str]()
+    tokens.take("to", "=")
+    if not (tokens.take("default") or (name == "timezone" and tokens.take("local"))):
+        while not values or tokens.take(","):
+            values.append(tokens.value() or "")
+    tokens.end()
+    if name not in session.settings and name != "transaction_read_only":
+        if "." not in name or name.startswith("txstore."):
+            await session.show(name)  # raises an error if PostgreSQL does not know it either
+        raise NotSupported(f'changing the setting "{name}": docs/how-to/connecting.md lists those that a session has')
+    session.set(name, ", ".join(values) if values else None, is_local)
+    return ResultSet("SET")
+
+
+async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    name = _setting_name(tokens)
+    tokens.end()
+    session.transactions.current_block()
+    if name == "all":
+        session.settings.restore(({}, {}))
+    elif name in session.settings or name == "transaction_read_only":
+        session.set(name, None, is_local=False)
+    else:
+        await session.show(name)  # no session can have changed it, so it only has to exist
+    return ResultSet("RESET")
+
+
+async def _show(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    name = _setting_name(tokens)
+    tokens.end()
+    return ResultSet.of_texts("SHOW", [_title(name)], [await session.show(name)])
+
+
+async def _discard(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    what = tokens.expect("all", "plans", "sequences", "temp", "temporary").replace("temporary", "temp")
+    tokens.end()
+    if what == "all":
+        if session.transactions.has_begun:
+            raise sql_error("25001", "DISCARD ALL cannot run inside a transaction block")
+        session.settings.restore(({}, {}))
+        session.statements.clear()
+        session.portals.clear()
+        await session.transactions.locks.release(of_transaction=False)
+        await session.notifications.queue_action(UNLISTEN, "")
+    return ResultSet(f"DISCARD {what.upper()}")
+
+
+async def _maintain(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    """The store needs no maintenance, so this only checks the names."""
+    if tokens.command.tag == "VACUUM" and session.transactions.has_begun:
+        raise sql_error("25001", "VACUUM cannot run inside a transaction block")
+    if tokens.take("("):
+        tokens.skip_parentheses()
+    while tokens.take("full", "freeze", "verbose", "analyze", "analyse"):
+        pass
+    has_more = bool(tokens.peek())
+    while has_more:
+        table, start = tokens.table(), tokens.at
+        if tokens.take("("):
+            tokens.skip_parentheses()
+        columns = tokens.text_since(start) if tokens.at > start else ""
+        try:
+            await session.transactions.describe(commands.split(f"SELECT {columns} FROM {table}")[0])
+        except StoreError as error:
+            error.info.detail.pop("position", None)  # it is not in the client's text
+            raise
+        has_more = bool(tokens.take(","))
+    tokens.end()
+    return ResultSet(tokens.command.tag)
+
+
+async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    verb, payload = tokens.command.tag, ""
+    channel = (
+        "" if verb == UNLISTEN and tokens.take("*") else tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
+    )
+    if verb == NOTIFY and tokens.take(","):
+        if not tokens.peek().endswith("'"):
+            raise tokens.syntax_error()
+        payload = tokens.value() or ""
+    tokens.end()
+    await session.notifications.queue_action(verb, channel, payload)
+    return ResultSet(verb)
+
+
+# -- prepared statements
+
+
+async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    if tokens.take("transaction"):
+        raise _no_prepared_transactions()
+    name, casts = tokens.name(), list[str]()
+    while tokens.take(",") if casts else tokens.take("("):
+        start = tokens.at
+        while tokens.peek() not in (",", ")"):
+            if tokens.next() == "(":
+                tokens.skip_parentheses()
+        casts.append(tokens.text_since(start))
+    tokens.expect(") as" if casts else "as")
+    if session.statements.get(name) is not None:
+        raise sql_error("42P05", f'prepared statement "{name}" already exists')
+    query = tokens.query().with_casts(casts)
+    statement = PreparedStatement(
+        query, [0] * max(query.count, len(casts)), is_from_sql=True, source=tokens.command.sql
+    )
+    await session.describe(statement)
+    session.statements.put(name, statement, statement.size)
+    return ResultSet("PREPARE")
+
+
+async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    statement, params = _executable(session, name := tokens.name()), list[str | None]()
+    while (tokens.take(",") if params else tokens.take("(")) and CONSTANT.match(tokens.peek()):
+        params.append(tokens.value())
+    if (params and not tokens.take(")")) or tokens.peek():
+        raise NotSupported("an argument of EXECUTE that is not a plain constant")
+    if len(params) != len(statement.oids):
+        raise sql_error("42601", f'wrong number of parameters for prepared statement "{name}"')
+    may_fail = statement.command.kind == WRITE and statement.columns is not None  # after its commit
+    return await session.execute(Portal(statement, params, is_autocommit=portal.is_autocommit and not may_fail))
+
+
+def _executable(session: SqlSession, name: str) -> PreparedStatement:
+    statement = session.statement(name)
+    if statement.command is None or statement.command.kind in (UTILITY, DDL):
+        raise NotSupported("EXECUTE of another statement than a query")
+    return statement
+
+
+async def _deallocate(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+    tokens.take("prepare")
+    if tokens.take("all"):
+        session.statements.clear()
+        return ResultSet("DEALLOCATE ALL")
+    session.statement(name := tokens.final_name())
+    session.statements.drop(name)
+    return ResultSet("DEALLOCATE")
+
+
+async def _copy(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    return ResultSet(f"COPY {await copy.copy(session, tokens, portal.is_autocommit)}")
+
+
+_COMMANDS: dict[str, Callable[[SqlSession, TokenStream, Portal], Awaitable[ResultSet]]] = {
+    **dict.fromkeys(("begin", "start"), _begin),
+    **dict.fromkeys(TRANSACTION_ENDS, _end),
+    **dict.fromkeys(("fetch", "move"), cursors.fetch),
+    **dict.fromkeys(("analyze", "vacuum"), _maintain),
+    **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
+    "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
+    "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
+    "execute": _execute, "deallocate": _deallocate, "declare": cursors.declare,
+    "close": cursors.close, "copy": _copy,
+}  # fmt: skip
+
+
+def _tables(tokens: TokenStream) -> list[str]:
+    """Reads a list of tables, and returns their names as they are written."""
+    tables = list[str]()
+    while not tables or tokens.take(","):
+        tables.append(tokens.table())
+    return tables
+
+
+def _setting_name(tokens: TokenStream) -> str:
+    if phrase := tokens.take(*_PHRASES):
+        return _PHRASES[phrase]
+    name = tokens.name()
+    return (f"{name}.{tokens.name()}" if tokens.take(".") else name).lower()
+
+
+def _title(name: str) -> str:
+    return next((each for each in guc.REPORTED if each.lower() == name), name)
+
+
+def _access_mode(tokens: TokenStream) -> bool | None:
+    """Returns whether the modes of a transaction make it read-only, or None if they do not say."""
+    is_read_only = None
+    while tokens.peek():
+        if tokens.take("isolation level"):
+            tokens.expect(*_LEVELS)
+        elif mode := tokens.take("read only", "read write"):
+            is_read_only = mode == "read only"
+        else:
+            tokens.expect(",", "deferrable", "not deferrable")
+    return is_read_only
+
+
+def _no_prepared_transactions() -> NotSupported:
+    return NotSupported("prepared transactions: distributed_atomic reaches the store through current_transaction()")

@@ -1,0 +1,139 @@
+"""Implements PostgreSQL's advisory locks with the store's named locks (docs/how-to/locks.md).
+
+*Invariant*: a write is fenced by the advisory locks that its session held then, unless it is a schema change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from txstore.client.aio import AsyncCluster
+from txstore.client.locks import AsyncLock
+from txstore.errors import BadRequest, LockLost, NotSupported, TooManyRequests
+from txstore.protocol.classifier import UTILITY
+from txstore.protocol.requests import Column
+from txstore.server.pgwire.commands import ADVISORY, SqlCommand, first_call, split
+from txstore.server.pgwire.errors import sql_error
+from txstore.server.pgwire.users import UserState
+
+TTL_S = 10.0
+MAX_LOCKS = 200  # that one user holds or waits for, because each costs a write every few seconds
+
+
+class AdvisoryCall(NamedTuple):
+    """`key` is a SELECT that returns the function's arguments as an array."""
+
+    function: str
+    key: SqlCommand
+    column: Column
+
+    @property
+    def unlocks(self) -> bool:
+        """Such a call cannot be cancelled once it has begun, because nothing could undo it."""
+        return "unlock" in self.function
+
+
+class LockUse(NamedTuple):
+    is_shared: bool
+    of_transaction: bool
+
+
+@dataclass
+class _HeldLock:
+    lock: AsyncLock
+    is_shared: bool
+    uses: Counter[LockUse] = field(default_factory=Counter)
+
+
+def parse_call(command: SqlCommand) -> AdvisoryCall | None:
+    """Recognizes a SELECT that has only one call of such a function."""
+    if command.kind != UTILITY and command.tokens:
+        with suppress(BadRequest):
+            function, arguments, tokens = first_call(command, ADVISORY)
+            (key,) = split(f"SELECT ARRAY[{arguments}]::bigint[]")
+            type = "BOOLEAN" if "try" in function or "unlock" in function else "VOID"
+            column = Column(tokens.name() if tokens.take("as") else function, type)
+            tokens.end()
+            return AdvisoryCall(function, key, column)
+    return None
+
+
+class AdvisoryLocks:
+    """Holds the advisory locks of one session. As in PostgreSQL, each lock call needs its own unlock."""
+
+    def __init__(self, user: UserState, client: Callable[[], AsyncCluster], on_lost: Callable[[], None]) -> None:
+        self._user, self._client, self._on_lost = user, client, on_lost
+        self._held: dict[str, _HeldLock] = {}
+
+    @property
+    def fence(self) -> tuple[AsyncLock, ...]:
+        return tuple([each.lock for each in self._held.values()])
+
+    async def run(self, call: AdvisoryCall, key: str | None, seconds: float) -> str | None:
+        """Returns the function's result as a text. It waits for at most `seconds`, and raises StoreError."""
+        numbers = (key or "").strip("{}").split(",")
+        if len(numbers) > 2 or not all(each == "NULL" or each.lstrip("-").isdecimal() for each in numbers):
+            raise sql_error("42883", f"{call.function} takes one bigint, or two integers")
+        if "NULL" in numbers:
+            return None
+        name, use = f"advisory:{','.join(numbers)}", LockUse("shared" in call.function, "xact" in call.function)
+        if call.unlocks:
+            return "t" if await self._unlock(name, use) else "f"
+        if "try" in call.function:
+            return "t" if await self._lock(name, use, 0.0) else "f"
+        if not await self._lock(name, use, seconds):
+            raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
+        return ""
+
+    def keep_for_transaction(self) -> None:
+        """A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before."""
+        for held in self._held.values():
+            held.uses[LockUse(held.is_shared, of_transaction=True)] = 1
+
+    async def release(self, of_transaction: bool) -> None:
+        """Ends all uses by the transaction, or all by the session. If no node answers, the leases just expire."""
+        deadline = asyncio.get_running_loop().time() + TTL_S
+        for name, held in list(self._held.items()):
+            held.uses = Counter({use: n for use, n in held.uses.items() if use.of_transaction != of_transaction})
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):  # a lock stops its renewal before it waits
+                    await self._release_if_unused(name)
+
+    async def _lock(self, name: str, use: LockUse, seconds: float) -> bool:
+        if name not in self._held and not await self._acquire(name, use.is_shared, seconds):
+            return False
+        if self._held[name].is_shared and not use.is_shared:
+            raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
+        self._held[name].uses[use] += 1
+        return True
+
+    async def _acquire(self, name: str, is_shared: bool, seconds: float) -> bool:
+        user = self._user
+        if user.advisory_locks >= MAX_LOCKS:
+            raise TooManyRequests(f"this user holds or awaits {MAX_LOCKS} advisory locks, which is the limit")
+        lock = self._client().lock(name, TTL_S, shared=is_shared, holder=user.account.name[:70], on_lost=self._on_lost)
+        user.advisory_locks += 1
+        try:
+            if await lock.acquire(timeout=seconds):
+                self._held[name] = _HeldLock(lock, is_shared)
+        finally:
+            user.advisory_locks -= name not in self._held
+        return name in self._held
+
+    async def _unlock(self, name: str, use: LockUse) -> bool:
+        if name not in self._held or not self._held[name].uses[use]:
+            return False
+        self._held[name].uses[use] -= 1
+        await self._release_if_unused(name)
+        return True
+
+    async def _release_if_unused(self, name: str) -> None:
+        if not self._held[name].uses.total():
+            self._user.advisory_locks -= 1
+            with suppress(LockLost):
+                await self._held.pop(name).lock.release()

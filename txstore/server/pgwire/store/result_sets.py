@@ -1,0 +1,195 @@
+"""Holds the rows of a statement until the client has fetched them, and reads further pages from the nodes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from sys import getsizeof
+
+from msgspec.structs import replace
+
+from txstore.errors import ResultsLost, StoreError, TooLarge
+from txstore.protocol.classifier import READ, WRITE
+from txstore.protocol.requests import END_OF_SHARD, PAGE_ROWS, Column, PageRequest, Reply, Result, Statement
+from txstore.server.pgwire.commands import SqlCommand
+from txstore.server.pgwire.wire.messages import Row
+
+NextPage = Callable[[bytes], Awaitable[Result]]
+_TABLES = re.compile(r"\b(from|table)\b", re.I)
+Fetch = Callable[[Statement], Awaitable[Result]]
+
+CELL_BYTES = 64  # the memory of a value besides its text
+COLUMN_BYTES = 250
+MAX_LOADED_BYTES = 128 << 20
+BATCH_ROWS = 500
+
+
+class ResultSet:
+    """Holds a result. `columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it
+    `is_counted`, the number of delivered rows belongs at its end. `next_page` reads the pages that follow the first
+    `result`, and `on_page` is called after each. `size` estimates the memory that this holds, in bytes. If it
+    `can_scroll`, it keeps the rows that it has delivered, and must `load` them all first. `between_batches` may raise
+    to cancel it."""
+
+    def __init__(
+        self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
+    ) -> None:
+        self.columns: list[Column] | None = None if result is None else result.columns
+        self.tag, self.is_counted = tag, is_counted
+        self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
+        self._passed, self._is_after_last = 0, False
+        self.on_page: Callable[[], None] = lambda: None
+        self.between_batches: Callable[[], None] = lambda: None
+        self._hold([] if result is None else result.rows)
+        self._cursor, self._next_page = b"" if result is None else result.next, next_page
+
+    @classmethod
+    def of_texts(cls, tag: str, names: list[str], values: Row) -> ResultSet:
+        return cls(tag, Result([Column(name, "TEXT") for name in names], [values]))
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self._at >= len(self._rows) and not self._cursor
+
+    @property
+    def position(self) -> int:
+        """Returns the position of a cursor (cursors.py)."""
+        return self._passed + self._is_after_last
+
+    @property
+    def is_on_a_row(self) -> bool:
+        return self._passed > 0 and not self._is_after_last
+
+    @property
+    def unfetched(self) -> list[Row]:
+        """Returns the rest of the rows, after `load`."""
+        return self._rows[self._at :]
+
+    def _hold(self, rows: list[Row]) -> None:
+        self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
+
+    async def batches(self, max_rows: int = 0) -> AsyncIterator[list[Row]]:
+        """Yields the next `max_rows` rows, or all."""
+        left = max_rows or float("inf")
+        while left and not self.is_exhausted:
+            if self._at >= len(self._rows):
+                self._hold(await self._page())
+                self.on_page()
+            batch = self._rows[self._at : self._at + min(left, BATCH_ROWS)]
+            self._at, left = self._at + len(batch), left - len(batch)
+            self._passed += len(batch)
+            yield batch
+            if left and not self.is_exhausted:
+                self.between_batches()
+        if self.is_exhausted and not self.can_scroll:
+            self._hold([])
+
+    def part(self, count: int) -> ResultSet:
+        """Returns the next `count` rows as the result of FETCH."""
+
+        async def next_page(_: bytes) -> Result:
+            nonlocal count
+            max_rows = min(
+                count, BATCH_ROWS, max(1, len(self._rows) - self._at)
+            )  # of one page, which limits their bytes
+            rows = [row async for batch in self.batches(max_rows) for row in batch] if count else []
+            count -= len(rows)
+            self._is_after_last |= count > 0 and self.is_exhausted
+            return Result(rows=rows, next=b"more" if count and not self.is_exhausted else b"")
+
+        return self._fetch(next_page)
+
+    def _fetch(self, next_page: NextPage) -> ResultSet:
+        return ResultSet("FETCH", Result(self.columns or [], next=b"more"), is_counted=True, next_page=next_page)
+
+    # -- if it can scroll
+
+    @property
+    def total(self) -> int:
+        return len(self._rows)
+
+    def seek(self, position: int) -> None:
+        self._at = self._passed = min(position, self.total)
+        self._is_after_last = position > self.total
+
+    def at_indexes(self, indexes: range) -> ResultSet:
+        """Returns the rows with these indexes as the result of FETCH."""
+
+        async def next_page(_: bytes) -> Result:
+            nonlocal indexes
+            some, indexes = indexes[:BATCH_ROWS], indexes[BATCH_ROWS:]
+            return Result(rows=[self._rows[at] for at in some], next=b"more" if indexes else b"")
+
+        return self._fetch(next_page)
+
+    # -- pages
+
+    async def load(self) -> None:
+        """Reads all pages now, so that they do not show what the transaction changes later. Raises TooLarge."""
+        while self._cursor:
+            page = await self._page()
+            self._rows += page
+            self.size += size_of(page)
+            if self.size > MAX_LOADED_BYTES:
+                message = f"this cursor has over {MAX_LOADED_BYTES >> 20} MiB"
+                raise TooLarge(f"{message}: declare it after BEGIN READ ONLY, and without SCROLL")
+            self.on_page()
+
+    async def _page(self) -> list[Row]:
+        assert self._next_page is not None, "a result with a cursor has more pages"
+        page = await self._next_page(self._cursor)
+        self._cursor, self._next_page = page.next, self._next_page if page.next else None
+        return page.rows
+
+
+def size_of(rows: list[Row]) -> int:
+    """A single character outside Latin-1 can make a text four times as large."""
+    return sum([getsizeof(each) + 16 for row in rows for each in row]) + CELL_BYTES * len(rows)
+
+
+def size_of_columns(columns: list[Column]) -> int:
+    return COLUMN_BYTES * len(columns)
+
+
+async def fetch_rows(command: SqlCommand, statement: Statement, fetch: Fetch) -> ResultSet:
+    def next_page(after: bytes) -> Awaitable[Result]:
+        return fetch(replace(statement, page=PageRequest(PAGE_ROWS, after)))
+
+    try:
+        return rows_of(command, await fetch(statement))
+    except TooLarge as error:
+        if command.kind != READ or error.info.sqlstate != TooLarge.sqlstate:
+            raise
+        first = error
+    try:
+        return rows_of(command, await next_page(b""), next_page)
+    except StoreError as error:
+        raise first if error.info.sqlstate in ("25006", "25P02") else error from None  # the SELECT locks rows
+
+
+def may_read_tables(command: SqlCommand) -> bool:
+    """Pools of connections test them with `SELECT 1`, which belongs to no shard."""
+    return _TABLES.search(command.sql) is not None
+
+
+async def fetch_shard_rows(command: SqlCommand, statement: Statement, fetch: Fetch, shard: str) -> ResultSet:
+    """Returns the part of a SELECT's result that the rows of one shard give."""
+
+    async def next_page(after: bytes) -> Result:
+        page = await fetch(replace(statement, page=PageRequest(PAGE_ROWS, after, shard)))
+        return replace(page, next=b"") if page.next == END_OF_SHARD else page
+
+    return rows_of(command, await next_page(b""), next_page)
+
+
+def results_of(reply: Reply) -> list[Result]:
+    if reply.results_lost:
+        raise ResultsLost("the statement is committed, but its result was lost", transaction=reply.id)
+    return reply.results
+
+
+def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = None) -> ResultSet:
+    if command.tag == "SELECT":
+        return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
+    is_dml = command.kind == WRITE
+    return ResultSet(f"{command.tag} {result.row_count}" if is_dml else command.tag, result if result.columns else None)

@@ -1,0 +1,397 @@
+"""Admission control: shares the web server's connections, threads and CPU time fairly among its callers.
+
+*Invariant*: this code runs only on the event loop.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from django.conf import settings
+
+from nodes.fairness import UsageLedger
+from txstore.server.config.http import USER_KEY
+
+MAX_CACHED_CALLERS = 10_000
+
+
+class Caller(NamedTuple):
+    """`name` is a user or the address of an anonymous caller. `credential` is the digest of the token or session, or
+    b""."""
+
+    name: str
+    credential: bytes
+    is_authenticated: bool
+    has_token: bool
+    user: int = 0
+
+
+class CallerCache:
+    """Identifies the caller of a request before Django has seen it.
+
+    After Django authenticates a request, it remembers the user under the digest of the token or session. The next
+    request with that credential counts as this user's. All other callers are anonymous.
+
+    *Invariant*: this identity only decides whose share of the server a request uses. `txstore/server/api/auth.py` still
+    checks every request, so a stale entry does no harm.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[bytes, Caller] = {}
+        self._session = re.compile(rb"(?:^|;)\s*%s=([^;\s]+)" % re.escape(settings.SESSION_COOKIE_NAME.encode()))
+
+    def of(self, headers: dict[bytes, bytes], address: str) -> Caller:
+        secret = headers.get(b"authorization", b"")
+        has_token = secret[:7].lower() == b"bearer "
+        if not has_token:
+            found = self._session.search(headers.get(b"cookie", b""))
+            secret = found[1] if found else b""
+        if not secret:
+            return Caller(address, b"", False, False)
+        credential = hashlib.sha256(secret).digest()
+        return self._known.get(credential) or Caller(address, credential, False, has_token)
+
+    def learn(self, caller: Caller, environ: dict[str, Any], status: int) -> Caller:
+        """Updates and returns the caller's identity after Django has answered."""
+        if status == 401:
+            self._known.pop(caller.credential, None)
+        elif USER_KEY in environ and caller.credential and not caller.is_authenticated:
+            caller = caller._replace(name=f"user {environ[USER_KEY]}", is_authenticated=True, user=environ[USER_KEY])
+            self._known[caller.credential] = caller
+            if len(self._known) > MAX_CACHED_CALLERS:
+                del self._known[next(iter(self._known))]
+        return caller
+
+
+PHASES = 10
+ANONYMOUS_SHARE = 8
+BYTES_PER_SECOND = 8 << 20
+ANONYMOUS_PER_SECOND, MIN_PER_ADDRESS = 400, 4  # each blocks the event loop for half a millisecond (measured)
+
+
+class LimitedConnection(Protocol):
+    """Describes a connection. Its `owner` is a user or an address."""
+
+    owner: str
+    is_authenticated: bool
+
+    @property
+    def is_waiting(self) -> bool:
+        """Returns whether the connection waits for a response."""
+
+    def bytes_held(self) -> int:
+        """Returns the buffered bytes of an incoming request or an unread response."""
+
+    def check(self, now: float) -> None:
+        """Enforces the time limits."""
+
+    def pause(self) -> None:
+        """Stops reading."""
+
+    def resume(self) -> None:
+        """Resumes reading."""
+
+    def end(self) -> None:
+        """Closes the connection at once. It calls the limiter's `remove` soon afterwards."""
+
+
+class ConnectionLimiter:
+    """Limits the number of connections, their memory, and the rate at which they are read.
+
+    It allows `max_connections` connections, with `max_bytes` bytes of buffers in total. When connections or memory run
+    short, the user or address that has the most loses its longest-idle or largest connection. Anonymous callers
+    together may have only an eighth of all connections.
+
+    An owner that has sent BYTES_PER_SECOND is paused until the next second. Anonymous callers share
+    ANONYMOUS_PER_SECOND new connections and requests, and an address that has used its share is paused too.
+
+    *Invariant*: a connection that waits for a response is closed only when memory is short.
+    """
+
+    def __init__(self, max_connections: int, max_bytes: int) -> None:
+        self._max_connections = max_connections
+        self._max_anonymous = max(1, max_connections // ANONYMOUS_SHARE)
+        self._count = {True: 0, False: 0}  # by `is_authenticated`
+        self._max_bytes = max_bytes
+        self._received: Counter[str] = Counter()  # bytes of this second, by owner
+        self._begun: Counter[str] = Counter()  # connections and requests of this second, by anonymous address
+        self._paused: dict[str, list[LimitedConnection]] = {}  # by owner
+        self._owners: dict[str, dict[LimitedConnection, None]] = {}  # the longest-idle connection comes first
+
+    def __len__(self) -> int:
+        return self._count[True] + self._count[False]
+
+    def add(self, connection: LimitedConnection) -> None:
+        self._owners.setdefault(connection.owner, {})[connection] = None
+        self._count[connection.is_authenticated] += 1
+        if self._count[False] > self._max_anonymous:
+            self._end(self._longest_idle(anonymous_only=True) or connection)
+        elif len(self) > self._max_connections:
+            self._end(self._longest_idle(anonymous_only=False) or connection)
+
+    def remove(self, connection: LimitedConnection) -> None:
+        """Removes the connection, if it is still there."""
+        owned = self._owners.get(connection.owner, {})
+        if connection in owned:
+            del owned[connection]
+            self._count[connection.is_authenticated] -= 1
+            if not owned:
+                del self._owners[connection.owner]
+
+    def served(self, connection: LimitedConnection, owner: str, is_authenticated: bool) -> None:
+        """Marks the connection as recently used, and moves it to its owner, who is now known."""
+        owned = self._owners.get(connection.owner, {})
+        if connection not in owned:
+            return
+        if connection.owner == owner:
+            del owned[connection]
+            owned[connection] = None
+        else:
+            self.remove(connection)
+            connection.owner, connection.is_authenticated = owner, is_authenticated
+            self.add(connection)
+
+    def received(self, connection: LimitedConnection, size: int) -> None:
+        """Counts received bytes, and pauses the connection if its owner is over the limit."""
+        self._received[connection.owner] += size
+        if self._received[connection.owner] > BYTES_PER_SECOND:
+            self._pause(connection)
+
+    def on_request(self, connection: LimitedConnection) -> None:
+        """Counts a new connection or request, and pauses the connection if its owner is over a limit."""
+        if self._received[connection.owner] > BYTES_PER_SECOND:
+            self._pause(connection)
+            return
+        if connection.is_authenticated:
+            return
+        self._begun[connection.owner] += 1
+        if self._begun[connection.owner] > max(MIN_PER_ADDRESS, ANONYMOUS_PER_SECOND // len(self._begun)):
+            self._pause(connection)
+
+    def _pause(self, connection: LimitedConnection) -> None:
+        connection.pause()
+        self._paused.setdefault(connection.owner, []).append(connection)
+
+    def sweep(self, phase: int) -> None:
+        """Resets the rates, and enforces the time and memory limits. Call it once a second for each of the PHASES.
+        Each owner belongs to one phase, so that the paused connections do not all return in the same instant."""
+        now = time.monotonic()
+        for owner in {*self._owners, *self._received, *self._begun, *self._paused}:
+            if hash(owner) % PHASES == phase:
+                del self._received[owner], self._begun[owner]
+                for connection in self._paused.pop(owner, []):
+                    connection.resume()
+                for connection in list(self._owners.get(owner, {})):
+                    connection.check(now)
+        if phase == 0:
+            self._free_memory()
+
+    def _longest_idle(self, anonymous_only: bool) -> LimitedConnection | None:
+        """Returns the connection to close, or None if all of them wait for responses."""
+        groups = [
+            owned for owned in self._owners.values() if not (anonymous_only and next(iter(owned)).is_authenticated)
+        ]
+        for owned in sorted(groups, key=len, reverse=True):
+            for connection in owned:
+                if not connection.is_waiting:
+                    return connection
+        return None
+
+    def _free_memory(self) -> None:
+        held = {
+            owner: {connection: connection.bytes_held() for connection in owned}
+            for owner, owned in self._owners.items()
+        }
+        total = sum(sum(owned.values()) for owned in held.values())
+        while total > self._max_bytes:
+            owned = max(held.values(), key=lambda owned: sum(owned.values()))
+            connection = max(owned, key=lambda connection: owned[connection])
+            total -= owned.pop(connection)
+            self._end(connection)
+
+    def _end(self, connection: LimitedConnection) -> None:
+        self.remove(connection)
+        connection.end()
+
+
+JobT = TypeVar("JobT")
+
+MAX_RETRY_AFTER_S = 60
+INITIAL_ESTIMATE_S = 0.1
+
+
+class QueueFull(Exception):
+    """The caller's queue is full. `retry_after` estimates the seconds until there is room."""
+
+    def __init__(self, retry_after: int) -> None:
+        super().__init__(retry_after)
+        self.retry_after = retry_after
+
+
+class _CallerJobs(Generic[JobT]):
+    """Holds one caller's jobs. `average_s` is their recent average duration in seconds."""
+
+    __slots__ = ("average_s", "running", "waiting")
+
+    def __init__(self) -> None:
+        self.running: dict[JobT, float] = {}  # with their start times
+        self.waiting: dict[JobT, None] = {}
+        self.average_s = INITIAL_ESTIMATE_S
+
+
+class FairQueue(Generic[JobT]):
+    """Decides which request gets a thread next.
+
+    It calls `start` with each job that gets a thread. A caller may have `max_queued` waiting jobs, and `may_begin` says
+    whether it may start one now. Each kind of request has its own queue and threads. Half of them are reserved for
+    callers that have no thread yet. A caller may hold as many threads as are free in the other half, up to
+    `max_per_caller`. So a lone caller gets a quarter of the threads, and each gets fewer as more arrive (Choudhury and
+    Hahne, "Dynamic queue length thresholds", 1998).
+
+    Other requests wait in their caller's queue. A free thread goes to the caller with the fewest, and ties take turns.
+    A caller that `CpuThrottle` is slowing down is skipped.
+
+    *Invariant*: no caller waits while the rules allow it another thread.
+    """
+
+    def __init__(
+        self,
+        threads: int,
+        max_per_caller: int,
+        max_queued: int,
+        start: Callable[[JobT], None],
+        may_begin: Callable[[str], bool],
+    ) -> None:
+        self._free, self._reserve = threads, threads // 2
+        self._max_per_caller = max_per_caller
+        self._max_queued = max_queued
+        self._start = start
+        self._may_begin = may_begin
+        self.waiting = 0
+        self._callers: dict[str, _CallerJobs[JobT]] = {}  # the least recently served caller comes first
+
+    def enter(self, job: JobT, caller: str) -> None:
+        """Starts or queues the job. Raises Full if the caller's queue is full."""
+        jobs = self._callers.get(caller) or self._callers.setdefault(caller, _CallerJobs())
+        if len(jobs.waiting) >= self._max_queued:
+            raise QueueFull(self.retry_after(caller))
+        jobs.waiting[job] = None
+        self.waiting += 1
+        self.start_waiting()
+
+    def leave(self, job: JobT, caller: str) -> None:
+        """Removes a job that has finished, or that was abandoned in the queue."""
+        jobs = self._callers.get(caller)
+        if jobs is None:
+            return
+        if job in jobs.running:
+            jobs.average_s += (time.monotonic() - jobs.running.pop(job) - jobs.average_s) / 8
+            self._free += 1
+        elif job in jobs.waiting:
+            del jobs.waiting[job]
+            self.waiting -= 1
+        if not jobs.running and not jobs.waiting:
+            del self._callers[caller]
+        self.start_waiting()
+
+    def is_served(self, caller: str) -> bool:
+        """Returns whether the caller has a thread now."""
+        jobs = self._callers.get(caller)
+        return jobs is not None and bool(jobs.running)
+
+    def retry_after(self, caller: str) -> int:
+        """Estimates the seconds until the caller's queue is empty, from 1 to MAX_RETRY_AFTER_S."""
+        jobs: _CallerJobs[JobT] = self._callers.get(caller) or _CallerJobs()
+        now = time.monotonic()
+        average_s = max([jobs.average_s, *(now - since for since in jobs.running.values())])
+        seconds = average_s * len(jobs.waiting) / max(1, len(jobs.running))
+        return min(MAX_RETRY_AFTER_S, max(1, math.ceil(seconds)))
+
+    def start_waiting(self) -> None:
+        """Starts all jobs that may begin. Call it when `may_begin` has changed."""
+        while self.waiting and self._free and (caller := self._next()) is not None:
+            jobs = self._callers.pop(caller)
+            self._callers[caller] = jobs
+            job = next(iter(jobs.waiting))
+            del jobs.waiting[job]
+            jobs.running[job] = time.monotonic()
+            self.waiting -= 1
+            self._free -= 1
+            self._start(job)
+
+    def _next(self) -> str | None:
+        """Returns the waiting caller that has the fewest threads and may have another."""
+        found, fewest = None, max(1, min(self._free - self._reserve, self._max_per_caller))
+        for caller, jobs in self._callers.items():
+            if jobs.waiting and len(jobs.running) < fewest and self._may_begin(caller):
+                found, fewest = caller, len(jobs.running)
+        return found
+
+
+TARGET_LAG_S = 0.01
+RATE_DECREASE, RATE_INCREASE = (
+    0.9,
+    0.004,
+)  # the rate shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much
+MIN_RATE, MAX_RATE = 0.05, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
+CHEAP_S = 0.01  # the allowance covers only requests that take no longer
+ALLOWANCE = 0.1  # a user's CPU seconds per second, which are about 50 point reads
+ANONYMOUS_ALLOWANCE = 0.01  # the same for an address without credentials, of which an attacker can have many
+DECAY_S = 1.0  # the time constant with which the use of an allowance is forgotten
+CREDIT_S = 0.1  # a caller with more debt waits
+MAX_DEBT_S = 1.0  # more is forgiven
+
+
+class CpuThrottle:
+    """Slows the busiest callers down when they would delay the others.
+
+    Python runs one thread at a time, so one caller's work delays all others and the event loop. Each caller has a small
+    allowance of CPU time for cheap requests. All other CPU time puts it in debt, and a caller with too much debt waits
+    in its queue. The rate of repayment (nodes/fairness.py) shrinks while the loop lags, and otherwise it grows again,
+    as in TCP's congestion control. The users of the admin have that rate to themselves, so that they can still work
+    during an attack.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._rate = MAX_RATE
+        self._observed_at = clock()
+        self._allowed: dict[str, float] = {}  # the recent use of each caller's allowance
+        self._ledger = UsageLedger(MAX_DEBT_S)
+        self._admins = set[str]()  # the callers whose latest debt is for a page of the admin
+        self.is_throttling = False  # there are several callers, and the event loop has lagged recently
+
+    def charge(self, caller: str, cpu_s: float, allowance: float = ALLOWANCE, is_admin: bool = False) -> None:
+        """Adds the CPU time of one request."""
+        allowed = self._allowed.get(caller, 0.0) + cpu_s
+        if cpu_s <= CHEAP_S and allowed <= allowance * DECAY_S:
+            self._allowed[caller] = allowed
+        else:
+            self._ledger.add(caller, cpu_s)
+            if is_admin:
+                self._admins.add(caller)
+            else:
+                self._admins.discard(caller)
+
+    def may_begin(self, caller: str) -> bool:
+        """Returns whether the caller's next request may start now."""
+        return self._ledger.debt(caller) <= CREDIT_S or not self.is_throttling
+
+    def observe_lag(self, lag_s: float) -> None:
+        """Adjusts the rate to the event loop's lag, and repays debts. Call it often while there are requests."""
+        rate = (
+            self._rate * RATE_DECREASE ** (lag_s / TARGET_LAG_S) if lag_s > TARGET_LAG_S else self._rate + RATE_INCREASE
+        )
+        self._rate = min(MAX_RATE, max(MIN_RATE, rate))
+        now = self._clock()
+        elapsed_s, self._observed_at = now - self._observed_at, now
+        decay = math.exp(-elapsed_s / DECAY_S)
+        self._allowed = {caller: used * decay for caller, used in self._allowed.items() if used > CHEAP_S / 100}
+        self._ledger.repay(self._rate * elapsed_s, privileged=self._admins)
+        self.is_throttling = self._rate < MAX_RATE and len(self._allowed.keys() | self._ledger.debts.keys()) > 1

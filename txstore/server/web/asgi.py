@@ -1,0 +1,284 @@
+"""Reads a request on the event loop, lets Django answer it in a thread, and sends the response from the loop.
+
+An unknown token is checked before the body is read. So anonymous callers use few threads, only briefly, and cannot make
+the server read large bodies.
+
+`/healthz`, `/readyz` and `/metrics` are the same for all callers, so concurrent requests share one thread's answer.
+While callers are being slowed down, later requests get it too, for up to SHARED_S.
+
+*Left out*: a body without a Content-Length, or over the limit, is not read. Django refuses it by its headers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import sys
+import time
+import traceback
+from _thread import start_new_thread
+from collections.abc import Callable
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+from django.conf import settings
+from django.urls import get_resolver
+
+from txstore.client.cancellation import Cancelled
+from txstore.problems import internal_error_info
+from txstore.server.config.environment import WebLimits
+from txstore.server.web import metrics, sse
+from txstore.server.web.admission import ALLOWANCE, ANONYMOUS_ALLOWANCE, Caller, CallerCache, CpuThrottle, FairQueue
+from txstore.server.web.connections import HttpConnection
+from txstore.server.web.jobs import HttpJob
+from txstore.server.web.responses import RawResponse, problem
+from txstore.server.web.wsgi_adapter import AUTHENTICATED, authenticate, call_application
+
+SHARED_PATHS = ("/healthz", "/readyz", "/metrics")
+HEALTH_PATHS = (*SHARED_PATHS, "/api/v1/health")
+# These threads are reserved for their kind of request.
+HEALTH_THREADS, PAGE_THREADS, ANONYMOUS_THREADS = 8, 16, 8
+MAX_ANONYMOUS_BODY_BYTES = 64 << 10
+CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace worker processes
+SHARED_S = 1.0
+PAUSE_S = 0.1
+LAG_SAMPLE_S = 0.02  # the interval between measurements of the event loop's lag
+SHORT_SWITCH_INTERVAL_S = 0.0005
+"""Python switches threads at this interval while callers are being slowed down, because its default of 5 ms delays
+small requests. Using it all the time would cost a point read a seventh more CPU time."""
+
+logger = logging.getLogger("txstore.web")
+
+
+class ThreadPool:
+    """Provides the pool of threads that run requests. Each thread has its own connection to Django's database.
+
+    Only the event loop uses it, and limits the number of concurrent tasks. A new thread starts only when all others are
+    busy. `ThreadPoolExecutor` took a fifth of the server's time for this.
+    """
+
+    def __init__(self) -> None:
+        self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._busy = self._count = 0
+
+    def run(self, task: Callable[[], None]) -> None:
+        """Runs the task in a thread. The task must not raise, and the caller must call `done` afterwards."""
+        self._busy += 1
+        if self._busy > self._count:
+            self._count += 1
+            start_new_thread(self._work, ())  # Thread.start would block the event loop until the thread has run
+        self._tasks.put(task)
+
+    def done(self) -> None:
+        self._busy -= 1
+
+    def _work(self) -> None:
+        while True:
+            self._tasks.get()()
+
+
+GC_THRESHOLDS = 2_000, 5, 40  # a full collection stops all requests, for 0.1 s with a thousand connections
+MAX_GARBAGE_BYTES = 128 << 20
+
+
+def freeze_loaded_objects() -> None:
+    """Excludes everything loaded so far from collections, and raises Python's thresholds."""
+    get_resolver().url_patterns  # noqa: B018  (loads all pages)
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*GC_THRESHOLDS)
+
+
+class GcTrigger:
+    """Bounds the memory of finished requests. Their bodies stay in reference cycles, and Python counts only objects."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+
+    def add(self, size: int) -> None:
+        self._bytes += size
+        if self._bytes > MAX_GARBAGE_BYTES:
+            self._bytes = 0
+            gc.collect()
+
+
+class AsgiApplication:
+    """Wraps a WSGI application as an ASGI application."""
+
+    def __init__(self, application: Callable[..., Any], limits: WebLimits) -> None:
+        self._limits = limits
+        self._handler = partial(call_application, application)
+        self._callers = CallerCache()
+        self._shared_jobs: dict[tuple[Any, ...], HttpJob] = {}  # the latest request for each shared answer
+        self._throttle, self._switch_interval_s = CpuThrottle(), sys.getswitchinterval()
+        self._jobs, self._is_monitoring = 0, False
+        may_begin = self._throttle.may_begin
+        self._users, self._pages = self._new_queue(limits.threads, may_begin), self._new_queue(PAGE_THREADS, may_begin)
+        self._anonymous_pages, self._anonymous_api = (self._new_queue(ANONYMOUS_THREADS, may_begin) for _ in range(2))
+        self._health = self._new_queue(HEALTH_THREADS, lambda _: True)
+        self._threads, self._gc_trigger, self._streams = ThreadPool(), GcTrigger(), sse.EventStreams(limits)
+        queues = (self._users, self._pages, self._anonymous_pages, self._anonymous_api, self._health)
+        metrics.gauges["txstore_http_requests_waiting"] = lambda: sum(queue.waiting for queue in queues)
+
+    async def __call__(self, scope: Any, receive: Callable[..., Any], send: Callable[..., Any]) -> None:
+        connection: HttpConnection = scope["state"]["connection"]
+        began, headers = time.monotonic(), dict(scope["headers"])
+        caller = self._callers.of(headers, connection.address)
+        is_stream = sse.is_stream_request(scope, headers)
+        scope = sse.resumed(scope, headers) if is_stream else scope
+        response: RawResponse | None = AUTHENTICATED
+        if caller.has_token and not caller.is_authenticated and scope["path"] not in SHARED_PATHS:
+            caller, response = await self._run_job(
+                HttpJob(scope, b"", caller, self._anonymous_api, authenticate, self._limits)
+            )
+        if response is AUTHENTICATED:
+            body = await _read(headers, caller, receive, connection)
+            queue = self._queue_for(scope["path"], caller)
+            if body is None:
+                response = None
+            else:
+                caller, response = await self._run_job(HttpJob(scope, body, caller, queue, self._handler, self._limits))
+        if response is None or connection.transport.is_closing():
+            connection.mark_disconnected(scope)
+            return
+        if is_stream and response.status == 200:
+            response = self._streams.rejection(scope, caller.user) or response
+        metrics.count_response(response.status, time.monotonic() - began)
+        connection.on_response(len(response.body), caller.name, caller.is_authenticated)
+        if is_stream and response.status == 200:
+            streaming = self._streams.serve(scope, caller.user, response, partial(self._fetch_page, caller), send)
+            del response  # the stream may last for days
+            await streaming
+            return
+        await send({"type": "http.response.start", "status": response.status, "headers": response.headers})
+        await send({"type": "http.response.body", "body": response.body})
+
+    async def _fetch_page(self, caller: Caller, scope: Any) -> RawResponse | None:
+        return (await self._run_job(HttpJob(scope, b"", caller, self._users, self._handler, self._limits)))[1]
+
+    async def _run_job(self, job: HttpJob) -> tuple[Caller, RawResponse | None]:
+        """Runs the job. Returns the updated caller, and the answer or None if the caller has disconnected."""
+        connection: HttpConnection = job.scope["state"]["connection"]
+        connection.begin(job)
+        self._jobs += 1
+        if not self._is_monitoring:
+            self._monitor_lag()
+        try:
+            self._enter(job)
+            response = await job.response
+        finally:
+            job.abandon()
+            connection.job = None
+            self._jobs -= 1
+        return job.caller, response
+
+    def _new_queue(self, threads: int, may_begin: Callable[[str], bool]) -> FairQueue[HttpJob]:
+        return FairQueue(threads, self._limits.threads_per_user, self._limits.queue_per_user, self._start, may_begin)
+
+    def _monitor_lag(self) -> None:
+        """Keeps measuring the event loop's lag while there are requests."""
+        loop = asyncio.get_running_loop()
+
+        def sample_lag() -> None:
+            self._throttle.observe_lag(loop.time() - due)
+            sys.setswitchinterval(SHORT_SWITCH_INTERVAL_S if self._throttle.is_throttling else self._switch_interval_s)
+            for queue in (self._users, self._pages, self._anonymous_pages, self._anonymous_api):
+                queue.start_waiting()
+            self._is_monitoring = False
+            if self._jobs:
+                self._monitor_lag()
+
+        self._is_monitoring = True
+        due = loop.time() + LAG_SAMPLE_S
+        loop.call_at(due, sample_lag)
+
+    def _queue_for(self, path: str, caller: Caller) -> FairQueue[HttpJob]:
+        if path in SHARED_PATHS or (path in HEALTH_PATHS and caller.is_authenticated):
+            return self._health
+        if caller.is_authenticated:
+            return self._users if caller.has_token else self._pages
+        return self._anonymous_api if path.startswith("/api/") else self._anonymous_pages
+
+    def _enter(self, job: HttpJob) -> None:
+        """Queues the job, or lets it share the answer of an identical request."""
+        if job.scope["path"] not in SHARED_PATHS:
+            job.enter()
+            return
+        hosts = (value for name, value in job.scope["headers"] if name == b"host")
+        request_key = (job.scope["path"], job.scope["method"], job.scope["query_string"], *hosts)
+        first = self._shared_jobs.get(request_key)
+
+        def follow(response: asyncio.Future[RawResponse | None]) -> None:
+            found = None if response.cancelled() else response.result()
+            if found is not None:
+                job.finish(found)
+            elif not job.response.done():  # the first caller has disconnected
+                self._enter(job)
+
+        if first is not None and self._may_share(first):
+            first.response.add_done_callback(follow)
+        else:
+            self._shared_jobs = {key: each for key, each in self._shared_jobs.items() if self._may_share(each)}
+            self._shared_jobs[request_key] = job
+            job.enter()
+
+    def _may_share(self, job: HttpJob) -> bool:
+        """A good answer is used again for a moment while the server is overloaded."""
+        if not job.response.done():
+            return True
+        if job.response.cancelled() or (response := job.response.result()) is None or job.scope["query_string"]:
+            return False
+        return response.status == 200 and self._throttle.is_throttling and time.monotonic() < job.arrived + SHARED_S
+
+    def _start(self, job: HttpJob) -> None:
+        job.begin()
+        self._threads.run(partial(self._run, job, asyncio.get_running_loop()))
+
+    def _run(self, job: HttpJob, loop: asyncio.AbstractEventLoop) -> None:
+        """Runs the job in a thread."""
+        environ: dict[str, Any] = {}
+        response = None
+        begun = time.thread_time()
+        try:
+            with job.work:
+                response = job.handler(job, environ)
+        except Cancelled as cancelled:
+            traceback.clear_frames(cancelled.__traceback__)  # frees the parsed body without a garbage collection
+        except Exception:  # this is a bug of the server, because Django handles the errors of its views
+            logger.exception("%s %s failed", job.scope["method"], job.scope["path"])
+            response = problem(internal_error_info(job.scope["method"]))
+        loop.call_soon_threadsafe(self._ended, job, response, environ, time.thread_time() - begun)
+
+    def _ended(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
+        """Finishes the job on the event loop."""
+        self._threads.done()
+        name, allowance = job.caller.name, ALLOWANCE if job.caller.is_authenticated else ANONYMOUS_ALLOWANCE
+        charged_s = cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0)
+        self._throttle.charge(name, charged_s, allowance, is_admin=job.queue is self._pages)
+        if response is not None:
+            job.caller = self._callers.learn(job.caller, environ, response.status)
+        job.finish(response)
+        job.leave(name)
+        self._gc_trigger.add(len(job.body) + (len(response.body) if response else 0))
+
+
+async def _read(
+    headers: dict[bytes, bytes], caller: Caller, receive: Callable[..., Any], connection: HttpConnection
+) -> bytes | None:
+    """Returns the body, b"" if Django will refuse it, or None if the caller disconnects first."""
+    limit = settings.MAX_BODY_BYTES if caller.is_authenticated else MAX_ANONYMOUS_BODY_BYTES
+    if b"transfer-encoding" in headers or int(headers.get(b"content-length") or 0) > limit:
+        return b""
+    pieces = []
+    while True:
+        while connection.is_paused:
+            await asyncio.sleep(PAUSE_S)
+        message = await receive()
+        if message["type"] == "http.disconnect":
+            return None
+        pieces.append(message["body"])
+        connection.held += len(message["body"])
+        if not message["more_body"]:
+            return b"".join(pieces)

@@ -1,0 +1,33 @@
+"""Defines a response, and builds the errors that the web server sends without Django."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from txstore import problems
+from txstore.errors import ErrorInfo
+
+
+class RawResponse(NamedTuple):
+    """Names of headers are in lower case, as ASGI wants them."""
+
+    status: int
+    headers: list[tuple[bytes, bytes]]
+    body: bytes
+
+
+def problem(info: ErrorInfo, retry_after: float = 0) -> RawResponse:
+    """Returns an error in the API's format. `retry_after` is in seconds, and 0 omits the header."""
+    return as_problem(problems.problem(info), {"Retry-After": str(math.ceil(retry_after))} if retry_after else {})
+
+
+def as_problem(body: dict[str, Any], headers: Mapping[str, str]) -> RawResponse:
+    """Returns an error response with the given body and headers."""
+    text = msgspec.json.encode(body)
+    own = [(b"content-type", problems.PROBLEM_JSON.encode()), (b"content-length", b"%d" % len(text))]
+    more = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+    return RawResponse(body["status"], own + more, text)

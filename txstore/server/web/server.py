@@ -1,0 +1,76 @@
+"""Runs uvicorn with the limits of this package, in one process."""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+import uvicorn
+
+from monitoring.health import watchdog
+from txstore.server import tracing
+from txstore.server.config.environment import WebLimits
+from txstore.server.databases import registry
+from txstore.server.launcher.supervisor import STOP_S
+from txstore.server.web import metrics
+from txstore.server.web.admission import PHASES, ConnectionLimiter
+from txstore.server.web.asgi import AsgiApplication, freeze_loaded_objects
+from txstore.server.web.connections import HttpConnection
+
+RESERVED_DESCRIPTORS = 512
+"""This many descriptors are reserved for connections to nodes and databases, and for static files."""
+
+
+def serve(application: Callable[..., Any], address: str, port: int, limits: WebLimits) -> None:
+    """Serves until SIGINT or SIGTERM, and then gives running requests a few seconds to finish."""
+    freeze_loaded_objects()
+    connections = min(limits.connections, max(1, _descriptors() - RESERVED_DESCRIPTORS))
+    limiter = ConnectionLimiter(connections, limits.buffer_mb << 20)
+    metrics.gauges["txstore_http_connections"] = partial(len, limiter)
+    options: dict[str, Any] = {"loop": "uvloop", "ws": "none", "lifespan": "off", "interface": "asgi3"}
+    quiet: dict[str, Any] = {
+        "log_config": None,
+        "log_level": "error",
+        "access_log": False,
+        "server_header": False,
+        "proxy_headers": False,
+    }
+    config = uvicorn.Config(
+        AsgiApplication(application, limits),
+        host=address,
+        port=port,
+        http=cast(Any, partial(HttpConnection, limiter, limits)),
+        timeout_keep_alive=limits.idle_s,
+        timeout_graceful_shutdown=int(STOP_S) - 2,
+        **options,
+        **quiet,
+    )
+    watchdog.start()
+    registry.start()
+    WebServer(config, limiter).run()
+
+
+class WebServer(uvicorn.Server):
+    """Sweeps the connections once a second. uvicorn's own periodic callback stalls if the wall clock is set back."""
+
+    def __init__(self, config: uvicorn.Config, limiter: ConnectionLimiter) -> None:
+        super().__init__(config)
+        self._limiter = limiter
+
+    async def on_tick(self, counter: int) -> bool:
+        """uvicorn calls this ten times a second."""
+        self._limiter.sweep(counter % PHASES)
+        return await super().on_tick(counter)
+
+    async def shutdown(self, sockets: Any = None) -> None:
+        await super().shutdown(sockets)
+        tracing.flush()
+
+
+def _descriptors() -> int:
+    """Raises this process's limit on file descriptors as far as possible, and returns it."""
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    return limit

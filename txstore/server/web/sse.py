@@ -1,0 +1,299 @@
+"""Streams a table's changes as server-sent events (docs/how-to/feeds.md, and the HTML standard's "Server-sent events").
+
+A stream takes its events from the table's tail, which all streams share. While it is behind the tail, it asks Django
+for pages like any other caller. It also does so now and then to have its token and its rights checked again.
+
+*Invariants*: a stream holds no thread while it waits, and buffers little for a slow reader. In a tail, the event under
+a position is the page that begins there, so every stream at that position can use it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl, urlencode
+
+import msgspec
+
+from txstore.client.blocking import read_feed
+from txstore.client.feeds import MIN_POLL_S
+from txstore.errors import BadRequest, StoreError, TooManyRequests
+from txstore.protocol import ids
+from txstore.protocol.feed import Changes, page_to_json
+from txstore.server import store
+from txstore.server.config.environment import WebLimits
+from txstore.server.web.connections import HttpConnection
+from txstore.server.web.responses import RawResponse, problem
+
+MAX_BUFFERED_EVENTS, MAX_BUFFERED_BYTES = 1_000, 4 << 20
+SLEEP_FACTOR = 9  # after a page, the thread rests this many times as long as it has worked
+SLEEP_PER_STREAM_S = 0.0003  # and this long for each stream, which is several times what sending an event takes
+
+
+class ServerSentEvent(NamedTuple):
+    """Holds a page as a server-sent event, and those of its fields that a stream needs."""
+
+    data: bytes
+    position: str
+    resolved: int
+    has_more: bool
+
+    @classmethod
+    def of(cls, json: bytes) -> ServerSentEvent:
+        page = _decode(json)
+        return cls(
+            b"id: %s\ndata: %s\n\n" % (page.position.encode(), json), page.position, page.resolved, page.has_more
+        )
+
+
+class _Page(msgspec.Struct):
+    position: str
+    resolved: int
+    has_more: bool
+
+
+_decode = msgspec.json.Decoder(_Page, strict=False).decode
+
+
+class FeedTail:
+    """Follows a table for all of its streams, and keeps its latest pages as events. It reads in a thread of its own,
+    from the end of the event `last` on and on behalf of `user`. It `is_closed` after an error, which each stream then
+    meets in a request of its own. Only the event loop changes its attributes."""
+
+    def __init__(self, table: str, user: int, last: ServerSentEvent) -> None:
+        self.events: dict[str, ServerSentEvent] = {}  # by the position at which they begin
+        self.resolved = last.resolved
+        self.streams = 0
+        self.is_closed = False
+        self._bytes, self._moved = 0, asyncio.Event()
+        arguments = (asyncio.get_running_loop(), table, user, last.position)
+        threading.Thread(target=self._follow, args=arguments, name="follows a table", daemon=True).start()
+
+    async def wait(self) -> None:
+        """Returns after the next event, or when it is over."""
+        await self._moved.wait()
+
+    def end(self) -> None:
+        self.is_closed = True
+        self._wake()
+
+    def _wake(self) -> None:
+        self._moved.set()
+        self._moved.clear()
+
+    def _add(self, position: str, event: ServerSentEvent) -> None:
+        self.events[position], self.resolved = event, event.resolved
+        self._bytes += len(event.data)
+        while len(self.events) > 1 and (len(self.events) > MAX_BUFFERED_EVENTS or self._bytes > MAX_BUFFERED_BYTES):
+            self._bytes -= len(self.events.pop(next(iter(self.events))).data)
+        self._wake()
+
+    def _follow(self, loop: asyncio.AbstractEventLoop, table: str, user: int, position: str) -> None:
+        with suppress(StoreError, RuntimeError):  # the second one means that the server has closed its loop
+            try:
+                pages = read_feed(lambda: store.cluster().on_behalf_of(user), table, position, retries=False)
+                while not self.is_closed:
+                    position = self._read(loop, pages, position)
+            finally:
+                loop.call_soon_threadsafe(self.end)
+
+    def _read(self, loop: asyncio.AbstractEventLoop, pages: Iterator[Changes], position: str) -> str:
+        begun = time.thread_time()
+        page = next(pages)
+        if page.position != position:
+            loop.call_soon_threadsafe(self._add, position, ServerSentEvent.of(msgspec.json.encode(page_to_json(page))))
+        time.sleep(max(MIN_POLL_S, SLEEP_PER_STREAM_S * self.streams, SLEEP_FACTOR * (time.thread_time() - begun)))
+        return page.position
+
+
+PATH = "/api/v1/changes/"
+HEADERS = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
+CHECK_EVERY_S, RETRY_S, STALL_S = 30.0, 1.0, 0.5
+MAX_TAIL_LAG = timedelta(seconds=15)  # a stream does not wait for a tail that is further behind
+MAX_TABLES_PER_USER, MAX_REQUESTS_PER_USER = 16, 4
+CHUNK_BYTES = 64 << 10
+
+Handler = Callable[[Any], Awaitable[RawResponse | None]]
+"""Has Django answer a request, which is given as an ASGI scope. It returns None if the caller has disconnected."""
+
+
+def is_stream_request(scope: Any, headers: dict[bytes, bytes]) -> bool:
+    is_feed = scope["path"].startswith(PATH) and scope["method"] == "GET"
+    return bool(is_feed and b"text/event-stream" in headers.get(b"accept", b""))
+
+
+def resumed(scope: Any, headers: dict[bytes, bytes]) -> Any:
+    """Returns the request for the first page. A client that reconnects names its last event in a header."""
+    last = headers.get(b"last-event-id", b"").decode("latin1")
+    return _with_query(scope, {**_query(scope), "after": last}) if last else scope
+
+
+def _query(scope: Any) -> dict[str, str]:
+    return dict(parse_qsl(scope["query_string"].decode("latin1"), keep_blank_values=True))
+
+
+def _with_query(scope: Any, query: dict[str, Any]) -> Any:
+    return {**scope, "query_string": urlencode(query).encode()}
+
+
+class _UserStreams:
+    """Counts one user's streams by their tables, and lets only a few of them ask Django at once."""
+
+    def __init__(self) -> None:
+        self.tables: Counter[str] = Counter()
+        self.requests = asyncio.Semaphore(MAX_REQUESTS_PER_USER)
+
+
+class EventStreams:
+    """A user's streams may take a quarter of the server's connections, and all streams a half."""
+
+    def __init__(self, limits: WebLimits) -> None:
+        self._limits = limits
+        self._tails: dict[str, FeedTail] = {}
+        self._users: dict[int, _UserStreams] = {}
+
+    def rejection(self, scope: Any, user: int) -> RawResponse | None:
+        """Says why the stream cannot begin. If it can, call `serve` at once."""
+        if "until" in _query(scope):
+            return problem(BadRequest('A stream has no end, so it does not take "until".').info)
+        table, own = scope["path"].removeprefix(PATH), self._users.get(user, _UserStreams()).tables
+        limit = self._limits.connections // 4
+        if own.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
+            return problem(TooManyRequests(f"A user may have {limit} streams, and all users {2 * limit}.").info, 1)
+        if table not in own and len(own) >= MAX_TABLES_PER_USER:
+            return problem(TooManyRequests(f"A user may stream {MAX_TABLES_PER_USER} tables at once.").info, 1)
+        return None
+
+    async def serve(
+        self, scope: Any, user: int, first: RawResponse, handler: Handler, send: Callable[..., Any]
+    ) -> None:
+        """Sends the first page and all later ones, until the caller disconnects or an error ends the stream."""
+        table, usage = scope["path"].removeprefix(PATH), self._users.setdefault(user, _UserStreams())
+        stream = _Stream(scope, self._limits, usage.requests, handler, send, ServerSentEvent.of(first.body))
+        del first  # it may have megabytes
+        usage.tables[table] += 1
+        self._count(table)
+        try:
+            await stream.run(lambda last: self._tail(table, user, last))
+        finally:
+            usage.tables -= Counter([table])
+            if not usage.tables:
+                del self._users[user]
+            self._count(table)
+
+    def _count(self, table: str) -> None:
+        """Tells the table's tail how many streams it has, and ends it with the last one."""
+        if (tail := self._tails.get(table)) is not None:
+            tail.streams = sum(each.tables[table] for each in self._users.values())
+            if not tail.streams:
+                self._tails.pop(table).end()
+
+    def _tail(self, table: str, user: int, last: ServerSentEvent) -> FeedTail | None:
+        """Returns the table's tail. Only a stream that has caught up starts one."""
+        if table in self._tails and self._tails[table].is_closed:
+            del self._tails[table]
+            return None
+        if table not in self._tails and not last.has_more:
+            self._tails[table] = FeedTail(table, user, last)
+            self._count(table)
+        return self._tails.get(table)
+
+
+class _StreamClosed(Exception):
+    """The caller has disconnected, the server is stopping, or an error was sent."""
+
+
+class _Stream:
+    """While it does not ask Django, it is the connection's `job`. `_last` loses its data once that is sent."""
+
+    def __init__(
+        self,
+        scope: Any,
+        limits: WebLimits,
+        requests: asyncio.Semaphore,
+        handler: Handler,
+        send: Callable[..., Any],
+        first: ServerSentEvent,
+    ) -> None:
+        self._scope, self._limits, self._requests, self._handler, self._send = scope, limits, requests, handler, send
+        self._connection: HttpConnection = scope["state"]["connection"]
+        self._last, self._checked_at, self._sending_since = first, time.monotonic(), 0.0
+
+    async def run(self, tail_for: Callable[[ServerSentEvent], FeedTail | None]) -> None:
+        self._connection.is_streaming = True
+        self._connection.begin(self)
+        await self._send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+        with suppress(_StreamClosed):
+            while True:
+                await self._write(self._last.data)
+                self._last = self._last._replace(data=b"")
+                await self._advance(tail_for(self._last))
+        self._connection.is_streaming = False
+        self._connection.job = None
+        if self._connection.transport.is_closing():
+            self._connection.mark_disconnected(self._scope)
+        else:
+            await self._send({"type": "http.response.body", "body": b""})
+            self._connection.transport.close()
+
+    async def _advance(self, tail: FeedTail | None) -> None:
+        """Moves on to the next event, or waits a little."""
+        last = self._last
+        if self._connection.transport.is_closing():
+            raise _StreamClosed
+        if time.monotonic() > self._checked_at + CHECK_EVERY_S:
+            await self._read_page(until=last.resolved)
+        elif tail is None:
+            await self._read_page()
+        elif last.position in tail.events:
+            self._last = tail.events[last.position]
+        elif last.resolved < tail.resolved:
+            await self._read_page(until=tail.resolved)
+        elif ids.time_at(last.resolved) - ids.time_at(tail.resolved) > MAX_TAIL_LAG:
+            await asyncio.sleep(0 if last.has_more else RETRY_S)
+            await self._read_page()
+        else:
+            await tail.wait()
+
+    async def _read_page(self, **query: int) -> None:
+        async with self._requests:
+            scope = _with_query(self._scope, {"after": self._last.position, **query})
+            response = None if self._connection.transport.is_closing() else await self._handler(scope)
+        if response is None:
+            raise _StreamClosed
+        self._connection.begin(self)
+        if response.status in (429, 503):
+            await self._write(b": the changes are unavailable at the moment\n\n")
+            await asyncio.sleep(RETRY_S)
+        elif response.status != 200:
+            await self._write(b"event: error\ndata: %s\n\n" % response.body)
+            raise _StreamClosed
+        else:
+            self._checked_at, event = time.monotonic(), ServerSentEvent.of(response.body)
+            self._last = self._last if event.position == self._last.position else event
+
+    async def _write(self, data: bytes) -> None:
+        for at in range(0, len(data), CHUNK_BYTES):
+            if self._connection.transport.is_closing():
+                raise _StreamClosed
+            self._sending_since = time.monotonic()
+            await self._send({"type": "http.response.body", "body": data[at : at + CHUNK_BYTES], "more_body": True})
+            await asyncio.sleep(0)
+        self._sending_since = 0.0
+        self._connection.held = 0
+
+    def check(self, now: float) -> None:
+        """The event of a reader that hesitates counts against the server's memory."""
+        if self._sending_since and now > self._sending_since + STALL_S:
+            self._connection.held = len(self._last.data)
+        if self._sending_since and now > self._sending_since + self._limits.idle_s:
+            self._connection.end()
+
+    def abandon(self) -> None:
+        """The stream sees the closed connection when the tail next wakes it."""

@@ -1,0 +1,67 @@
+"""Runs a cluster of one node in a temporary folder, for an application's tests and for test restores of backups."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from django.core.exceptions import ImproperlyConfigured
+
+TOPOLOGY = {"TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_SHARDS": "2", "TXSTORE_METRICS_PORT": "0"}
+PORTS = ("TXSTORE_SQL_PORT", "TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT")
+# The cluster must not inherit the caller's database, broker, backups or cluster.
+_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "TXSTORE_POSTGRES")
+
+
+@contextmanager
+def temporary_cluster() -> Iterator[tuple[Path, str]]:
+    """Yields its data directory and the port of its SQL server, and then deletes it. Raises ImproperlyConfigured."""
+    with tempfile.TemporaryDirectory(prefix="txstore-scratch-") as folder, ExitStack() as stack:
+        data_dir, ports = Path(folder, "data"), dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
+        inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+        environment = {
+            **inherited,
+            **_import_path(),
+            **TOPOLOGY,
+            **ports,
+            "TXSTORE_HOME": str(data_dir),
+        }
+        command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]
+        up = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        stack.callback(up.communicate)
+        stack.callback(up.terminate)
+        _wait_until_ready(up.stdout)
+        yield data_dir, ports["TXSTORE_SQL_PORT"]
+
+
+def _import_path() -> dict[str, str]:
+    """Puts txstore's packages first, because the application may have its own `nodes` or `monitoring`."""
+    inherited = map(os.path.abspath, filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
+    return {
+        "PYTHONPATH": os.pathsep.join([str(Path(__file__).resolve().parents[1]), *inherited]),
+        "PYTHONSAFEPATH": "1",
+    }
+
+
+def _wait_until_ready(lines: Iterable[str]) -> None:
+    output = []
+    for line in lines:
+        output.append(line)
+        if line.startswith("txstore is ready"):
+            return
+        if " ended with " in line:
+            output.append(Path(line.rpartition(" its log is ")[2].strip()).read_text()[-2_000:])
+            break
+    raise ImproperlyConfigured(f"The temporary cluster did not start:\n{''.join(output[-20:])}")
+
+
+def _free_ports(count: int) -> list[str]:
+    with ExitStack() as stack:
+        probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [str(probe.getsockname()[1]) for probe in probes]

@@ -1,0 +1,271 @@
+"""Runs a function or a block in an interactive transaction.
+
+    @transactional                          # or @transactional(timeout=3.0)
+    def take_back(order_id):
+        txn = current_transaction()
+        …
+
+The transaction commits when the function returns, and rolls back when it raises. After a conflict or the loss of its
+node, the function runs again until the time is up (`Cluster.run`). A nested call joins the outer transaction behind a
+savepoint, and only the outermost function is retried. A block, `with transactional() as txn:`, nests in the same way,
+but raises a conflict instead of retrying.
+
+*Invariants*: the work of a nested function that raised is never committed. If it cannot be undone, the outermost
+function fails. A commit with an unknown outcome is looked up, and never blindly repeated.
+*Left out*: coroutine functions, which use `txstore.client.aio`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from types import TracebackType
+from typing import Any, Generic, ParamSpec, TypeVar, overload
+
+from txstore.client import Lock, Transaction
+from txstore.conf import get_cluster
+from txstore.errors import StoreError
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+_DEFERRED_KINDS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+
+_open_blocks: ContextVar[tuple[AbstractContextManager[Any], ...]] = ContextVar("txstore.transactions", default=())
+"""Holds the open blocks of this thread or task. The innermost comes last."""
+logger = logging.getLogger(__name__)
+SAVEPOINT = "joined_{}"  # numbered by nesting depth
+
+
+def require_plain_function(function: Callable[..., Any]) -> None:
+    """Raises TypeError for a coroutine function or a generator."""
+    if any(is_deferred(function) for is_deferred in _DEFERRED_KINDS):
+        message = (
+            "runs after its call has returned, so it cannot be in a transaction or hold a lock; for coroutines, use"
+        )
+        raise TypeError(f"{function.__qualname__} {message} txstore.client.aio")
+
+
+class TransactionDecorator(ABC, Generic[T]):
+    """Works both as a decorator and as a reentrant, thread-safe context manager."""
+
+    @abstractmethod
+    def _call(self, function: Callable[[], R]) -> R:
+        """Calls the function in a block, possibly several times, and returns its result."""
+
+    @abstractmethod
+    def _begin(self) -> AbstractContextManager[T]:
+        """Returns a new block."""
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+        require_plain_function(function)
+
+        @wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+            return self._call(partial(function, *args, **kwargs))
+
+        return wrapper
+
+    def __enter__(self) -> T:
+        entered = self._begin()
+        found = entered.__enter__()
+        _open_blocks.set((*_open_blocks.get(), entered))
+        return found
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        *outer, entered = _open_blocks.get()
+        _open_blocks.set(tuple(outer))
+        entered.__exit__(kind, error, at)
+
+
+class TxnScope:
+    """Holds the transaction of this thread or task. If none is given, one begins at the first use of `txn`, and the
+    creator of the scope must end it."""
+
+    def __init__(self, txn: Transaction | None = None) -> None:
+        self._txn = txn
+        self.depth = 0
+        self.commit_hooks: list[Callable[[], object]] = []  # these run after the commit
+        self.rollback_error: BaseException | None = None  # the error that prevented a rollback to a savepoint
+
+    @property
+    def has_begun(self) -> bool:
+        return self._txn is not None
+
+    @property
+    def txn(self) -> Transaction:
+        if self._txn is None:
+            txn = get_cluster().transaction(fence=fences.get())
+            txn.begin()
+            self._txn = txn
+        return self._txn
+
+    def rollback(self) -> None:
+        """Rolls everything back. A failure is harmless, because the node rolls an idle transaction back itself."""
+        txn, self._txn = self._txn, None
+        if txn is not None:
+            with suppress(StoreError):
+                txn.rollback()
+
+
+_scope: ContextVar[TxnScope | None] = ContextVar("txstore.transactions", default=None)
+fences: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.fences", default=())
+"""Holds the locks of the enclosing `locked` functions, which fence every transaction that begins within them."""
+
+
+def current_transaction() -> Transaction:
+    """Returns the current transaction. Raises RuntimeError outside of a decorated function or block."""
+    return _require_scope("current_transaction").txn
+
+
+def on_commit(callback: Callable[[], object]) -> None:
+    """Calls `callback()` after the outermost transaction commits, unless the current block is rolled back. Use it for
+    mails, tasks and other effects that cannot be undone. Raises RuntimeError outside of a transaction."""
+    _require_scope("on_commit").commit_hooks.append(callback)
+
+
+def in_transaction() -> bool:
+    """Returns whether the caller runs in a transaction of the store."""
+    return _scope.get() is not None
+
+
+def _require_scope(name: str) -> TxnScope:
+    scope = _scope.get()
+    if scope is None:
+        raise RuntimeError(f"{name}() is for code within @transactional, or a `with transactional()` block")
+    return scope
+
+
+@overload
+def transactional(function: Callable[P, T], /) -> Callable[P, T]: ...
+
+
+@overload
+def transactional(function: None = None, /, *, timeout: float | None = None) -> Transactional: ...
+
+
+def transactional(
+    function: Callable[P, T] | None = None, /, *, timeout: float | None = None
+) -> Callable[P, T] | Transactional:
+    """Works as a decorator, with or without arguments, and as a context manager. `timeout` is in seconds, and covers
+    all runs of a function together, or each call in a block. It defaults to the client's. A nested use gets the
+    time-out of the outermost one."""
+    made = Transactional(timeout)
+    return made if function is None else made(function)
+
+
+class Transactional(TransactionDecorator[Transaction]):
+    """`transactional(timeout=…)` returns this object."""
+
+    def __init__(self, timeout: float | None) -> None:
+        self._timeout = timeout
+
+    def _call(self, function: Callable[[], T]) -> T:
+        if (scope := _scope.get()) is not None:
+            with _savepoint(scope):
+                return function()
+        return _run(function, self._timeout)
+
+    def _begin(self) -> AbstractContextManager[Transaction]:
+        scope = _scope.get()
+        return _new_transaction(self._timeout) if scope is None else _savepoint(scope)
+
+
+def _run(function: Callable[[], T], timeout: float | None) -> T:
+    """Runs the function in a new transaction, and retries it after retryable errors."""
+    scope: TxnScope | None = None
+
+    def once(txn: Transaction) -> T:
+        nonlocal scope
+        scope = TxnScope(txn)
+        with activate(scope):
+            return function()
+
+    found = get_cluster().run(once, timeout=timeout, fence=fences.get())
+    assert scope is not None, "what was committed has run"
+    run_commit_hooks(scope)
+    return found
+
+
+@contextmanager
+def _new_transaction(timeout: float | None) -> Iterator[Transaction]:
+    """Runs a block in a new transaction."""
+    with get_cluster().transaction(timeout, fence=fences.get()) as txn:
+        scope = TxnScope(txn)
+        with activate(scope):
+            yield txn
+    run_commit_hooks(scope)
+
+
+@contextmanager
+def activate(scope: TxnScope) -> Iterator[None]:
+    token = _scope.set(scope)
+    try:
+        yield
+    finally:
+        _scope.reset(token)
+    if scope.rollback_error is not None:
+        raise scope.rollback_error
+
+
+@contextmanager
+def _savepoint(scope: TxnScope) -> Iterator[Transaction]:
+    """Runs a nested block behind a savepoint, and rolls back to it after an exception."""
+    name, registered = SAVEPOINT.format(scope.depth + 1), len(scope.commit_hooks)
+    scope.txn.savepoint(name)  # stays outside `try`, which could roll back to an older savepoint of this name
+    scope.depth += 1
+    try:
+        yield scope.txn
+    except BaseException:
+        del scope.commit_hooks[registered:]
+        _undo(scope, name)
+        raise
+    finally:
+        scope.depth -= 1
+
+
+@contextmanager
+def nested_block(scope: TxnScope) -> Iterator[None]:
+    """Undoes the block's work in the store if it raises. No transaction begins unless the block uses the store."""
+    if scope.has_begun:
+        with _savepoint(scope):
+            yield
+        return
+    registered = len(scope.commit_hooks)
+    try:
+        yield
+    except BaseException:
+        del scope.commit_hooks[registered:]
+        scope.rollback()
+        raise
+
+
+def _undo(scope: TxnScope, name: str) -> None:
+    """Rolls back to the savepoint. If that fails, the original exception propagates and the scope cannot commit."""
+    try:
+        scope.txn.rollback_to(name)
+    except StoreError as error:
+        scope.rollback_error = scope.rollback_error or error
+
+
+def run_commit_hooks(scope: TxnScope) -> None:
+    """Runs all `on_commit` functions, and then raises the first failure. It wraps a StoreError in a RuntimeError,
+    because "did not happen" must not be mistaken for the outcome of the committed transaction."""
+    failures = []
+    for callback in scope.commit_hooks:
+        try:
+            callback()
+        except Exception as error:
+            failures.append(error)
+    for another in failures[1:]:
+        logger.error("another on_commit function failed too", exc_info=another)
+    if failures and isinstance(failures[0], StoreError):
+        raise RuntimeError(f"the transaction is committed; what was to follow failed: {failures[0]}") from failures[0]
+    if failures:
+        raise failures[0]
