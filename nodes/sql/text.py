@@ -13,7 +13,7 @@ from typing import NamedTuple
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.classifier import DDL, command_name, is_supported_ddl
-from txstore.protocol.lexer import Token, name, tokenize
+from txstore.protocol.lexer import LONG_STRING, Token, name, tokenize
 from txstore.protocol.requests import Params
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
@@ -21,6 +21,7 @@ NUMBERED, QUESTION_MARKS, NAMED = range(3)
 QUERY, CONSTRAINTS = "query", "constraints"
 
 _IDENTIFIER = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
+_ESCAPE = re.compile(r"\\(?:u?((?![dD][89a-fA-F])[0-9a-fA-F]{4})|(.))")  # of E'…' and of U&'…'
 _NUMBERED = re.compile(r"\$[0-9]+")
 _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"])
 
@@ -80,11 +81,21 @@ def read(sql: str, style: int) -> StatementText:
 
 def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
-    lexemes = {name(bare) for _, bare in _IDENTIFIER.findall(sql) if bare}
-    for token in tokenize(sql) if '"' in sql else ():
-        if '"' in token.text:
-            lexemes.update(name(f'"{quoted}"') for quoted, _ in _IDENTIFIER.findall(token.text) if quoted)
-    return lexemes | {lexeme[1:] for lexeme in lexemes if lexeme.startswith("_")}  # `_x` is the array of the type x
+    names = {name(bare) for _, bare in _IDENTIFIER.findall(sql) if bare}
+    for token in tokenize(sql) if '"' in sql or "'" in sql else ():
+        spellings = {token.text} if '"' in token.text else set()
+        if token.text[-1] in "'\"" and len(token.text) < LONG_STRING:
+            plain = token.text.replace("''", "'")
+            spellings |= {plain, _ESCAPE.sub(_unescaped, plain)}
+        for spelling in spellings:
+            names.update(name(f'"{quoted}"') for quoted, _ in _IDENTIFIER.findall(spelling) if quoted)
+            if spelling[-1] == "'":  # within a string, even a name such as a-b needs no quotes
+                names.update(name(part) for part in spelling.partition("'")[2][:-1].strip().split(".")[-2:] if part)
+    return names | {each[1:] for each in names if each.startswith("_")}  # `_x` is the array of the type x
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return chr(int(escape[1], 16)) if escape[1] else escape[2]
 
 
 def with_conflict_target(sql: str, target: str) -> str:
