@@ -14,13 +14,14 @@ from nodes.errors import BadRequest, NotSupported, TooLarge
 from nodes.requests import Params
 from nodes.sql import commands
 from nodes.sql.types import check_text
-from nodes.tokens import Token, name, tokens_of
+from nodes.tokens import LONG_STRING, Token, name, tokens_of
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
 NUMBERED, MARKS, NAMED = range(3)
 QUERY, DDL, CONSTRAINTS = "query", "ddl", "constraints"
 
 _WORD = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
+_ESCAPE = re.compile(r"\\(?:u?((?![dD][89a-fA-F])[0-9a-fA-F]{4})|(.))")  # of E'…' and of U&'…'
 _NUMBERED = re.compile(r"\$[0-9]+")
 _DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
@@ -85,10 +86,20 @@ def read(sql: str, style: int) -> Text:
 def mentioned(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
     words = {name(bare) for _, bare in _WORD.findall(sql) if bare}
-    for token in tokens_of(sql) if '"' in sql else ():
-        if '"' in token.word:
-            words.update(name(f'"{quoted}"') for quoted, _ in _WORD.findall(token.word) if quoted)
+    for token in tokens_of(sql) if '"' in sql or "'" in sql else ():
+        spellings = {token.word} if '"' in token.word else set()
+        if token.word[-1] in "'\"" and len(token.word) < LONG_STRING:
+            plain = token.word.replace("''", "'")
+            spellings |= {plain, _ESCAPE.sub(_unescaped, plain)}
+        for spelling in spellings:
+            words.update(name(f'"{quoted}"') for quoted, _ in _WORD.findall(spelling) if quoted)
+            if spelling[-1] == "'":  # within a string, even a name such as a-b needs no quotes
+                words.update(name(part) for part in spelling.partition("'")[2][:-1].strip().split(".")[-2:] if part)
     return words | {word[1:] for word in words if word.startswith("_")}  # `_x` is the array of the type x
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return chr(int(escape[1], 16)) if escape[1] else escape[2]
 
 
 def with_conflict_target(sql: str, target: str) -> str:

@@ -133,3 +133,14 @@ def test_random_statements_agree_with_postgresql(with_table, seed, offset):
     statements = [generator.select() if rng.random() < 0.7 else generator.write() for _ in range(ROUNDS)]
     found = [line for at, sql in enumerate(statements) for line in complaints(with_table, sql, gathers=at % 4 == 0)]
     assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize("shared", ["event loop"], indirect=True)
+@pytest.mark.parametrize(
+    ("name", "literal"),
+    [("a'b", """'"a''b"'"""), ("a\\b", r"""E'"a\\b"'"""), ("a-b", "'public.a-b'"), ("aé", r"U&'a\00e9'")],
+)
+def test_the_first_use_of_a_name_may_be_in_a_string_with_escapes(shared, name, literal):
+    assert not shared.ours.ask(f'CREATE SEQUENCE "{name}"').error
+    assert shared.ours.ask(f"SELECT setval({literal}, 5)").rows == [[5]]
+    assert not shared.ours.ask(f'DROP SEQUENCE "{name}"').error
