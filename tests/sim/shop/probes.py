@@ -13,7 +13,7 @@ from tests.sim.coverage import _after, _before, _if
 
 _before(Snapshot, "run")(lambda self, parts, deadline: _if(self.ts, "gathered at a snapshot in several rounds"))
 _before(Sequences, "_on_taken")(
-    lambda self, of, asked, *rest: _if(asked[1:], "sequence advanced for several statements")
+    lambda self, of, timeout, asked, *rest: _if(asked[1:], "sequence advanced for several statements")
 )
 _before(Gathering, "_gather")(
     lambda self, scan, limit, pages=None: _if(pages and any(pages.after.values()), "later page of a write")
