@@ -362,7 +362,7 @@ groups:
       severity: warning
     annotations:
       summary: Refused reads
-      description: Look for a group without a leader, and for long reads that keep the helper processes busy.
+      description: Look for a group without a leader, and for long reads that keep the worker processes busy.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#reads_refused'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/running/'
     for: 5s

@@ -211,7 +211,7 @@ class ReadsRefused(MetricCheck):
 
     name = "reads_refused"
     title = "Refused reads"
-    advice = "Look for a group without a leader, and for long reads that keep the helper processes busy."
+    advice = "Look for a group without a leader, and for long reads that keep the worker processes busy."
     healthy = "reads are answered"
 
     warn_share: float = 0.05

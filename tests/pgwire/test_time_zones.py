@@ -19,8 +19,8 @@ TIMES = [
 ]  # fmt: skip
 CREATE = """CREATE TABLE zoned (id int PRIMARY KEY, at timestamptz, local timestamp, day date, ats timestamptz[],
     since timestamptz DEFAULT '2020-02-02 02:02')"""
-PUSHED_DOWN = """at, at::text, at::date, at::timestamp, local::timestamptz, day::timestamptz, date_trunc('day', at), since,
-    at + interval '1 day', at - interval '1 day -3 hours', at + interval '24 hours'"""
+PUSHED_DOWN = """at, at::text, at::date, at::timestamp, local::timestamptz, day::timestamptz, date_trunc('day', at),
+    since, at + interval '1 day', at - interval '1 day -3 hours', at + interval '24 hours'"""
 GATHERED = "ats, date_trunc('hour', at), to_char(at, 'HH24 OF'), at > local, at > day, to_json(at)::text"
 CHANGES = [
     "UPDATE zoned SET local = at + interval '1 month', ats = ats || at WHERE id % 2 = 0",

@@ -324,7 +324,7 @@ def _installs_snapshot(self: SnapshotTransfer, store: Any, epoch: int) -> Iterat
 
 
 _before(SnapshotReceiver, "accept")(lambda self, chunk: _if(chunk.offset > self.received, "chunk out of order"))
-_before(SnapshotSender, "tick")(lambda self: _if(self._quiet_ticks + 1 >= RESEND_TICKS, "chunk sent again"))
+_before(SnapshotSender, "tick")(lambda self: _if(self._stalled_ticks + 1 >= RESEND_TICKS, "chunk sent again"))
 
 
 @_before(SnapshotTransfer, "_start")

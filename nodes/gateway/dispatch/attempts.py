@@ -32,7 +32,7 @@ TIMESTAMP_TTL_TICKS = 20
 OUTCOMES_KEPT = 1_000
 HANDLERS: dict[type, str] = {
     Voted: "on_voted", Finished: "on_finished", Refused: "on_refused",
-    Decided: "on_decided", LeaderRedirect: "on_not_home", Wound: "on_wound",
+    Decided: "on_decided", LeaderRedirect: "on_redirect", Wound: "on_wound",
 }  # fmt: skip
 
 

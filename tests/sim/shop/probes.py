@@ -22,6 +22,6 @@ _after(EvaluateGathered, "run")(
 )
 _before(Executor, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
 _before(BackfillPage, "run")(
-    lambda self, _: iter(["page of a table copied" if self.over.copies else "page of an index filled"])
+    lambda self, _: iter(["page of a table copied" if self.table_pass.copies else "page of an index filled"])
 )
 _before(PlanDdl, "run")(lambda self, _: _if(not self.request.statements, "staged entries dropped"))
