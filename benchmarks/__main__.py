@@ -3,7 +3,7 @@
 It uses the Python client, REST and the SQL server, and also measures idle cost and startup time.
 
 In each round, every subject starts in a new directory, is loaded, and is measured with each number of clients. Subjects
-with a target then run side by side with their peer (`pairs.py`), each with its best number of clients. The command
+with a target then run side by side with their baseline (`pairs.py`), each with its best number of clients. The command
 prints a table and the targets of `report.py`, writes a JSON file, and exits with 1 if a target is missed.
 """
 
@@ -41,11 +41,11 @@ from benchmarks import (
 )
 
 ROWS, BALANCE = 100_000, 1_000
-OUR_CLIENTS, PEER_CLIENTS, FIXED_CLIENTS = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
+OUR_CLIENTS, PG_CLIENTS, FIXED_CLIENTS = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
 
 
 class Subject(Protocol):
-    """A subject is a system under test: txstore or a peer."""
+    """A subject is a system under test: txstore or a baseline."""
 
     name: str
     is_durable: bool
@@ -63,9 +63,9 @@ class Subject(Protocol):
 SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     "txstore-1": (lambda directory, multiplexed: store.ClusterSubject(directory, 1, multiplexed), OUR_CLIENTS),
     "txstore-3": (lambda directory, multiplexed: store.ClusterSubject(directory, 3, multiplexed), OUR_CLIENTS),
-    report.PEER: (lambda directory, _: postgres.TwoPhaseSubject(directory), PEER_CLIENTS),
+    report.PG_2PC: (lambda directory, _: postgres.TwoPhaseSubject(directory), PG_CLIENTS),
     "rest-txstore": (lambda directory, _: rest.RestSubject(directory), FIXED_CLIENTS),
-    report.REST_PEER: (
+    report.PG_REST: (
         lambda directory, _: rest.RestPeer(directory, postgres.TwoPhaseSubject(directory / "servers")),
         FIXED_CLIENTS,
     ),
@@ -73,11 +73,11 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     "interactive-1": (lambda directory, _: store.ClusterSubject(directory, 1, False, "interactive"), FIXED_CLIENTS),
     "contended-1": (lambda directory, _: store.ClusterSubject(directory, 1, False, "contended"), FIXED_CLIENTS),
     "contended-3": (lambda directory, _: store.ClusterSubject(directory, 3, False, "contended"), FIXED_CLIENTS),
-    report.HOT_PEER: (lambda directory, _: contended.PostgresSubject(directory), FIXED_CLIENTS),
+    report.PG_HOT: (lambda directory, _: contended.PostgresSubject(directory), FIXED_CLIENTS),
     "atomic-3": (lambda directory, _: atomic.AtomicSubject(directory), (1, *FIXED_CLIENTS)),
-    report.ATOMIC_PEER: (lambda directory, _: atomic.AtomicPeer(directory), (1, *FIXED_CLIENTS)),
+    report.PG_ATOMIC: (lambda directory, _: atomic.PgAtomic(directory), (1, *FIXED_CLIENTS)),
     "reads-3": (lambda directory, _: queries.ReadSubject(directory), (1, 16, 64)),
-    report.READ_PEER: (lambda directory, _: queries.ReadPeer(directory), (1, 2, 16)),
+    report.PG_READS: (lambda directory, _: queries.PgReads(directory), (1, 2, 16)),
     "sql-transfers": (lambda directory, _: drivers.PgwireSubject(directory, drivers.TRANSFERS), FIXED_CLIENTS),
     "standby-transfers": (lambda directory, _: drivers.StandbySubject(directory, drivers.TRANSFERS), FIXED_CLIENTS),
     "sql-reads": (lambda directory, _: drivers.PgwireSubject(directory, drivers.READS), FIXED_CLIENTS),
@@ -119,8 +119,8 @@ class BenchmarkRun:
                 else:
                     self._read_figures(number, name)
             for target in report.RATIO_TARGETS if self.options.pairs else ():
-                if target.subject in only and target.peer in only:
-                    self._compare(number, target.subject, target.peer)
+                if target.subject in only and target.baseline in only:
+                    self._compare(number, target.subject, target.baseline)
 
     def _read_figures(self, number: int, name: str) -> None:
         with self._directory(f"{name}-{number}") as directory:
@@ -134,14 +134,17 @@ class BenchmarkRun:
             for count in self.options.clients or SUBJECTS[name][1]:
                 self._point(number, subject, count)
 
-    def _compare(self, number: int, name: str, peer: str) -> None:
+    def _compare(self, number: int, name: str, baseline: str) -> None:
         """Measures both side by side, each with its best number of clients so far."""
         rates = report.medians(self.points)
-        clients = report.best(rates[name])[0], report.best(rates[peer])[0]
-        with self._loaded(name, f"{name}-beside-{number}") as ours, self._loaded(peer, f"{peer}-{number}") as theirs:
+        clients = report.best(rates[name])[0], report.best(rates[baseline])[0]
+        with (
+            self._loaded(name, f"{name}-beside-{number}") as ours,
+            self._loaded(baseline, f"{baseline}-{number}") as theirs,
+        ):
             sides = pairs.Side(ours, clients[0]), pairs.Side(theirs, clients[1])
             found = pairs.measure(sides, self.options.rows, self.options.pairs, self.options.window)
-        about = {"round": number, "subject": name, "peer": peer, "clients": clients}
+        about = {"round": number, "subject": name, "peer": baseline, "clients": clients}
         for pair in found:
             self.pairs.append(
                 about | {"per_second": [side.per_second for side in pair], "windows": [side._asdict() for side in pair]}
@@ -150,7 +153,7 @@ class BenchmarkRun:
         resting = [f"{statistics.fmean(pair[side].resting for pair in found):.1%}" for side in (1, 0)]
         failures = [side.failures for pair in found for side in pair if side.failures]
         print(
-            f"round {number} {name} beside {peer}: {value:.2f} x, standard error {error:.2f}; at rest they take"
+            f"round {number} {name} beside {baseline}: {value:.2f} x, standard error {error:.2f}; at rest they take"
             f" {resting[0]} and {resting[1]} of the processors  {failures or ''}",
             flush=True,
         )

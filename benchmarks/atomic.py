@@ -1,6 +1,6 @@
 """Compares `distributed_atomic` with plain two-phase commit. Both run one UPDATE on each of two PostgreSQL servers.
 
-The peer records no decision, so a crash leaves its transactions prepared. Ours runs in a Django project, as it does for
+The baseline records no decision, so a crash leaves its transactions prepared. Ours runs in a Django project, as for
 users, and stores the decision in a cluster with three replicas.
 """
 
@@ -16,8 +16,8 @@ from benchmarks.store import ClusterSubject
 from tests.support.atomic_worker import DATABASES, configure
 
 
-class AtomicPeer(postgres.TwoPhaseSubject):
-    name = report.ATOMIC_PEER
+class PgAtomic(postgres.TwoPhaseSubject):
+    name = report.PG_ATOMIC
 
 
 class AtomicSubject(postgres.TwoPhaseSubject):

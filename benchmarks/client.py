@@ -21,7 +21,7 @@ from typing import Any
 
 from txstore.client import Cluster
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
 from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo
 from txstore.protocol.messages import AttemptStarted, ExecuteResponse, FromClient, StatusRequest, StatusResponse
 from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
@@ -38,7 +38,7 @@ class FakeNode(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
-        hello = PeerInfo(FORMAT, NODE, 1, b"", b"i", os.urandom(NONCE_BYTES))
+        hello = PeerInfo(WIRE_VERSION, NODE, 1, b"", b"i", os.urandom(NONCE_BYTES))
         self.handshake, self.splitter = Handshake({CLIENT: SECRET}, hello, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
 
     def data_received(self, data: bytes) -> None:

@@ -1,6 +1,6 @@
-"""Runs transfers between ten hot accounts. The peer is one PostgreSQL server with SERIALIZABLE and retries.
+"""Runs transfers between ten hot accounts. The baseline is one PostgreSQL server with SERIALIZABLE and retries.
 
-No client may starve, so the report includes the most attempts that one transfer needed. The peer updates the accounts
+No client may starve, so the report has the most attempts that one transfer needed. The baseline updates the accounts
 in the order of their ids to avoid deadlocks, and retries at once after a conflict.
 """
 
@@ -29,7 +29,7 @@ def draw_hot(rng: Random) -> tuple[int, int]:
 class PostgresSubject:
     """This subject is one server with all accounts."""
 
-    name, replicas, is_durable = report.HOT_PEER, 1, True
+    name, replicas, is_durable = report.PG_HOT, 1, True
 
     def __init__(self, directory: Path) -> None:
         self.server = PostgresServer(directory / "p1")

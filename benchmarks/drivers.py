@@ -1,4 +1,4 @@
-"""Measures the SQL server through psycopg. The peer is one PostgreSQL server with a synchronous standby.
+"""Measures the SQL server through psycopg. The baseline is one PostgreSQL server with a synchronous standby.
 
 Both sides get the same clients. A transfer is BEGIN, two UPDATEs and COMMIT, in four round trips. A read is one SELECT
 by key, outside a transaction.
@@ -55,7 +55,7 @@ class PgwireSubject(store.ClusterSubject):
 
 
 class StandbySubject(contended.PostgresSubject):
-    """This subject is the peer. Its clients use PostgreSQL's default isolation level."""
+    """This subject is the baseline. Its clients use PostgreSQL's default isolation level."""
 
     replicas = 2
 

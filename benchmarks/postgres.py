@@ -1,4 +1,4 @@
-"""Runs the peer: psycopg's two-phase commit over two unreplicated PostgreSQL servers with durable settings.
+"""Runs the baseline: psycopg's two-phase commit over two unreplicated PostgreSQL servers with durable settings.
 
 Odd accounts are on the first server, and even ones on the second. A transfer visits the servers in a fixed order,
 because they cannot detect a deadlock between them.

@@ -34,10 +34,10 @@ class ReadSubject(store.ClusterSubject):
         return super().arguments() | {"module": "queries"}
 
 
-class ReadPeer(contended.PostgresSubject):
+class PgReads(contended.PostgresSubject):
     """This subject is one PostgreSQL server, whose clients read single rows outside of transactions."""
 
-    name, is_durable = report.READ_PEER, False
+    name, is_durable = report.PG_READS, False
 
     def arguments(self) -> dict[str, Any]:
         return super().arguments() | {"module": "queries"}

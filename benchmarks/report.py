@@ -7,38 +7,38 @@ import statistics
 from dataclasses import dataclass
 from typing import Any
 
-PEER, REST_PEER, HOT_PEER, ATOMIC_PEER = "postgres-2pc", "rest-2pc", "contended-postgres", "atomic-2pc"
-READ_PEER = "reads-postgres"
+PG_2PC, PG_REST, PG_HOT, PG_ATOMIC = "postgres-2pc", "rest-2pc", "contended-postgres", "atomic-2pc"
+PG_READS = "reads-postgres"
 
 
 @dataclass(frozen=True)
 class RatioTarget:
-    """Requires `subject` to be at least `threshold` times as fast as `peer`, each with its best number of clients."""
+    """Requires `subject` to be at least `threshold` times as fast as `baseline`, each at its best client count."""
 
     subject: str
-    peer: str
+    baseline: str
     threshold: float
 
 
 @dataclass(frozen=True)
 class LimitTarget:
-    """Requires `figure` of `subject` to be at most `threshold` in the worst round."""
+    """Requires `metric` of `subject` to be at most `threshold` in the worst round."""
 
     subject: str
-    figure: str
+    metric: str
     threshold: float
     unit: str
     description: str
 
 
 RATIO_TARGETS = (
-    RatioTarget("txstore-1", PEER, 2.0),
-    RatioTarget("txstore-3", PEER, 1.0),
-    RatioTarget("rest-txstore", REST_PEER, 1.0),
-    RatioTarget("contended-1", HOT_PEER, 0.5),
-    RatioTarget("contended-3", HOT_PEER, 0.2),
-    RatioTarget("atomic-3", ATOMIC_PEER, 0.5),
-    RatioTarget("reads-3", READ_PEER, 0.5),
+    RatioTarget("txstore-1", PG_2PC, 2.0),
+    RatioTarget("txstore-3", PG_2PC, 1.0),
+    RatioTarget("rest-txstore", PG_REST, 1.0),
+    RatioTarget("contended-1", PG_HOT, 0.5),
+    RatioTarget("contended-3", PG_HOT, 0.2),
+    RatioTarget("atomic-3", PG_ATOMIC, 0.5),
+    RatioTarget("reads-3", PG_READS, 0.5),
     RatioTarget("sql-transfers", "standby-transfers", 0.6),
     RatioTarget("sql-reads", "standby-reads", 0.6),
 )
@@ -55,8 +55,10 @@ LIMIT_TARGETS = (
     LimitTarget("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),
     LimitTarget("connections", "idle_kb", 100.0, "kB", "an idle connection to the SQL server"),
 )
-PEERS = {each.subject: each.peer for each in RATIO_TARGETS} | {each.peer: each.peer for each in RATIO_TARGETS}
-PEERS |= {"interactive-1": "txstore-1"}  # this has no target; it shows the cost of round trips
+BASELINES = {each.subject: each.baseline for each in RATIO_TARGETS} | {
+    each.baseline: each.baseline for each in RATIO_TARGETS
+}
+BASELINES |= {"interactive-1": "txstore-1"}  # this has no target; it shows the cost of round trips
 
 Rates = dict[str, dict[int, float]]
 
@@ -93,16 +95,16 @@ def verdicts(pairs: list[dict[str, Any]], figures: list[dict[str, Any]]) -> list
     """Returns a description, the value and the verdict for each target that was measured."""
     found = []
     for each in RATIO_TARGETS:
-        measured = [pair for pair in pairs if (pair["subject"], pair["peer"]) == (each.subject, each.peer)]
+        measured = [pair for pair in pairs if (pair["subject"], pair["peer"]) == (each.subject, each.baseline)]
         if measured:
             found.append(_ratio_verdict(each, measured))
     for target in LIMIT_TARGETS:
-        values = [figure[target.figure] for figure in figures if figure["subject"] == target.subject]
+        values = [each[target.metric] for each in figures if each["subject"] == target.subject]
         if values:
             worst = max(values)
             description = f"{target.description}: {worst:g} {target.unit}, at most {target.threshold:g}"
             found.append(
-                _verdict(target.subject, target.figure, description, worst, target.threshold, worst <= target.threshold)
+                _verdict(target.subject, target.metric, description, worst, target.threshold, worst <= target.threshold)
             )
     return found
 
@@ -112,7 +114,8 @@ def _ratio_verdict(target: RatioTarget, pairs: list[dict[str, Any]]) -> dict[str
     value, error = ratio(rates)
     ours, theirs = (statistics.fmean(rate[side] for rate in rates) for side in (0, 1))
     description = (
-        f"{target.subject}: {value:.2f} x {target.peer}, standard error {error:.2f}, in {len(rates)} pairs of windows"
+        f"{target.subject}: {value:.2f} x {target.baseline}, standard error {error:.2f},"
+        f" in {len(rates)} pairs of windows"
         f" ({ours:.0f}/s with {_client_counts(pairs, 0)} clients over {theirs:.0f}/s with {_client_counts(pairs, 1)}),"
         f" at least {target.threshold:g} x"
     )
@@ -125,22 +128,22 @@ def _client_counts(pairs: list[dict[str, Any]], side: int) -> str:
     return " or ".join(map(str, sorted({pair["clients"][side] for pair in pairs})))
 
 
-def _verdict(subject: str, figure: str, description: str, value: float, threshold: float, met: bool) -> dict[str, Any]:
-    return {"subject": subject, "figure": figure, "words": description, "value": value, "bar": threshold, "met": met}
+def _verdict(subject: str, metric: str, description: str, value: float, threshold: float, met: bool) -> dict[str, Any]:
+    return {"subject": subject, "figure": metric, "words": description, "value": value, "bar": threshold, "met": met}
 
 
 def table(points: list[dict[str, Any]], rates: Rates) -> str:
     """Formats one line per subject and number of clients."""
     lines = [f"{'subject':18} {'clients':>7} {'median /s':>10} {'x peer':>7} {'p50 ms':>8} {'p99 ms':>8}  rounds"]
     for subject, by_clients in rates.items():
-        peer = best(rates.get(PEERS.get(subject, ""), {0: 0.0}))[1]
+        baseline = best(rates.get(BASELINES.get(subject, ""), {0: 0.0}))[1]
         for clients, rate in sorted(by_clients.items()):
             same = [point for point in points if (point["subject"], point["clients"]) == (subject, clients)]
-            middle = {key: statistics.median([point[key] for point in same]) for key in ("p50_ms", "p99_ms")}
-            ratio = f"{rate / peer:.2f}" if peer else "-"
+            ms = {key: statistics.median([point[key] for point in same]) for key in ("p50_ms", "p99_ms")}
+            ratio = f"{rate / baseline:.2f}" if baseline else "-"
             rounds = " ".join(f"{point['per_second']:.0f}" for point in same)
             lines.append(
-                f"{subject:18} {clients:>7} {rate:>10.1f} {ratio:>7} {middle['p50_ms']:>8.2f} {middle['p99_ms']:>8.2f}"
+                f"{subject:18} {clients:>7} {rate:>10.1f} {ratio:>7} {ms['p50_ms']:>8.2f} {ms['p99_ms']:>8.2f}"
                 f"  {rounds}"
             )
     return "\n".join(lines)

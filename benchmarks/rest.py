@@ -26,7 +26,7 @@ from txstore.protocol.requests import Request
 from txstore.server.config.data_dir import DataDir, Topology
 
 WEB_TIMEOUT_S = 60.0
-PEER_SETTINGS = "benchmarks.rest_settings"
+PG_SETTINGS = "benchmarks.rest_settings"
 
 
 class WebProcess:
@@ -109,7 +109,7 @@ class RestPeer:
         self.name, self.servers, self.is_durable = "rest-2pc" if servers else "rest-nothing", servers, bool(servers)
         DataDir(directory / "home").create(Topology(), {})
         dsns = json.dumps([server.dsn for server in servers.servers] if servers else [])
-        self.web = WebProcess(directory / "home", DJANGO_SETTINGS_MODULE=PEER_SETTINGS, TXSTORE_BENCH_DSNS=dsns)
+        self.web = WebProcess(directory / "home", DJANGO_SETTINGS_MODULE=PG_SETTINGS, TXSTORE_BENCH_DSNS=dsns)
 
     def start(self) -> None:
         if self.servers:

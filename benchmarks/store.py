@@ -1,6 +1,6 @@
 """Measures transfers through the Python client, on three nodes with one or three replicas per group.
 
-As for the peer, each client is a thread with one running transfer. The two accounts are on different shards. With
+As for the baseline, each client is a thread with one running transfer. The two accounts are on different shards. With
 `--multiplexed`, all clients of a process share one connection per node, which shows the store's rate without the cost
 of client threads.
 """
@@ -39,7 +39,7 @@ CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
 
 @functools.cache
 def account_shard(account: int) -> int:
-    """The result is cached, so that our clients do no more work than the peer's."""
+    """The result is cached, so that our clients do no more work than the baseline's."""
     return shard_of_slot(shard_slot(("INT",), (account,)), SHARDS)
 
 

@@ -224,9 +224,8 @@ class PeriodicTaskForm(beat.PeriodicTaskForm):
 def _validate_check(args: str, kwargs: str) -> None:
     listed, thresholds = json.loads(args), json.loads(kwargs)
     if not isinstance(listed, list) or len(listed) != 1 or not isinstance(thresholds, dict):
-        raise forms.ValidationError(
-            'A check has arguments like ["node_answers"] and keyword arguments like {"patience": 2}.'
-        )
+        message = 'A check has arguments like ["node_answers"] and keyword arguments like {"patience": 2}.'
+        raise forms.ValidationError(message)
     try:
         build_check(listed[0], thresholds)
     except ValueError as error:

@@ -6,8 +6,6 @@ request. A slow cluster therefore does not get one request per check.
 *Invariant*: gathering never fails, because a missing answer is a fact too.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -161,9 +161,8 @@ class Expression:
             joined = {key: join(left[key], right[key]) for key in left if key in right}
             return {key: value for key, value in joined.items() if value is not None}
 
-        return Expression(
-            f"({self.promql} {sign} {other.promql if isinstance(other, Expression) else other})", evaluate
-        )
+        promql = f"({self.promql} {sign} {other.promql if isinstance(other, Expression) else other})"
+        return Expression(promql, evaluate)
 
 
 def gauge(name: str, by: str = "") -> Expression:

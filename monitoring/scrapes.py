@@ -6,8 +6,6 @@
 *Invariant*: the time between two scrapes comes from the uptime of a node, so a wall clock that jumps changes no rate.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 

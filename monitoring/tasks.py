@@ -1,7 +1,5 @@
 """Defines the Celery tasks of monitoring. They only call other modules."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterable
@@ -119,9 +117,8 @@ def worker_heartbeat(**_: Any) -> None:
 @worker_ready.connect
 def notify_undelivered(**_: Any) -> None:
     """Sends the events that a previous worker did not deliver."""
-    _queue_notifications(
-        HealthEvent.objects.filter(notified_at=None, at__gt=timezone.now() - REDELIVERY_WINDOW).order_by("id")
-    )
+    since = timezone.now() - REDELIVERY_WINDOW
+    _queue_notifications(HealthEvent.objects.filter(notified_at=None, at__gt=since).order_by("id"))
 
 
 def notify_via_worker(events: Iterable[HealthEvent]) -> bool:

@@ -1,7 +1,5 @@
 """Routes the monitoring pages below /admin/."""
 
-from __future__ import annotations
-
 from django.urls import path
 from django.views.generic import RedirectView
 

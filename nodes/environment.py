@@ -11,8 +11,7 @@ from typing import Any, Protocol
 
 from nodes.core.engine import Store
 from nodes.core.membership import ClusterMembership
-from nodes.core.work import Work
-from txstore.errors import StoreError
+from nodes.core.work import Work, WorkCallback
 
 
 class Environment(Protocol):
@@ -34,12 +33,7 @@ class Environment(Protocol):
         """Runs `job` in another thread, and calls `callback(result, error)` on the loop."""
 
     def work(
-        self,
-        store: Store | None,
-        work: Work,
-        user: int,
-        timeout_ms: int,
-        callback: Callable[[Any, StoreError | None], None],
+        self, store: Store | None, work: Work, user: int, timeout_ms: int, callback: WorkCallback
     ) -> Callable[[], None]:
         """Runs `work` in a worker process, on `store` if one is given (see `Host.work`)."""
 

@@ -1,4 +1,4 @@
-"""Tests the demo's proof, its figures, and its choice of a process to kill."""
+"""Tests the demo's invariant checks, its statistics, and its choice of a process to kill."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from txstore.server.demo.victim import NoVictim
 from txstore.server.launcher import up
 
 ACCOUNTS = 3
-MOVED = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
+TXNS = [Transfer(1, 1, 2, 5), Transfer(2, 2, 3, 1)]
 BALANCES = {1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4, 3: INITIAL_BALANCE + 1}
 
 
@@ -37,23 +37,22 @@ def broken(invariants: list[InvariantResult]) -> list[int]:
 
 def test_a_snapshot_that_matches_the_results_satisfies_every_invariant() -> None:
     assert (
-        broken(check_invariants(BankSnapshot(BALANCES, MOVED, 1), ACCOUNTS, [result_of(each) for each in MOVED], 0))
-        == []
+        broken(check_invariants(BankSnapshot(BALANCES, TXNS, 1), ACCOUNTS, [result_of(each) for each in TXNS], 0)) == []
     )
 
 
 @pytest.mark.parametrize(
     ("balances", "ledger", "answers", "invariants"),
     [
-        ({**BALANCES, 1: INITIAL_BALANCE}, MOVED, [result_of(each) for each in MOVED], [0, 1]),
-        ({1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4}, MOVED, [result_of(each) for each in MOVED], [0, 1]),
-        ({**BALANCES, 1: INITIAL_BALANCE - 6, 3: INITIAL_BALANCE + 2}, MOVED, [result_of(each) for each in MOVED], [1]),
-        (BALANCES, MOVED, [*(result_of(each) for each in MOVED), result_of(Transfer(3, 1, 2, 1))], [2]),
-        ({**BALANCES, 2: INITIAL_BALANCE + 3, 3: INITIAL_BALANCE + 2}, [MOVED[0], Transfer(2, 2, 3, 2)],
-         [result_of(e) for e in MOVED], [2, 4]),
-        (BALANCES, MOVED, [result_of(MOVED[0]), result_of(MOVED[1], DID_NOT_HAPPEN, code="conflict")], [3]),
-        (BALANCES, MOVED, [result_of(MOVED[0])], [4]),
-        (BALANCES, MOVED, [result_of(MOVED[0]), result_of(MOVED[1], UNKNOWN)], [5]),
+        ({**BALANCES, 1: INITIAL_BALANCE}, TXNS, [result_of(each) for each in TXNS], [0, 1]),
+        ({1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4}, TXNS, [result_of(each) for each in TXNS], [0, 1]),
+        ({**BALANCES, 1: INITIAL_BALANCE - 6, 3: INITIAL_BALANCE + 2}, TXNS, [result_of(each) for each in TXNS], [1]),
+        (BALANCES, TXNS, [*(result_of(each) for each in TXNS), result_of(Transfer(3, 1, 2, 1))], [2]),
+        ({**BALANCES, 2: INITIAL_BALANCE + 3, 3: INITIAL_BALANCE + 2}, [TXNS[0], Transfer(2, 2, 3, 2)],
+         [result_of(e) for e in TXNS], [2, 4]),
+        (BALANCES, TXNS, [result_of(TXNS[0]), result_of(TXNS[1], DID_NOT_HAPPEN, code="conflict")], [3]),
+        (BALANCES, TXNS, [result_of(TXNS[0])], [4]),
+        (BALANCES, TXNS, [result_of(TXNS[0]), result_of(TXNS[1], UNKNOWN)], [5]),
     ],
     ids=["money appears", "an account is gone", "balances disagree", "acknowledged and lost", "not as asked",
          "refused and there", "nobody asked", "unknown outcome"],
@@ -69,8 +68,8 @@ def test_id_ranges_cover_every_number_once() -> None:
     assert list(id_ranges(0, 2)) == []
 
 
-def run_of(rates: list[int]) -> ThroughputMeter:
-    """Returns a gauge with `rates[i]` evenly spaced transfers in second 100 + i."""
+def meter_of(rates: list[int]) -> ThroughputMeter:
+    """Returns a meter with `rates[i]` evenly spaced transfers in second 100 + i."""
     meter = ThroughputMeter(100.0)
     for second, rate in enumerate(rates):
         ends = [100.0 + second + index / rate for index in range(rate)]
@@ -80,22 +79,22 @@ def run_of(rates: list[int]) -> ThroughputMeter:
 
 
 def test_the_dip_after_a_kill_is_measured() -> None:
-    dip = run_of([100] * 5 + [10, 0, 50, 90, 100]).dip(105.0, 110.0)
+    dip = meter_of([100] * 5 + [10, 0, 50, 90, 100]).dip(105.0, 110.0)
     assert (dip.before, dip.slowest, dip.fell, dip.recovery_s) == (100, 0, True, 3)
     assert 1.0 < dip.gap_s < 1.2
     assert "3 s after the kill it was back at 80%" in str(dip)
 
 
 def test_the_report_covers_a_kill_without_a_dip_and_one_without_recovery() -> None:
-    assert "no second was below" in str(run_of([100] * 10).dip(105.0, 110.0))
-    lasting = run_of([100] * 5 + [0, 0, 0]).dip(105.0, 108.0)
+    assert "no second was below" in str(meter_of([100] * 10).dip(105.0, 110.0))
+    lasting = meter_of([100] * 5 + [0, 0, 0]).dip(105.0, 108.0)
     assert "was not reached again" in str(lasting)
     assert 2.9 < lasting.gap_s <= 3.0
 
 
 def test_refused_and_unknown_transfers_are_counted_separately() -> None:
     meter = ThroughputMeter(0.0)
-    meter.add([result_of(MOVED[0], DID_NOT_HAPPEN, code="conflict"), result_of(MOVED[0], UNKNOWN), result_of(MOVED[0])])
+    meter.add([result_of(TXNS[0], DID_NOT_HAPPEN, code="conflict"), result_of(TXNS[0], UNKNOWN), result_of(TXNS[0])])
     assert (meter.committed, dict(meter.refused), meter.unknown) == (1, {"conflict": 1}, 1)
 
 

@@ -97,6 +97,5 @@ def internal_error_info(method: str | None) -> ErrorInfo:
 def problem_response(info: ErrorInfo) -> HttpResponse:
     """Returns the response for an error in a plain Django view."""
     body = problem(info)
-    return HttpResponse(
-        msgspec.json.encode(body), status=body["status"], headers=headers(info), content_type=PROBLEM_JSON
-    )
+    content = msgspec.json.encode(body)
+    return HttpResponse(content, status=body["status"], headers=headers(info), content_type=PROBLEM_JSON)

@@ -25,13 +25,7 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
     with tempfile.TemporaryDirectory(prefix="txstore-scratch-") as folder, ExitStack() as stack:
         data_dir, ports = Path(folder, "data"), dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-        environment = {
-            **inherited,
-            **_import_path(),
-            **TOPOLOGY,
-            **ports,
-            "TXSTORE_HOME": str(data_dir),
-        }
+        environment = {**inherited, **_import_path(), **TOPOLOGY, **ports, "TXSTORE_HOME": str(data_dir)}
         command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]
         up = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         stack.callback(up.communicate)
@@ -43,10 +37,8 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
 def _import_path() -> dict[str, str]:
     """Puts txstore's packages first, because the application may have its own `nodes` or `monitoring`."""
     inherited = map(os.path.abspath, filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
-    return {
-        "PYTHONPATH": os.pathsep.join([str(Path(__file__).resolve().parents[1]), *inherited]),
-        "PYTHONSAFEPATH": "1",
-    }
+    root = str(Path(__file__).resolve().parents[1])
+    return {"PYTHONPATH": os.pathsep.join([root, *inherited]), "PYTHONSAFEPATH": "1"}
 
 
 def _wait_until_ready(lines: Iterable[str]) -> None:

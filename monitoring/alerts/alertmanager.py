@@ -4,8 +4,6 @@
 Those from Alertmanager are only shown: they notify nobody, and the verdict on health does not count them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Annotated, Any, Literal

@@ -3,8 +3,6 @@
 The built-in receivers and the files for Prometheus and Alertmanager both follow these tables.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from monitoring.checks.rules import ALERT_TITLES

@@ -4,8 +4,6 @@
 after it has succeeded, so a crash may repeat it but cannot lose it. A receiver that fails does not stop the others.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta

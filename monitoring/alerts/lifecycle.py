@@ -7,8 +7,6 @@
 A pending alert that is not confirmed is deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
@@ -22,27 +20,23 @@ RETENTION = timedelta(days=365)
 def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime) -> None:
     """Updates the alerts of a check, in the transaction that has recorded its `subject_states`."""
     alerts = {each.subject: each for each in Alert.objects.own().open().filter(check_name=check)}
-    for subject, subject_state in subject_states.items():
-        alert, latest = alerts.pop(subject, None), subject_state.recent[-1]
-        if is_bad(subject_state.state):
-            _upsert(alert, check, subject, subject_state, FIRING, at)
-        elif alert and alert.state == FIRING and subject_state.state != OK:
+    for subject, current in subject_states.items():
+        alert, latest = alerts.pop(subject, None), current.recent[-1]
+        if is_bad(current.state):
+            _upsert(alert, check, subject, current, FIRING, at)
+        elif alert and alert.state == FIRING and current.state != OK:
             continue
         elif is_bad(latest):
-            _upsert(alert, check, subject, subject_state, PENDING, at)
+            _upsert(alert, check, subject, current, PENDING, at)
         elif alert:
-            resolve(alert, subject_state.message, at)
+            resolve(alert, current.message, at)
     for alert in alerts.values():
         resolve(alert, f"{alert.subject} is not checked any more", at)
 
 
-def _upsert(
-    alert: Alert | None, check: str, subject: str, subject_state: SubjectState, state: str, at: datetime
-) -> None:
-    severity = subject_state.state if state == FIRING else subject_state.recent[-1]
-    fields: dict[str, object] = (
-        {"message": subject_state.message} if alert is None or is_bad(subject_state.recent[-1]) else {}
-    )
+def _upsert(alert: Alert | None, check: str, subject: str, current: SubjectState, state: str, at: datetime) -> None:
+    severity = current.state if state == FIRING else current.recent[-1]
+    fields: dict[str, object] = {"message": current.message} if alert is None or is_bad(current.recent[-1]) else {}
     if alert is None or (alert.state, alert.severity) != (state, severity):
         fields |= {"state": state, "severity": severity, "changed_at": at}
     if state == FIRING and (alert is None or alert.fired_at is None):

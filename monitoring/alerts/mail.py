@@ -3,8 +3,6 @@
 A firing alert is repeated after REPEAT_INTERVAL unless somebody has acknowledged it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
@@ -56,9 +54,8 @@ def send(alerts: Sequence[Alert], now: datetime) -> None:
     except OSError as error:  # The errors of smtplib are among them.
         raise DeliveryError(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
     for status in {each.status for each in alerts}:
-        Alert.objects.filter(pk__in=[each.pk for each in alerts if each.status == status]).update(
-            mailed=status, mailed_at=now
-        )
+        ids = [each.pk for each in alerts if each.status == status]
+        Alert.objects.filter(pk__in=ids).update(mailed=status, mailed_at=now)
 
 
 def _paragraph(alert: Alert) -> str:

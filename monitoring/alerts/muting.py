@@ -1,7 +1,5 @@
 """Decides whether people are notified of an alert. A muted alert still counts in the verdict on health."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from monitoring.alerts.catalog import INHIBITIONS

@@ -6,8 +6,6 @@ An event is reported if it leads to or from `warn` or `fail`. The receiver may g
 *Left out*: the retries (`monitoring/tasks.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from itertools import takewhile

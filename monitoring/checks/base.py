@@ -1,7 +1,5 @@
 """Defines what all checks have in common. A check is also the rule of its alerts, in Celery and in Prometheus."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields

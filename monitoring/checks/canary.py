@@ -8,8 +8,6 @@ both rows are on it.
 unknown outcome is fenced, and the fence gives the result. A probe ends within BUDGET_S, unless it creates the table.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -90,14 +88,14 @@ class Canary:
 
     def _create_table(self) -> None:
         """Creates the table and its rows, unless another canary already has."""
-        for sql, error_kind, sqlstate in (
+        for sql, kind, sqlstate in (
             (CREATE_CANARY, StoreError, TABLE_EXISTS),
             (INSERT_ROWS, ConstraintViolation, "23505"),
         ):
             self._ends_at = time.monotonic() + BUDGET_S
             try:
                 self._submit([(sql, [], -1)])
-            except error_kind as error:
+            except kind as error:
                 if error.info.sqlstate != sqlstate:
                     raise
         self.pair = None

@@ -4,8 +4,6 @@ Most conditions look only at the time since the previous scrape. Their samples a
 one outlier cannot change a check's state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from monitoring.checks.base import (

@@ -8,8 +8,6 @@ states.
 is the first bad value, except for free space, where it is the last good one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from statistics import median_low
@@ -356,9 +354,8 @@ class BackupAge(Check):
             return [CheckSample(CLUSTER, WARN, "there is no backup yet")]
         hours = facts.age_s / 3_600
         state = level(hours, self.warn_hours, self.fail_hours)
-        return [
-            CheckSample(CLUSTER, state, f"the newest backup, {facts.newest}, is {hours:.1f} hours old", round(hours, 2))
-        ]
+        message = f"the newest backup, {facts.newest}, is {hours:.1f} hours old"
+        return [CheckSample(CLUSTER, state, message, round(hours, 2))]
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,5 @@
 """Reads the schedule of the checks from the tables of django-celery-beat."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime, timedelta
 

@@ -11,8 +11,6 @@ it is certain and bad, which counts as a change from UNKNOWN.
 `rules.py` produces the samples, and `record.py` stores the states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -55,22 +53,20 @@ class Transition:
 
 
 def apply_sample(
-    subject_state: SubjectState | None, sample: CheckSample, now: datetime, consecutive: int
+    before: SubjectState | None, sample: CheckSample, now: datetime, consecutive: int
 ) -> tuple[SubjectState, Transition | None]:
     """Applies one sample. `consecutive` is the number of samples that must agree, at least 1."""
-    if subject_state is None:
+    if before is None:
         return _first(sample, now, consecutive)
-    recent = (*subject_state.recent, sample.state)[-consecutive:]
+    recent = (*before.recent, sample.state)[-consecutive:]
     if sample.certain:
-        state = worst([subject_state.state, sample.state])
+        state = worst([before.state, sample.state])
     else:
-        state = debounce(subject_state.state, recent, consecutive)
-    after = replace(subject_state, message=sample.message, value=sample.value, recent=recent)
-    if state == subject_state.state:
+        state = debounce(before.state, recent, consecutive)
+    after = replace(before, message=sample.message, value=sample.value, recent=recent)
+    if state == before.state:
         return after, None
-    return replace(after, state=state, since=now), Transition(
-        sample.subject, subject_state.state, state, sample.message
-    )
+    return replace(after, state=state, since=now), Transition(sample.subject, before.state, state, sample.message)
 
 
 def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[SubjectState, Transition | None]:

@@ -4,8 +4,6 @@ The busiest statements and tables are labelled by fingerprint and name, never by
 complete minute, because counters would break whenever a statement enters or leaves the ranking.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta

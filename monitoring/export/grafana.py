@@ -1,7 +1,5 @@
 """Defines the dashboards for Grafana. A panel's description is the help text of the first metric that it queries."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, NamedTuple

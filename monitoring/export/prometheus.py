@@ -1,7 +1,5 @@
 """Writes the checks as alerting rules of Prometheus, and their inhibitions as a configuration of Alertmanager."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

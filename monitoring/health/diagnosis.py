@@ -12,8 +12,6 @@ fault therefore appears at once, and ends only when the checks have confirmed th
 `overall.py` gathers the facts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -165,9 +163,8 @@ def _findings(record: CheckRecord, live: Sequence[LiveSample], now: datetime) ->
 
 def _live_finding(check: str, live: LiveSample, now: datetime) -> Finding:
     sample = live.sample
-    return Finding(
-        check, sample.subject, sample.state, now - timedelta(seconds=live.duration_s), sample.message, sample.value
-    )
+    since = now - timedelta(seconds=live.duration_s)
+    return Finding(check, sample.subject, sample.state, since, sample.message, sample.value)
 
 
 def _stored_finding(record: CheckRecord, subject: str, subject_state: SubjectState, now: datetime) -> Finding:

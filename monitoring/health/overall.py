@@ -12,8 +12,6 @@
 switched off has none after STALE_MIN, but a self-check's result stays valid until the next one.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping
@@ -25,17 +23,7 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
 from monitoring import collect
-from monitoring.checks.rules import (
-    CHECKS,
-    CLUSTER,
-    PROGRAMS,
-    SELF_CHECK,
-    TITLES,
-    WATCHDOG,
-    StatusPoll,
-    SubjectStates,
-    heartbeat_sample,
-)
+from monitoring.checks import rules
 from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
 from monitoring.checks.states import FAIL, OK, SEVERITY, CheckSample
 from monitoring.health import record
@@ -76,7 +64,7 @@ class AgeTracker:
 ages = AgeTracker()
 
 
-def verdict(poll: StatusPoll | None = None) -> HealthVerdict:
+def verdict(poll: rules.StatusPoll | None = None) -> HealthVerdict:
     """Evaluates the recorded results together with the cluster's current status, or with `poll`."""
     return _diagnose(poll or collect.status(), timezone.now(), schedules(), _last_results())
 
@@ -90,36 +78,36 @@ def health() -> dict[str, Any]:
         "since": found.since,
         "serves": found.serves,
         "reasons": [_as_json(reason) | {"check": reason.check, "advice": reason.advice} for reason in found.reasons],
-        "checks": [_check_as_json(name, found, rows.get(name), last.get(name)) for name in TITLES],
+        "checks": [_check_as_json(name, found, rows.get(name), last.get(name)) for name in rules.TITLES],
     }
 
 
 def _diagnose(
-    poll: StatusPoll, now: datetime, rows: Mapping[str, PeriodicTask], last: Mapping[str, CheckResult]
+    poll: rules.StatusPoll, now: datetime, rows: Mapping[str, PeriodicTask], last: Mapping[str, CheckResult]
 ) -> HealthVerdict:
     subject_states = record.load_all_states()
     records = [
         _check_record(name, rows.get(name), last.get(name), subject_states.get(name, {}), now)
-        for name in TITLES
-        if name != WATCHDOG
+        for name in rules.TITLES
+        if name != rules.WATCHDOG
     ]
     live = {each.check: list(_live_samples(each, poll)) for each in records if each.check in LIVE_CHECKS}
-    live[WATCHDOG] = list(_heartbeat_samples(subject_states.get(WATCHDOG, {}), now))
-    outage = LiveSample(CheckSample(CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
+    live[rules.WATCHDOG] = list(_heartbeat_samples(subject_states.get(rules.WATCHDOG, {}), now))
+    outage = LiveSample(CheckSample(rules.CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
     return diagnose(records, live, outage, now)
 
 
 def _last_results() -> dict[str, CheckResult]:
-    return record.last_results([name for name in TITLES if name != WATCHDOG])
+    return record.last_results([name for name in rules.TITLES if name != rules.WATCHDOG])
 
 
 def _check_record(
-    name: str, row: PeriodicTask | None, last: CheckResult | None, subject_states: SubjectStates, now: datetime
+    name: str, row: PeriodicTask | None, last: CheckResult | None, subject_states: rules.SubjectStates, now: datetime
 ) -> CheckRecord:
     age_s = limit_s = None
     if last:
         age_s = ages.age_s(name, last.pk, (now - last.at).total_seconds())
-        limit = stale_at(last.at, row) if row else None if name == SELF_CHECK else last.at + STALE_MIN
+        limit = stale_at(last.at, row) if row else None if name == rules.SELF_CHECK else last.at + STALE_MIN
         limit_s = (limit - last.at).total_seconds() if limit else None
     known = CheckRecord(name, row is not None, age_s, limit_s, 0.0, subject_states)
     is_late = known.is_enabled and known.is_stale
@@ -127,26 +115,26 @@ def _check_record(
     return replace(known, late_s=late_s) if is_late else known
 
 
-def _live_samples(known: CheckRecord, poll: StatusPoll) -> Iterator[LiveSample]:
+def _live_samples(known: CheckRecord, poll: rules.StatusPoll) -> Iterator[LiveSample]:
     """Yields the current samples of a check's subjects from the status."""
     duration_s: dict[str, float] = {}
     if poll.status is not None:
         clock_ms = poll.status["clock_ms"]
         duration_s = {node["name"]: (clock_ms - node["since_ms"]) / 1_000 for node in poll.status["nodes"]}
-    for sample in CHECKS[known.check]().evaluate(poll, known.subject_states):
+    for sample in rules.CHECKS[known.check]().evaluate(poll, known.subject_states):
         wall_s = duration_s.get(sample.subject, poll.silent_s)
         yield LiveSample(sample, max(wall_s, ages.age_s((known.check, sample.subject), sample.state, wall_s)))
 
 
-def _heartbeat_samples(known: SubjectStates, now: datetime) -> Iterator[LiveSample]:
+def _heartbeat_samples(known: rules.SubjectStates, now: datetime) -> Iterator[LiveSample]:
     heartbeats = dict(Heartbeat.objects.values_list("program", "at"))
-    for program in PROGRAMS:
+    for program in rules.PROGRAMS:
         at = heartbeats.get(program)
         silent_s = ages.age_s(program, at, (now - at).total_seconds()) if at else None
-        sample = heartbeat_sample(program, silent_s, ages.uptime_s())
+        sample = rules.heartbeat_sample(program, silent_s, ages.uptime_s())
         is_known = program in known and known[program].state == sample.state
         wall_s = (now - known[program].since).total_seconds() if is_known else 0.0
-        in_state_s = ages.age_s((WATCHDOG, program), sample.state, wall_s)
+        in_state_s = ages.age_s((rules.WATCHDOG, program), sample.state, wall_s)
         yield LiveSample(sample, in_state_s if sample.state == OK or silent_s is None else silent_s)
 
 
@@ -180,7 +168,7 @@ def _check_as_json(
     message = max(subjects, key=lambda each: SEVERITY[each.state]).message if subjects else "it has not run yet"
     return {
         "check": name,
-        "title": TITLES[name],
+        "title": rules.TITLES[name],
         "enabled": check_health.is_enabled,
         "every_s": row.interval.schedule.run_every.total_seconds() if row and row.interval else None,
         "state": check_health.state,

@@ -6,8 +6,6 @@
 - Pruning is idempotent, and never deletes the event of a self-check's anomaly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta

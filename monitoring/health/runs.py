@@ -1,7 +1,5 @@
 """Gathers, evaluates and records one run of a check. The caller sends the notifications."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

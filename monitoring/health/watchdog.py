@@ -4,8 +4,6 @@ Both record heartbeats. A thread of the web server polls the verdict, and record
 `watch`. So that process also knows when the cluster stopped answering, even if no page was open.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

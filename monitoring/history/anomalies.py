@@ -1,7 +1,5 @@
 """Records when series are unusual, and lists what became unusual first. An anomaly never notifies anybody."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from statistics import median

@@ -41,9 +41,8 @@ def score(series: dict[int, float], window: range, min_change: float, trials: It
     found = Score(len(known), sum(unusual.isdisjoint(range(at - baseline.RECOVERY_POINTS, at)) for at in unusual))
     for start in trials:
         doubled = {at: 2 * series[at] for at in range(start, start + DOUBLED_MINUTES) if at in series}
-        if len(doubled) < DOUBLED_MINUTES / 2 or not unusual.isdisjoint(
-            range(start - baseline.RECOVERY_POINTS, start + 1)
-        ):
+        before = range(start - baseline.RECOVERY_POINTS, start + 1)
+        if len(doubled) < DOUBLED_MINUTES / 2 or not unusual.isdisjoint(before):
             continue
         if median(doubled.values()) / 2 <= min_change:
             found.too_small += 1
@@ -63,9 +62,9 @@ def _is_unusual(series: Mapping[int, float], at: int, min_change: float) -> bool
 
 def table(scores: Mapping[str, Score]) -> Table:
     """Returns a row for each score, and one for their sum."""
-    drawn = Table("series", "days", "alarms a day", "doublings found", "median minutes", "too small")
+    output = Table("series", "days", "alarms a day", "doublings found", "median minutes", "too small")
     for name, each in {**scores, "all": sum(scores.values(), Score())}.items():
         days, found = f"{each.minutes / baseline.DAY:.1f}", f"{len(each.delays)} of {each.trials}"
         delay = f"{median(each.delays):g}" if each.delays else "-"
-        drawn.add_row(name, days, f"{each.alarms_a_day:.2f}", found, delay, str(each.too_small))
-    return drawn
+        output.add_row(name, days, f"{each.alarms_a_day:.2f}", found, delay, str(each.too_small))
+    return output

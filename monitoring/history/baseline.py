@@ -7,8 +7,6 @@ when seven of its last eight values lie on the same side outside the range.
 A series maps minutes to values. A series of consecutive scrapes works too; it only has a recent past.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

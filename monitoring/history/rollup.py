@@ -4,8 +4,6 @@ Steps are evaluated against the last five minutes, which shows a sudden change w
 against earlier days. Every write may be repeated, so several workers can run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import fmean
 from typing import Any

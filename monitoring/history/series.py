@@ -1,7 +1,5 @@
 """Defines the charts, and computes their series from the metrics. A series is named `chart:label`, such as `cpu:n1`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from statistics import fmean

@@ -3,8 +3,6 @@
 Old rows are deleted by count and not by age, so a clock that jumps ahead deletes nothing.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any
 

@@ -6,8 +6,6 @@ dropped if another worker recorded one meanwhile, or the declaration changed. A 
 All staff may read the health samples, so their messages contain no values and no ids.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Compares the rows of a query with the result that a user expects. Both have the JSON form of the REST API."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal, InvalidOperation
 from typing import Any

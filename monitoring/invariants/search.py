@@ -8,8 +8,6 @@ Then it bisects where the invariant went from holding to broken.
 search is called exhaustive only if it read the snapshot after every commit since the last good check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import pairwise

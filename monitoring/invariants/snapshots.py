@@ -1,7 +1,5 @@
 """Reads an invariant's query from the cluster, now and in the past, and finds transactions by commit timestamp."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple

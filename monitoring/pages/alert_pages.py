@@ -1,7 +1,5 @@
 """Gathers what the pages of alerts show."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.utils import timezone

@@ -3,8 +3,6 @@
 Positions are percentages of the width. They are strings, so that templates print them unchanged.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -5,8 +5,6 @@ Python. One such request can block the web server for minutes. Also, a third-par
 permission.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.http import HttpRequest

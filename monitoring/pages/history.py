@@ -1,7 +1,5 @@
 """The pages of the metric history: the charts, and the cluster in a past minute."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Formats the nodes' reports for the in-doubt page, with pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The pages of invariants. Users who may read the store see them; operators among those users declare them."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from django import forms

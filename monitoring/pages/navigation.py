@@ -1,7 +1,5 @@
 """The menu of the admin. A list that MENU does not name appears in its last group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin

@@ -5,8 +5,6 @@ Statements, causes and steps may contain row values. Ids and page cursors identi
 *Invariant*: only the fields named here are passed on, so a new field of `TxnSummary` is hidden by default.
 """
 
-from __future__ import annotations
-
 from txstore.protocol.requests import DecisionInfo, InDoubtParticipant, TxnSummary, TxnSummaryPage
 
 

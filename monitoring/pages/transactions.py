@@ -3,8 +3,6 @@
 Times come from each node's or program's own clock, so a step may seem to precede its cause.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """The pages of running work, statements and tables. Their templates show texts and keys only to users who may read."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

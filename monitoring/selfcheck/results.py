@@ -7,8 +7,6 @@ the store, but no other check would report that nothing was tested.
 workloads. Only a later clean run of the same workload ends a failure. A row with an anomaly is never deleted.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -6,8 +6,6 @@ A run drops its own tables, and those that other runs left more than ORPHAN_AGE_
 *Invariant*: a workload's initial rows are inserted at most once, however often that is retried.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import threading
@@ -71,10 +69,8 @@ class ScratchTables:
     def make(self, tables: dict[str, str]) -> None:
         """Creates tables, given as a mapping from name to a key of SCHEMAS."""
         for table, schema in tables.items():
-            columns, sharding = (
-                SCHEMAS[schema].format(run=self.run),
-                " SHARD BY (id)" if schema in SHARDED_BY_ID else "",
-            )
+            columns = SCHEMAS[schema].format(run=self.run)
+            sharding = " SHARD BY (id)" if schema in SHARDED_BY_ID else ""
             self._made.append(table)
             execute_with_retries(self.cluster, f"CREATE TABLE IF NOT EXISTS {self.name(table)} ({columns}){sharding}")
 

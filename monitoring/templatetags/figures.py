@@ -1,7 +1,5 @@
 """Template filters that write durations and ids as the other pages do."""
 
-from __future__ import annotations
-
 from django import template
 
 from monitoring.pages import charts

@@ -1,7 +1,5 @@
 """Joins what the gateways run with the locks at the shards, and orders it as trees of who waits for whom."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

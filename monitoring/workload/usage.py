@@ -17,16 +17,7 @@ from django.db.models.functions import Greatest
 from django.utils import timezone
 from msgspec.structs import asdict
 
-from monitoring.models import (
-    HOUR,
-    MINUTE,
-    USAGE_RETENTION,
-    KeyUsage,
-    ShardUsage,
-    StatementUsage,
-    UsageCursor,
-    UsageRow,
-)
+from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor, UsageRow
 from txstore.client import Cluster
 from txstore.protocol.workload import OTHER_STATEMENTS, StatisticsPeriod, TableSize
 

@@ -168,10 +168,8 @@ class Bootstrapper:
         """Admits a node that is not an initial node, once an operator has added it."""
         if self.cluster_identity is None or not self.is_complete:
             return
-        membership, descriptor = (
-            self._cluster_membership(),
-            NodeDescriptor(sender, message.incarnation, message.host, message.port),
-        )
+        membership = self._cluster_membership()
+        descriptor = NodeDescriptor(sender, message.incarnation, message.host, message.port)
         known = descriptor_of(membership, sender)
         if known is not None and known.incarnation == message.incarnation:
             self.waiting.pop(sender, None)

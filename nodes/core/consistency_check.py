@@ -15,7 +15,7 @@ from nodes.core.engine import Digest, Evaluator, TableRange
 class DigestRows(msgspec.Struct, array_like=True, tag="digest"):
     """Each replica runs this `Work` to compute its digest."""
 
-    answer: ClassVar[Any] = Digest
+    result_type: ClassVar[Any] = Digest
 
     tables: list[TableRange]
     ts: int

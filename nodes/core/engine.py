@@ -213,10 +213,8 @@ class Evaluator(Protocol):
 
     path: Path | None
 
-    def evaluate(
-        self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
-    ) -> Evaluation:
-        """Evaluates the fragments on top of the transaction's `earlier` images, and returns the images of both.
+    def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
+        """Evaluates the fragments on top of the transaction's `staged` images, and returns the images of both.
 
         Raises BudgetExceeded if it exceeds a nonzero `budget_ms`, but never raises for a client's mistake. It must not
         be called between `begin` and `commit`.

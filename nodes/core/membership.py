@@ -260,9 +260,8 @@ def _added(members: Members, command: MembershipCommand, known: set[int]) -> Mem
     if descriptor is None:
         message = f"{name} has not asked to join: start it, with this cluster's founders as [nodes] in its"
         raise NotFound(f"{message} configuration, and wait until it reaches one of them")
-    return replace(
-        with_learner(members, command.node), membership=replace(membership, joined=(*membership.joined, descriptor))
-    )
+    updated = replace(membership, joined=(*membership.joined, descriptor))
+    return replace(with_learner(members, command.node), membership=updated)
 
 
 def _leaving(members: Members, command: MembershipCommand, known: set[int], replicas: int) -> Members | None:

@@ -23,7 +23,7 @@ Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
   the replica `lacks_store` until `install`. It still votes and acknowledges, because its promises are in the journal,
   but it delivers nothing, does not stand for election and does not lead.
 - Members change one voter at a time, through entries that are delivered like all others (nodes/core/membership.py).
-  `change` is refused until the previous change and an entry of the leader's own epoch are chosen.
+  `reconfigure` is refused until the previous change and an entry of the leader's own epoch are chosen.
 - `sends` may be sent at once, but `sends_after_sync` only when the records of the same drain are durable. A replica
   counts its own vote or acknowledgement only after `on_durable(write_seq)`.
 """
@@ -120,7 +120,7 @@ class ReplicatedLog(ABC):
         """Requests a read index, or only a proof of leadership. All requests between two drains share one round."""
 
     @abstractmethod
-    def change(self, members: Members, epoch: int) -> int:
+    def reconfigure(self, members: Members, epoch: int) -> int:
         """Proposes new members and returns the slot. Raises NotLeader or ChangeRefused without appending anything."""
 
     @abstractmethod
@@ -128,7 +128,7 @@ class ReplicatedLog(ABC):
         """Hands the leadership to `to`, or to the most up-to-date peer. Does nothing unless this replica leads."""
 
     @abstractmethod
-    def decline(self, sender: int) -> None:
+    def decline_transfer(self, sender: int) -> None:
         """Refuses a handover, so that the leader `sender` need not wait. It replaces `receive` for that message."""
 
     @abstractmethod
@@ -136,8 +136,8 @@ class ReplicatedLog(ABC):
         """Drops the entries up to `slot`, which must be delivered and durable in the store."""
 
     @abstractmethod
-    def install(self, applied: LogPosition, epoch: int, known: Configuration | None = None) -> None:
-        """Reports that a copy from the leader of `epoch`, with the members `known`, has durably replaced the store.
+    def install(self, applied: LogPosition, epoch: int, config: Configuration | None = None) -> None:
+        """Reports that a copy from the leader of `epoch`, with the members `config`, has durably replaced the store.
 
         Delivery continues after `applied`, which must be above the delivered slot and not below the compacted one.
         Later entries stay if they are consistent with it. This replica must not be the leader.
@@ -159,7 +159,7 @@ class ReplicatedLog(ABC):
 
     @property
     @abstractmethod
-    def is_settled(self) -> bool:
+    def is_config_stable(self) -> bool:
         """Returns whether this replica leads and knows that a majority will never again use the previous members.
         Removed nodes are no longer needed then."""
 
@@ -169,12 +169,12 @@ class ReplicatedLog(ABC):
         """Returns whether this replica's leadership, or its last candidacy, began with a handover."""
 
     @abstractmethod
-    def is_heard(self, peer: int) -> bool:
+    def is_active(self, peer: int) -> bool:
         """Returns whether this replica leads and has heard from `peer` within the minimum election timeout."""
 
     @abstractmethod
     def is_caught_up(self, peer: int) -> bool:
-        """Returns whether `peer` is heard and lags by at most MAX_LAG_ENTRIES. A new leader does not know that yet."""
+        """Returns whether `peer` is active and lags by at most MAX_LAG_ENTRIES. A new leader does not know that yet."""
 
     @property
     @abstractmethod
@@ -244,7 +244,7 @@ class LogFactory(Protocol):
     def __call__(
         self,
         me: int,
-        known: Configuration,
+        config: Configuration,
         records: list[Any],
         rng: random.Random,
         timing: Timing,
@@ -253,7 +253,7 @@ class LogFactory(Protocol):
     ) -> ReplicatedLog:
         """Builds the replica of node `me` from the group's journal records, oldest first ([] for a new group).
 
-        `applied` must already be durable in the store. `known` holds the members in the store, or else the initial
+        `applied` must already be durable in the store. `config` holds the members in the store, or else the initial
         members, which also suffice for a replica that `lacks_store`. `preferred` marks the preferred leader, whose
         first election timeout is 1 to 3 ticks (pre-vote still applies). Raises Corrupt if the records are inconsistent.
         """

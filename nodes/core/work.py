@@ -1,4 +1,4 @@
-"""Defines work on a shard's store that may take too long for the event loop, so a worker runs it (nodes/helpers).
+"""Defines work on a shard's store that may take too long for the event loop, so a worker runs it (nodes/workers).
 
 Each kind runs on an `Evaluator`: a view of the store's file in a worker process, or the engine itself in the simulator.
 """
@@ -32,9 +32,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Work(Protocol):
-    """`run` returns a value of the type `answer`, or raises StoreError."""
+    """`run` returns a value of the type `result_type`, or raises StoreError."""
 
-    answer: ClassVar[Any]
+    result_type: ClassVar[Any]
 
     def run(self, evaluator: Any) -> Any: ...
 
@@ -43,7 +43,7 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
     """Reads all fragments at the snapshot `ts`. The answer is an encoded list[ShardRows], so that nodes can forward any
     number of rows without decoding them before the merge."""
 
-    answer: ClassVar[Any] = msgspec.Raw
+    result_type: ClassVar[Any] = msgspec.Raw
 
     fragments: list[Fragment]
     ts: int
@@ -63,14 +63,14 @@ class ReadRows(msgspec.Struct, array_like=True, tag="read"):
 class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
     """Computes the rows and row images of the fragments. The caller holds their locks until the answer arrives."""
 
-    answer: ClassVar[Any] = Evaluation
+    result_type: ClassVar[Any] = Evaluation
 
     fragments: list[Fragment]
-    earlier: list[Image]
+    staged: list[Image]
 
     def run(self, evaluator: Evaluator) -> Evaluation:
         """The event loop evaluates only short rows, so the limit of a row is enforced here, for every kind of write."""
-        found = evaluator.evaluate(self.fragments, self.earlier)
+        found = evaluator.evaluate(self.fragments, self.staged)
         size = len(_encode(found.images))
         try:
             for image in found.images if size > SAFE_BYTES else ():
@@ -78,5 +78,5 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
         except TooLarge as refusal:
             refusal.info.detail = {"changes": 0}  # an UPDATE in pages may succeed, because it empties dropped columns
             return Evaluation([], [], refusal.info)
-        error = check_step_size(size - len(_encode(self.earlier)))
+        error = check_step_size(size - len(_encode(self.staged)))
         return found if error is None else Evaluation([], [], error)

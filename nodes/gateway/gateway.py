@@ -28,13 +28,7 @@ from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
-from nodes.messages import (
-    ForwardRequest,
-    ForwardResponse,
-    GatewayStatusRequest,
-    GatewayStatusResponse,
-    LockWaited,
-)
+from nodes.messages import ForwardRequest, ForwardResponse, GatewayStatusRequest, GatewayStatusResponse, LockWaited
 from txstore.errors import (
     BadRequest,
     StoreError,
@@ -174,7 +168,7 @@ class Gateway(Services):
 
     def _session_of(self, txn: bytes) -> TxnSession | None:
         transaction = self.interactive.open.get(txn)
-        return self.attempts.in_steps.get(txn) if transaction is None else transaction.session
+        return self.attempts.sessions.get(txn) if transaction is None else transaction.session
 
     def _on_in_doubt(self, sender: int, message: InDoubt) -> None:
         if message.txn in self.attempts.running:
@@ -195,10 +189,9 @@ class Gateway(Services):
         here = ids.node_name(self.host.node)
         if (gateway_status := self.interactive.state_of(txn)) is not None:
             return gateway_status
-        if txn in self.attempts.running or txn in self.attempts.in_steps:
+        if txn in self.attempts.running or txn in self.attempts.sessions:
             return GatewayStatusResponse(0, ACTIVE, f"it is under way at {here}")
         if txn in self.attempts.outcomes:
             return GatewayStatusResponse(0, *self.attempts.outcomes[txn])
-        return GatewayStatusResponse(
-            0, UNDECIDED, f"no decision is known, and {here}, which minted the id, knows nothing more"
-        )
+        reason = f"no decision is known, and {here}, which minted the id, knows nothing more"
+        return GatewayStatusResponse(0, UNDECIDED, reason)

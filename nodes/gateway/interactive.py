@@ -133,9 +133,8 @@ class InteractiveTxn:
             for each in message.statements:
                 each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
             on_ran = partial(self._on_ran, begun_us)
-            self._task = Task(
-                self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned), on_ran
-            )
+            steps = self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned)
+            self._task = Task(steps, on_ran)
         elif message.verb == COMMIT:
             self._check_and_commit(message.statements, deadline)
         elif message.verb == ROLLBACK:
@@ -193,13 +192,13 @@ class InteractiveTxn:
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
         if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
-        self._steps.save(name)
+        self._steps.savepoint(name)
         self._answer([])
 
     def _rollback_to(self, name: str) -> None:
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
-        self._steps.back_to(name)
+        self._steps.rollback_to(name)
         self._is_failed = False
         self._answer([])
 
@@ -290,9 +289,8 @@ def _may_ask_for_pages(error: StoreError, bounds: list[BoundStatement]) -> bool:
 def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
     """A lock on the catalog would block all changes of tables for as long as the transaction is open."""
     if any(bound.kind == "ddl" for bound in bounds):
-        raise NotSupported(
-            "a schema change within an interactive transaction: send it, or several, as a request of its own"
-        )
+        message = "a schema change within an interactive transaction: send it, or several, as a request of its own"
+        raise NotSupported(message)
     for number, bound in enumerate(bounds):
         if 0 in bound.fragments or (bound.call and any(id == CATALOG_TABLE for _, id, _ in bound.call.entries)):
             reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"

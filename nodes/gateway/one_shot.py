@@ -305,11 +305,8 @@ class OneShotRequest:
             end = await ended
             self._priority = attempts.running.pop(txn).priority
         else:
-            self._priority = (
-                self._priority
-                if priorities.has_timestamp(self._priority)
-                else priorities.timestamp_priority(attempts.newest_ts, txn)
-            )
+            if not priorities.has_timestamp(self._priority):
+                self._priority = priorities.timestamp_priority(attempts.newest_ts, txn)
             end = await attempt_in_steps(
                 self._gateway, txn, self._priority, commit_group, record, deadline, work, self._on_votes
             )

@@ -92,7 +92,7 @@ class ConnectionOwner(ABC):
 
     @abstractmethod
     def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
-        """Returns why an authenticated peer is refused, or "". Raises Full if the peer should try again later."""
+        """Returns why an authenticated peer is refused, or "". Raises TooManyConnections if it should retry later."""
 
     @abstractmethod
     def on_established(self, connection: Connection) -> None:

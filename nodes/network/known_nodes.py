@@ -54,11 +54,11 @@ class KnownNodes:
                 self._call_later(REMOVED_GRACE_S, lambda node=node: transport.remove_peer(node))  # type: ignore[misc]
 
     def pending_joins(
-        self, requests: dict[int, NodeDescriptor], is_heard: Callable[[int], bool]
+        self, requests: dict[int, NodeDescriptor], is_active: Callable[[int], bool]
     ) -> dict[int, NodeDescriptor]:
         """Returns the nodes that `requests` to join, are still connected, and were neither admitted nor removed."""
         settled = {descriptor.number for descriptor in self.membership.joined}.union(self.membership.removed)
-        return {node: descriptor for node, descriptor in requests.items() if is_heard(node) and node not in settled}
+        return {node: descriptor for node, descriptor in requests.items() if is_active(node) and node not in settled}
 
     def accepted_messages(
         self, node: int, incarnation: bytes | None, items: list[tuple[int, Any]]

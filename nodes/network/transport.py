@@ -28,7 +28,7 @@ from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwn
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
 from txstore.protocol.capabilities import Capabilities, FieldCounts
 from txstore.protocol.credentials import NODE, Secrets, parse_secrets
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_NODE_BYTES
+from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
 from txstore.protocol.handshake import (
     NONCE_BYTES,
     Handshake,
@@ -185,14 +185,16 @@ class Transport(ConnectionOwner):
         """Returns whether this node has a connection on which to send to the peer."""
         return peer in self._outgoing
 
-    def is_heard(self, peer: int) -> bool:
+    def is_active(self, peer: int) -> bool:
         """Returns whether the peer has a connection on which it sends to this node."""
         return peer in self._incoming
 
     # -- callbacks of connections
     def begin_handshake(self, is_dialler: bool) -> Handshake:
         nonce = self._entropy(NONCE_BYTES)
-        mine = PeerInfo(FORMAT, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._capabilities)
+        mine = PeerInfo(
+            WIRE_VERSION, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._capabilities
+        )
         secrets = self._secrets()
         return Handshake(secrets[NODE] if is_dialler else secrets, mine, is_dialler)
 
@@ -217,13 +219,11 @@ class Transport(ConnectionOwner):
 
     def _refuse_if_full(self, connection: Connection) -> None:
         if self.clients >= self.limits.clients:
-            raise TooManyConnections(
-                f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
-            )
+            message = f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
+            raise TooManyConnections(message)
         if descriptors_left(connection.descriptor) <= RESERVED_FOR_FILES + RESERVED_FOR_NODES:
-            raise TooManyConnections(
-                f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes"
-            )
+            message = f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes"
+            raise TooManyConnections(message)
 
     def on_established(self, connection: Connection) -> None:
         self._listener.remove_unauthenticated(connection)

@@ -86,11 +86,9 @@ def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
 
 def _may_be_too_large(plan: Plan) -> bool:
     """Returns whether pushdown may give up on a write, because it has too many rows or a long key."""
-    return (
-        bool(plan.pushdown.table.unbounded_key)
-        if isinstance(plan.pushdown, InsertPlan)
-        else plan.kind in ("update", "delete")
-    )
+    if isinstance(plan.pushdown, InsertPlan):
+        return bool(plan.pushdown.table.unbounded_key)
+    return plan.kind in ("update", "delete")
 
 
 def _shows_stored_offsets(plan: Plan) -> bool:
@@ -169,9 +167,8 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
 
 def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, query: Node) -> bool:
     """The shards keep nothing for INCLUDE or for an index such as GIN, but PostgreSQL may refuse their values."""
-    has_only_key = all(
-        each.short_name == table.key_name and "INCLUDE" not in each.script for each in database.entries.parts(table)
-    )
+    parts = database.entries.parts(table)
+    has_only_key = all(each.short_name == table.key_name and "INCLUDE" not in each.script for each in parts)
     if plan.kind not in ("insert", "update") or (has_only_key and not database.entries.staged(table)):
         return False
     numbers = [int(each["resno"]) for each in query["targetList"] or ()]
@@ -220,9 +217,8 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
 
 def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
     statement = _generic_plan(database, sql, loaded)
-    planner = GatherPlanner(
-        GatherPlan(sql, plan.parameters, times=plan.times), database.entries, database.entry_of, database
-    )
+    gather_plan = GatherPlan(sql, plan.parameters, times=plan.times)
+    planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
     planner.read(statement, loaded, in_pages)
     gathered = planner.plan
     if plan.pushdown is not None and gathered.stream is None and not uses_index(gathered):
@@ -235,10 +231,8 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     ]
     used += [entry for entry in loaded if entry.kind in (TYPE, DOMAIN)] if not planner.reads_catalogs else []
     used += _row_types(plan, loaded)
-    plan.gathered, plan.entries = (
-        gathered,
-        list({each.name: (each.name, each.id, each.version) for each in used}.values()),
-    )
+    plan.gathered = gathered
+    plan.entries = list({each.name: (each.name, each.id, each.version) for each in used}.values())
     plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
     plan.changed += [entry.name for entry, count in gathered.sequences if count]
     if planner.reads_catalogs or database.sees_catalogs(text.identifiers_in(sql), loaded):
@@ -252,17 +246,14 @@ def _constraints(
     database: EmbeddedDatabase, given: text.StatementText, is_qualified: bool
 ) -> tuple[tuple[str, ...], bool]:
     """Has PostgreSQL check SET CONSTRAINTS. Returns the names of its entries, or "" for ALL, and whether it defers."""
-    entries, identifiers, defers = (
-        database.entries,
-        text.identifiers_in(given.sql),
-        given.sql.lower().endswith("deferred"),
-    )
-    if given.listed == ("",):
+    entries = database.entries
+    identifiers = text.identifiers_in(given.sql)
+    defers = given.sql.lower().endswith("deferred")
+    if given.name_list == ("",):
         return ("",), defers
     checked = [each for each in entries.named.values() if any(check.name in identifiers for check in each.checks)]
-    database.load(
-        database.referenced(identifiers | {each.short_name or each.name for each in checked if not each.builder})
-    )
+    checked_names = {each.short_name or each.name for each in checked if not each.builder}
+    database.load(database.referenced(identifiers | checked_names))
     database.connection.send("BEGIN; SET LOCAL search_path = ''" if is_qualified else "BEGIN")
     try:
         database.connection.run(given.sql)
@@ -272,7 +263,7 @@ def _constraints(
     for entry in entries.mentioned(identifiers):
         if isinstance(entry.detail, IndexDef | ForeignKeyDef):
             table = entries.named[entry.needs[0]]
-            if table.name.removesuffix(table.short_name or table.name) + entry.short_name in (given.listed or ()):
+            if table.name.removesuffix(table.short_name or table.name) + entry.short_name in (given.name_list or ()):
                 names.append(entry.name)
     return tuple(names), defers
 

@@ -63,8 +63,8 @@ class PostgresLost(Unavailable):
 
 
 class PostgresConnection:
-    """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises Lost, here and in
-    every method. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is
+    """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises PostgresLost, as
+    all methods do. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is
     given."""
 
     def __init__(self, socket_dir: Path, database: str = "") -> None:

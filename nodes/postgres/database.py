@@ -181,9 +181,8 @@ class EmbeddedDatabase:
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
         disarm = ["CALL txstore_disarm()"] if has_checks else []
         scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
-        self._commit(
-            [*map(self._without_domain_checks, entries, scripts), *disarm, f"INSERT INTO txstore_held VALUES {rows}"]
-        )
+        insert = f"INSERT INTO txstore_held VALUES {rows}"
+        self._commit([*map(self._without_domain_checks, entries, scripts), *disarm, insert])
         self._loaded |= loaded
 
     def _script(self, entry: TableDef) -> str:

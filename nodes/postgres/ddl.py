@@ -57,7 +57,7 @@ _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     """Plans the DDL statements of one request together. Without any, it drops the request's staged entries."""
 
-    answer: ClassVar[Any] = DdlPlan
+    result_type: ClassVar[Any] = DdlPlan
 
     request: DdlRequest
 
@@ -100,8 +100,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             with _without_search_path(database) if self.request.is_qualified else nullcontext():
                 given = run_ddl(database, number, sql, self.request.times)
             earlier, objects = objects, database.read_objects()
-            if given.listed is not None:
-                shard_by |= {id: given.listed for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
+            if given.name_list is not None:
+                shard_by |= {id: given.name_list for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
         after = _describe(database, objects, [id for id in objects if id in before or id not in known])
@@ -181,9 +181,8 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
 
 def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) -> dict[str, PgObject]:
     values = ", ".join(f"({id}::oid, {quote_literal(objects[id].kind)})" for id in ids)
-    rows = (
-        database.connection.rows(f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v") if ids else []
-    )
+    query = f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v"
+    rows = database.connection.rows(query) if ids else []
     found = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
     for id, each in found.items():
         each.kind, each.name, each.short_name, _ = objects[id]
@@ -201,7 +200,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
     `dependent_reads`, and another run compares the page with these `conflicting_rows`.
     """
 
-    answer: ClassVar[Any] = GatherResult
+    result_type: ClassVar[Any] = GatherResult
 
     request: DdlRequest
     table_pass: TablePass
@@ -274,9 +273,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
         """Returns the rules that the rows have passed before. A domain that the change names may be new to them."""
-        named = [
-            each for each in database.entries.mentioned(identifiers_of(self.request)) if each.kind in (TYPE, DOMAIN)
-        ]
+        mentioned = database.entries.mentioned(identifiers_of(self.request))
+        named = [each for each in mentioned if each.kind in (TYPE, DOMAIN)]
         excluded = [each for each in database.with_needs(named) if each.kind == DOMAIN]
         return database.connection.rows(f"SELECT {loader.rules_sql([self.table_pass.source], excluded)}")[0][0]
 
@@ -297,7 +295,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
 
     def _written(self, found: list[loader.FetchedRow], taken: list[SequenceState | None]) -> GatherResult:
-        table_pass, read_context = self.table_pass, ReadContext(0, self.request.shards)
+        table_pass, context = self.table_pass, ReadContext(0, self.request.shards)
         new_rows = TableDelta(table_pass.target, added=[each.row for each in found])
         entries = [each.entries(table_pass.target, table_pass.indexes) for each in found]
         changed = [new_rows] if table_pass.copies else []
@@ -307,12 +305,10 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             changed.append(TableDelta(index, [] if table_pass.copies else own, own))
         checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
         dependent_reads = [
-            changes.with_same_keys(read_context, table_pass.target, each)
-            for each in changed
-            if _is_compared(each.table)
+            changes.with_same_keys(context, table_pass.target, each) for each in changed if _is_compared(each.table)
         ]
         return GatherResult(
-            steps=encoded_steps(read_context, changed), dependent_reads=dependent_reads, checks=checks, counters=taken
+            steps=encoded_steps(context, changed), dependent_reads=dependent_reads, checks=checks, counters=taken
         )
 
 

@@ -70,9 +70,9 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     as in `Statement`.
     """
 
-    answer: ClassVar[Any] = GatherResult
+    result_type: ClassVar[Any] = GatherResult
 
-    read_context: ReadContext
+    context: ReadContext
     call: GatherStatement
     columns: tuple[Column, ...]
     rows: list[PackedRows]
@@ -148,9 +148,7 @@ class _Evaluation:
                 if table.has_hidden_key:
                     loader.assign_hidden_keys(table, candidates, self._work.seed)
                 candidates = [new for new in candidates if None not in rows.key_of(table, new.row)]
-                found += changes.conflict_reads(
-                    self._work.read_context, self._plan, each, _as_changes(each, [], candidates)
-                )
+                found += changes.conflict_reads(self._work.context, self._plan, each, _as_changes(each, [], candidates))
         finally:
             self._database.roll_back(filled)
             self._database.roll_back()
@@ -173,9 +171,9 @@ class _Evaluation:
         if self._written:
             loader.reset_times(connection, self._plan.times)
             changed = self._changes(before)
-            found.dependent_reads = changes.dependent_reads(work.read_context, self._plan, changed)
-            found.checks = changes.checks(work.read_context, self._plan, changed)
-            found.steps = encoded_steps(work.read_context, list(changed.values()))
+            found.dependent_reads = changes.dependent_reads(work.context, self._plan, changed)
+            found.checks = changes.checks(work.context, self._plan, changed)
+            found.steps = encoded_steps(work.context, list(changed.values()))
         return found
 
     def _unlocked(self) -> list[Result]:
@@ -197,11 +195,11 @@ class _Evaluation:
             locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
                 loader.restore_hidden_keys(table, locked, self._rows[scan.table])
-            read_context = msgspec.structs.replace(self._work.read_context, writes=scan.writes, wait=scan.wait)
+            context = msgspec.structs.replace(self._work.context, writes=scan.writes, wait=scan.wait)
             peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
             chosen = {rows.key_of(table, each.row) for each in locked}
             keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
-            found[scan.table] = len(keys), ReadPlan(read_context, table, by_keys(read_context, table, keys), "by key")
+            found[scan.table] = len(keys), ReadPlan(context, table, by_keys(context, table, keys), "by key")
         return found
 
     def _fill(self) -> list[Result]:
@@ -228,9 +226,8 @@ class _Evaluation:
         script += [statement for statement, _ in fills]
         script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
         if suspends and not work.call.is_restore:
-            script.append(
-                loader.resume_rules_sql([plan.tables[at].table for at in plan.written], plan.resolves_conflicts)
-            )
+            written = [plan.tables[at].table for at in plan.written]
+            script.append(loader.resume_rules_sql(written, plan.resolves_conflicts))
         script += [loader.set_clock_sql(work.call.values[-1], work.call.session, work.call.statement_us)]
         script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
         script += (
@@ -317,9 +314,9 @@ def _as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: l
     return found
 
 
-def encoded_steps(read_context: ReadContext, changed: list[TableDelta]) -> list[msgspec.Raw]:
+def encoded_steps(context: ReadContext, changed: list[TableDelta]) -> list[msgspec.Raw]:
     """The gateway decodes one step at a time, so that its event loop is never busy for long."""
-    steps = [msgspec.msgpack.encode(step) for step in changes.steps(read_context, changed)]
+    steps = [msgspec.msgpack.encode(step) for step in changes.steps(context, changed)]
     if sum(map(len, steps)) > MAX_CHANGED_BYTES:
         raise _too_many_changes()
     return [msgspec.Raw(step) for step in steps]

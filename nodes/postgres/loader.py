@@ -108,16 +108,14 @@ def copy_in(
     printed = [_printed(table.columns[at].type, [row[at] for row in rows]) for at in names]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     listed = f" ({', '.join(map(quote, names.values()))})" if names else ""
-    return f"COPY {sql_name}{listed} FROM STDIN" + (
-        f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
-    ), data.encode()
+    analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
+    return f"COPY {sql_name}{listed} FROM STDIN{analyze}", data.encode()
 
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
     """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
-    positions = [
-        at for at in table.visible if table.columns[at].type.startswith(("REGCLASS", "REGTYPE", "REGNAMESPACE"))
-    ]
+    oid_types = ("REGCLASS", "REGTYPE", "REGNAMESPACE")
+    positions = [at for at in table.visible if table.columns[at].type.startswith(oid_types)]
     identifiers = {short_name for at in positions for row in rows for short_name in identifiers_in(row[at] or "")}
     for at in [at for at in table.visible if _has_identifier_field(entries, table.columns[at].type)]:
         pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[at] or "")}  # each level adds quotes
@@ -135,9 +133,8 @@ def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], kno
     """Raises NotSupported for a row that would become unreadable if an object were dropped or renamed."""
     for entry in named_in(entries, table, rows):
         if entry not in known:
-            raise NotSupported(
-                f'storing an object identifier such as regclass for "{entry.short_name}": store it as text'
-            )
+            message = f'storing an object identifier such as regclass for "{entry.short_name}": store it as text'
+            raise NotSupported(message)
 
 
 def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:

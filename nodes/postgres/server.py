@@ -173,9 +173,8 @@ class PostgresServer:
         single = ("--single", "-j", "-D", data, "--exit_on_error=on", "--allow_system_table_mods=on", "--fsync=off")
         script = "\n".join(line for line in SETUP.read_text().splitlines() if line)  # an empty line would end it
         others = "ALTER DATABASE template0 IS_TEMPLATE false", "DROP DATABASE template0", "DROP DATABASE postgres"
-        self._run_to_completion(
-            "postgres", *single, "template1", given=";\n\n".join([script, *others, "VACUUM FREEZE"])
-        )
+        sql = ";\n\n".join([script, *others, "VACUUM FREEZE"])
+        self._run_to_completion("postgres", *single, "template1", given=sql)
 
     def _run_to_completion(self, *command: Any, given: str = "") -> None:
         process = self._start(*command, stderr=subprocess.PIPE)

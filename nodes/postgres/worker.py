@@ -135,7 +135,7 @@ def _tables(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
     """Plans a request's statements and binds their parameters."""
 
-    answer: ClassVar[Any] = PreparedRequest
+    result_type: ClassVar[Any] = PreparedRequest
 
     statements: list[Statement]
     shards: int
@@ -182,7 +182,7 @@ def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:
 class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
     """Connects a worker to PostgreSQL, so that a node's first statement is not slow."""
 
-    answer: ClassVar[Any] = None
+    result_type: ClassVar[Any] = None
 
     def run(self, _: object = None) -> None:
         process.connected()

@@ -24,10 +24,10 @@ class DiskMonitor:
         self._driver = driver
         self._since = 0
 
-    def update(self, write_error: str) -> None:
+    def update(self, error: str) -> None:
         """Updates the state from the `write_error` of the node and its journal, or else from a store's."""
         driver = self._driver
-        write_error = write_error or next(
+        error = error or next(
             (
                 group.store.write_error
                 for group in driver.groups.values()
@@ -35,18 +35,16 @@ class DiskMonitor:
             ),
             "",
         )
-        if bool(write_error) != bool(self.write_error):
+        if bool(error) != bool(self.write_error):
             self._since = driver.now
-            driver.events.record(DISK_LOW if write_error else DISK_OK, driver.node)
-            driver.log.warning(
-                "n%d %s", driver.node, f"refuses writes: {write_error}" if write_error else "takes writes again"
-            )
-            if write_error:
+            driver.events.record(DISK_LOW if error else DISK_OK, driver.node)
+            driver.log.warning("n%d %s", driver.node, f"refuses writes: {error}" if error else "takes writes again")
+            if error:
                 driver.transfer_leadership()
-        self.write_error, self.refusal = write_error, self._refusal(write_error) if write_error else None
+        self.write_error, self.refusal = error, self._refusal(error) if error else None
 
-    def _refusal(self, write_error: str) -> ErrorInfo:
+    def _refusal(self, error: str) -> ErrorInfo:
         """Lets clients retry at once while another node may take over, and asks them to wait after that."""
         is_lasting = self._driver.now - self._since >= HAND_OVER_TICKS
         detail = {"retry_after_s": RETRY_AFTER_S} if is_lasting else {}
-        return Unavailable(f"n{self._driver.node} refuses writes: {write_error}", detail=detail).info
+        return Unavailable(f"n{self._driver.node} refuses writes: {error}", detail=detail).info

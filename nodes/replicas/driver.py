@@ -217,7 +217,7 @@ class Group:
 
     def receive_log(self, sender: int, message: Any) -> None:
         if type(message) in TAKE_OVERS and self.refusal:
-            self.log.decline(sender)  # a node that refuses writes must not take over
+            self.log.decline_transfer(sender)  # a node that refuses writes must not take over
             self._touch()
             return
         self.log.receive(sender, message)
@@ -261,9 +261,9 @@ class Group:
         self._serve()
         preferred = self.preferred if self.served_epoch else self.node
         if preferred != self.node:
-            is_heard = self.log.is_heard(preferred)
+            is_active = self.log.is_active(preferred)
             is_caught_up = self.log.is_caught_up(preferred) and not self.transfer.lacks_store(preferred)
-            if self.rebalancer.tick(is_heard, is_caught_up, self.machine.has_open_txns):
+            if self.rebalancer.tick(is_active, is_caught_up, self.machine.has_open_txns):
                 self.transfer_leadership(preferred)
         self._is_apply_due = bool(self._waiting)
         self.machine.tick()
@@ -286,9 +286,9 @@ class Group:
             self._adopt_members(store.configuration)
         self._touch()
 
-    def change(self, members: Members) -> None:
+    def reconfigure(self, members: Members) -> None:
         """Proposes new members. Raises NotLeader or ChangeRefused."""
-        self.log.change(members, self.served_epoch)
+        self.log.reconfigure(members, self.served_epoch)
         self._touch()
 
     def _adopt_members(self, configuration: Configuration) -> None:

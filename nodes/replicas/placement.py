@@ -144,7 +144,7 @@ class Placement:
                 self._step(group)
 
     def _is_settled(self, group: Replica) -> bool:
-        return group.log.is_settled and group.log.configuration == group.configuration
+        return group.log.is_config_stable and group.log.configuration == group.configuration
 
     def _announce(self, group: Replica) -> None:
         """Sends the members to all nodes, including former members, which have to delete their replicas."""
@@ -203,9 +203,8 @@ class Placement:
         if members.membership_slot > membership_slot:
             return  # an earlier leader knew a newer membership
         if group.group == SYSTEM_SHARD:
-            step = next_membership_step(
-                members, len(self.initial_members[SYSTEM_SHARD]), group.log.is_caught_up, self._is_free
-            )
+            voter_count = len(self.initial_members[SYSTEM_SHARD])
+            step = next_membership_step(members, voter_count, group.log.is_caught_up, self._is_drained)
         else:
             max_voters = len(self.initial_members[group.group])
             step = next_step(members, leaving, max_voters, lambda: self._choose(members), group.log.is_caught_up)
@@ -214,7 +213,7 @@ class Placement:
 
     def _reaches_majority(self, group: Replica, members: Members) -> bool:
         """Without a reachable majority of the new members, a change could be neither finished nor undone."""
-        heard = [node for node in members.voters if node == self.driver.node or group.log.is_heard(node)]
+        heard = [node for node in members.voters if node == self.driver.node or group.log.is_active(node)]
         return len(heard) >= members.quorum
 
     def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
@@ -234,11 +233,11 @@ class Placement:
 
     def _change_if_settled(self, group: Replica, members: Members) -> None:
         if group.log.configuration == group.configuration:
-            self.change(group, members)
+            self.reconfigure(group, members)
 
-    def change(self, group: Replica, members: Members) -> None:
+    def reconfigure(self, group: Replica, members: Members) -> None:
         try:
-            group.change(members)
+            group.reconfigure(members)
         except (ChangeRefused, NotLeader) as error:
             self.driver.log.info("%s: the members cannot be changed now: %s", group.group, error)
 
@@ -253,7 +252,7 @@ class Placement:
             self._handovers += 1
             group.transfer_leadership(successors[self._handovers % len(successors)])  # the last one may have failed
 
-    def _is_free(self, node: int) -> bool:
+    def _is_drained(self, node: int) -> bool:
         """Returns whether `node` is in no group except `s0`. Only announcements since startup count, and only from
         leaders with an up-to-date membership, because any other leader might still add the node."""
         for name in self._known.keys() - {SYSTEM_SHARD}:

@@ -31,10 +31,10 @@ class LeaderRebalancer:
         """Notes that the preferred leader is silent or disconnected."""
         self._caught_up_ticks, self._is_due = 0, True
 
-    def tick(self, is_heard: bool, is_caught_up: bool, has_open_txns: bool) -> bool:
+    def tick(self, is_active: bool, is_caught_up: bool, has_open_txns: bool) -> bool:
         """Returns whether to hand over to the preferred leader now. A tick in which that node answers but lags neither
         counts nor resets the wait. `has_open_txns` means that interactive transactions are open."""
-        if not is_heard:
+        if not is_active:
             self.on_unreachable()
         elif is_caught_up:
             self._caught_up_ticks += 1

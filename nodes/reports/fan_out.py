@@ -11,21 +11,8 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from nodes import messages
 from nodes.core.membership import Members, NodeDescriptor
-from nodes.messages import (
-    NodeCommitsRequest,
-    NodeCommitsResponse,
-    NodeInDoubtRequest,
-    NodeInDoubtResponse,
-    NodeMetricsRequest,
-    NodeMetricsResponse,
-    NodeStatusRequest,
-    NodeStatusResponse,
-    NodeTraceRequest,
-    NodeTraceResponse,
-    NodeTransactionsRequest,
-    NodeTransactionsResponse,
-)
 from nodes.recorders.trace import STEPS_KEPT
 from nodes.replicas.driver import Driver
 from nodes.reports import commits, in_doubt, status, transactions
@@ -37,17 +24,19 @@ from txstore.protocol.requests import IN_DOUBT, CommitsPage, Trace, TxnStatus, T
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch, Workload
 
+PageCallback = Callable[[TxnSummaryPage | StoreError], None]
+
 WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
 NOTABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
 PROBE = 0  # no fan-out has this number; the answer ends a node's silence before the next fan-out would leave it out
 STATUS_WAIT_MS, CATALOG_TICKS = 1_000, 40
 RESPONSES = (
-    NodeStatusResponse,
-    NodeTransactionsResponse,
-    NodeTraceResponse,
-    NodeInDoubtResponse,
-    NodeCommitsResponse,
-    NodeMetricsResponse,
+    messages.NodeStatusResponse,
+    messages.NodeTransactionsResponse,
+    messages.NodeTraceResponse,
+    messages.NodeInDoubtResponse,
+    messages.NodeCommitsResponse,
+    messages.NodeMetricsResponse,
     WorkloadResponse,
 )
 
@@ -110,7 +99,7 @@ class FanOut:
             since_ms = self._since(statuses)
             callback(own | status.merged(statuses, self._host.addresses, since_ms, self._host.members()))
 
-        self._broadcast(NodeStatusRequest, NodeStatusResponse(0, own), gathered)
+        self._broadcast(messages.NodeStatusRequest, messages.NodeStatusResponse(0, own), gathered)
 
     def metrics(self, callback: Callable[[list[Sample]], None]) -> None:
         """Collects the samples of all nodes that answer."""
@@ -118,7 +107,7 @@ class FanOut:
         def merge(responses: Responses) -> None:
             callback([each for node in sorted(responses) for each in responses[node].samples])
 
-        self._broadcast(NodeMetricsRequest, NodeMetricsResponse(0, self._host.local_metrics()), merge)
+        self._broadcast(messages.NodeMetricsRequest, messages.NodeMetricsResponse(0, self._host.local_metrics()), merge)
 
     def workload(self, query: WorkloadRequest, callback: Callable[[Workload], None]) -> None:
         """Passes the request on to all nodes, and merges their answers."""
@@ -135,16 +124,14 @@ class FanOut:
 
     def joining_node(self, node: int, callback: Callable[[NodeDescriptor | None], None]) -> None:
         """Finds the facts of a joining node, whichever node it has contacted."""
-        own = NodeStatusResponse(0, self._host.local_status(True))
+        own = messages.NodeStatusResponse(0, self._host.local_status(True))
         self._broadcast(
-            NodeStatusRequest,
+            messages.NodeStatusRequest,
             own,
             lambda got: callback(status.joining_node((each.status for each in got.values()), node)),
         )
 
-    def search(
-        self, request: TransactionSearchRequest, callback: Callable[[TxnSummaryPage | StoreError], None]
-    ) -> None:
+    def search(self, request: TransactionSearchRequest, callback: PageCallback) -> None:
         """Reports a page of matches. An unknown table may be new, so this node first updates its catalog."""
 
         def run_search(error: StoreError | None) -> None:
@@ -160,12 +147,7 @@ class FanOut:
             run_search(None)
 
     def transactions(
-        self,
-        which: str,
-        limit: int,
-        after: str,
-        callback: Callable[[TxnSummaryPage | StoreError], None],
-        search: TxnSearch | None = None,
+        self, which: str, limit: int, after: str, callback: PageCallback, search: TxnSearch | None = None
     ) -> None:
         """Reports a page merged from all nodes, or BadRequest for an invalid filter, limit or cursor."""
         driver = self._driver()
@@ -186,14 +168,12 @@ class FanOut:
                 callback(page)
 
         self._broadcast(
-            lambda number: NodeTransactionsRequest(number, which, limit, after, search),
-            _transactions(driver, NodeTransactionsRequest(0, which, limit, after, search)),
+            lambda number: messages.NodeTransactionsRequest(number, which, limit, after, search),
+            _transactions(driver, messages.NodeTransactionsRequest(0, which, limit, after, search)),
             lambda responses: gathered(transactions.merged(responses, self._nodes(), which, limit, after)),
         )
 
-    def _complete(
-        self, driver: Driver, page: TxnSummaryPage, callback: Callable[[TxnSummaryPage | StoreError], None]
-    ) -> None:
+    def _complete(self, driver: Driver, page: TxnSummaryPage, callback: PageCallback) -> None:
         """Adds what gateways and commit groups know about the transactions in doubt."""
         txns = [ids.from_text(each.id) for each in page.transactions]
 
@@ -202,9 +182,8 @@ class FanOut:
             page.silent = sorted({*page.silent, *(node for node in self._nodes() if node not in responses)})
             callback(page)
 
-        self._broadcast(
-            lambda number: NodeInDoubtRequest(number, txns), _in_doubt(driver, NodeInDoubtRequest(0, txns)), gathered
-        )
+        own = _in_doubt(driver, messages.NodeInDoubtRequest(0, txns))
+        self._broadcast(lambda number: messages.NodeInDoubtRequest(number, txns), own, gathered)
 
     def trace(self, text: str, callback: Callable[[Trace | StoreError], None]) -> None:
         """Reports the steps from all nodes and the status, or NotFound for an id that is not from this cluster."""
@@ -223,9 +202,10 @@ class FanOut:
                 callback(txn_status)
                 return
             known = txn_status if isinstance(txn_status, TxnStatus) else None
+            own = _trace(driver, messages.NodeTraceRequest(0, txn))
             self._broadcast(
-                lambda number: NodeTraceRequest(number, txn),
-                _trace(driver, NodeTraceRequest(0, txn)),
+                lambda number: messages.NodeTraceRequest(number, txn),
+                own,
                 lambda responses: callback(transactions.merged_trace(text, known, responses, self._nodes())),
             )
 
@@ -244,8 +224,8 @@ class FanOut:
             callback(error)
             return
 
-        def query(number: int) -> NodeCommitsRequest:
-            return NodeCommitsRequest(number, request.commit_group, request.first_ts, request.last_ts, cursor)
+        def query(number: int) -> messages.NodeCommitsRequest:
+            return messages.NodeCommitsRequest(number, request.commit_group, request.first_ts, request.last_ts, cursor)
 
         own = commits.of_node(driver, query(0))
         self._broadcast(
@@ -257,22 +237,22 @@ class FanOut:
     def receive(self, peer: int, message: Any) -> bool:
         """Returns False if the message is not for the fan-out."""
         driver = self._driver()
-        if isinstance(message, NodeStatusRequest):
-            self._host.send_to_node(peer, NodeStatusResponse(message.number, self._host.local_status(True)))
-        elif isinstance(message, NodeMetricsRequest):
-            self._host.send_to_node(peer, NodeMetricsResponse(message.number, self._host.local_metrics()))
+        if isinstance(message, messages.NodeStatusRequest):
+            self._host.send_to_node(peer, messages.NodeStatusResponse(message.number, self._host.local_status(True)))
+        elif isinstance(message, messages.NodeMetricsRequest):
+            self._host.send_to_node(peer, messages.NodeMetricsResponse(message.number, self._host.local_metrics()))
         elif isinstance(message, WorkloadRequest):
             self._host.send_to_node(peer, self._local_workload(message))
-        elif isinstance(message, NodeTransactionsRequest):
+        elif isinstance(message, messages.NodeTransactionsRequest):
             if driver is not None:
                 self._host.send_to_node(peer, _transactions(driver, message))
-        elif isinstance(message, NodeTraceRequest):
+        elif isinstance(message, messages.NodeTraceRequest):
             if driver is not None:
                 self._host.send_to_node(peer, _trace(driver, message))
-        elif isinstance(message, NodeCommitsRequest):
+        elif isinstance(message, messages.NodeCommitsRequest):
             if driver is not None:
                 self._host.send_to_node(peer, commits.of_node(driver, message))
-        elif isinstance(message, NodeInDoubtRequest):
+        elif isinstance(message, messages.NodeInDoubtRequest):
             if driver is not None:
                 self._host.send_to_node(peer, _in_doubt(driver, message))
         elif isinstance(message, RESPONSES):
@@ -304,7 +284,8 @@ class FanOut:
             record.remote_steps = [step for step in transactions.merged_steps(responses) if step.group][:STEPS_KEPT]
 
         txn = record.txn
-        self._broadcast(lambda number: NodeTraceRequest(number, txn), _trace(driver, NodeTraceRequest(0, txn)), keep)
+        own = _trace(driver, messages.NodeTraceRequest(0, txn))
+        self._broadcast(lambda number: messages.NodeTraceRequest(number, txn), own, keep)
 
     # -- gathering
 
@@ -326,7 +307,7 @@ class FanOut:
         if request is not None:
             responses, _, sent_ms, _ = request
             responses[peer] = message
-            if isinstance(message, NodeStatusResponse):
+            if isinstance(message, messages.NodeStatusResponse):
                 ahead_ms = status.clock_ahead_ms(sent_ms, message.status["clock_ms"], now_ms)
                 message.status["clock_ahead_ms"] = ahead_ms
             self._finish_if_complete(message.number)
@@ -339,7 +320,7 @@ class FanOut:
         if number in self._pending:
             for node in self._missing(number):
                 self._silent.add(node)
-                self._host.send_to_node(node, NodeStatusRequest(PROBE))
+                self._host.send_to_node(node, messages.NodeStatusRequest(PROBE))
             self._finish(number)
 
     def _missing(self, number: int) -> list[int]:
@@ -362,18 +343,18 @@ class FanOut:
         return {node: now_ms - round(1_000 * (now - at.get(node, self._began_at))) for node, at in known.items()}
 
 
-def _transactions(driver: Driver, request: NodeTransactionsRequest) -> NodeTransactionsResponse:
+def _transactions(driver: Driver, request: messages.NodeTransactionsRequest) -> messages.NodeTransactionsResponse:
     found = transactions.of_node(driver, request.filter, request.limit, request.after, request.search)
-    return NodeTransactionsResponse(request.number, found, driver.trace.since_us)
+    return messages.NodeTransactionsResponse(request.number, found, driver.trace.since_us)
 
 
-def _trace(driver: Driver, request: NodeTraceRequest) -> NodeTraceResponse:
+def _trace(driver: Driver, request: messages.NodeTraceRequest) -> messages.NodeTraceResponse:
     transaction, steps = driver.trace.find(request.txn)
-    return NodeTraceResponse(request.number, transaction, steps, driver.trace.since_us)
+    return messages.NodeTraceResponse(request.number, transaction, steps, driver.trace.since_us)
 
 
-def _in_doubt(driver: Driver, request: NodeInDoubtRequest) -> NodeInDoubtResponse:
-    return NodeInDoubtResponse(request.number, in_doubt.details_of(driver, request.txns))
+def _in_doubt(driver: Driver, request: messages.NodeInDoubtRequest) -> messages.NodeInDoubtResponse:
+    return messages.NodeInDoubtResponse(request.number, in_doubt.details_of(driver, request.txns))
 
 
 def not_bootstrapped() -> Unavailable:

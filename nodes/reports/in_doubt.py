@@ -37,10 +37,8 @@ def of_node(driver: Driver) -> list[TxnSummary]:
                 known = found.get(txn) or TxnSummary(ids.to_text(txn), ids.node_of(txn), UNDECIDED, now_us)
                 known.begun_us = min(known.begun_us, now_us - age_ms * 1_000)
                 known.in_doubt = {**known.in_doubt, group.group: age_ms}
-                known.doubts = [
-                    *known.doubts,
-                    _shard_report(driver, group.group, leading, txn, age_ms, waiting.get(txn, [])),
-                ]
+                report = _shard_report(driver, group.group, leading, txn, age_ms, waiting.get(txn, []))
+                known.doubts = [*known.doubts, report]
                 found[txn] = known
     return list(found.values())
 

@@ -74,12 +74,7 @@ def _table(table: TableDef) -> TableInfo:
 
 def _column(column: ColumnDef) -> TableColumn:
     default = None if column.default_is_now else to_client(column.type, column.default)
+    has_default = column.has_default or bool(column.default_sql)
     return TableColumn(
-        column.name,
-        column.type,
-        not column.not_null,
-        column.has_default or bool(column.default_sql),
-        default,
-        column.default_is_now,
-        column.default_sql,
+        column.name, column.type, not column.not_null, has_default, default, column.default_is_now, column.default_sql
     )

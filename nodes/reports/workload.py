@@ -60,9 +60,8 @@ class WorkloadReport:
         for group in led:
             if driver.now >= self._measure_at.get(group.group, 0):
                 self._measure_at[group.group] = driver.now + MEASURE_MS // TICK_MS
-                group.work(
-                    MeasureTables(group.group), SYSTEM_USER, MEASURE_MS, partial(self._measured, group, driver.now)
-                )
+                callback = partial(self._measured, group, driver.now)
+                group.work(MeasureTables(group.group), SYSTEM_USER, MEASURE_MS, callback)
         return Workload(sizes=[size for group in led for size in self._sizes.get(group.group, [])])
 
     def _measured(self, group: Group, begun_at: int, sizes: list[TableSize] | None, error: StoreError | None) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodes.core.membership import ADD, MembershipCommand, NodeDescriptor
 from nodes.core.oracle import at_ms
 from nodes.gateway.base.ownership import ANY_USER, SYSTEM_USER, cancel_error
-from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.base.tasks import Canceller, deadline_after
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.gateway import Gateway
 from nodes.messages import response_codec
@@ -19,58 +19,26 @@ from nodes.reports import listing, trace_annotations
 from nodes.reports.fan_out import FanOut, not_bootstrapped
 from nodes.runtime.resources import LoopLoad
 from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, internal_error
-from txstore.protocol import ids
+from txstore.protocol import ids, messages
 from txstore.protocol.credentials import CLIENT, OPERATOR, Secrets
 from txstore.protocol.messages import (
     COMMIT,
-    AnnotateRequest,
-    AnnotateResponse,
     AttemptStarted,
     BeginRequest,
     BeginResponse,
     CancelRequest,
-    ChangeNodesRequest,
-    ChangeNodesResponse,
-    ChangesRequest,
-    ChangesResponse,
-    CommitsRequest,
-    CommitsResponse,
-    DefinitionsRequest,
-    DefinitionsResponse,
     ErrorResponse,
     ExecuteRequest,
     ExecuteResponse,
-    MetricsRequest,
-    MetricsResponse,
-    ShardsRequest,
-    ShardsResponse,
-    StatusRequest,
-    StatusResponse,
-    TablesRequest,
-    TablesResponse,
-    ToClient,
-    TraceRequest,
-    TraceResponse,
-    TransactionSearchRequest,
-    TransactionsRequest,
-    TransactionsResponse,
-    TransferLeaderRequest,
-    TransferLeaderResponse,
     TxnLookupRequest,
-    TxnLookupResponse,
     TxnRequest,
     TxnResponse,
-    WorkloadRequest,
-    WorkloadResponse,
 )
 from txstore.protocol.priority import PrioritySigner
 from txstore.protocol.requests import Reply, Statement, are_values
 
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
-_ADMIN_COMMANDS = (TransferLeaderRequest, ChangeNodesRequest)  # only operators may send these
-
-
-Canceller = Callable[[], None]
+_ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest)  # only operators may send these
 
 
 class ClientHandler:
@@ -99,14 +67,14 @@ class ClientHandler:
         """
         if not 0 <= message.user <= ids.MAX_USER:
             reason = f"a user is a number from 0 to {ids.MAX_USER}, not {message.user}; nothing happened"
-            _send(connection, ErrorResponse(message.number, BadRequest(reason).info))
+            _send_error(connection, message.number, BadRequest(reason))
             return
         if connection.role == OPERATOR:
             if isinstance(message, TxnRequest | TxnLookupRequest | CancelRequest) and message.user == SYSTEM_USER:
                 message.user = ANY_USER
         elif isinstance(message, _ADMIN_COMMANDS):
             reason = "only operators may ask for this: it needs their credential, not that of clients; nothing happened"
-            _send(connection, ErrorResponse(message.number, Forbidden(reason).info))
+            _send_error(connection, message.number, Forbidden(reason))
             return
         if isinstance(message, _TRANSACTIONAL):
             self._on_transactional(connection, message)
@@ -114,7 +82,7 @@ class ClientHandler:
         try:
             self._on_query(connection, message)
         except Exception as error:
-            _send(connection, ErrorResponse(message.number, internal_error(error).info))
+            _send_error(connection, message.number, internal_error(error))
 
     def on_lost(self, connection: Connection) -> None:
         """Cancels the work of a client that has disconnected."""
@@ -124,7 +92,7 @@ class ClientHandler:
     def _on_transactional(self, connection: Connection, message: ExecuteRequest | BeginRequest | TxnRequest) -> None:
         gateway = self._gateway()
         if gateway is None:
-            _send(connection, ErrorResponse(message.number, not_bootstrapped().info))
+            _send_error(connection, message.number, not_bootstrapped())
         elif isinstance(message, ExecuteRequest):
             self._on_execute(gateway, connection, message)
         elif isinstance(message, BeginRequest):
@@ -133,63 +101,63 @@ class ClientHandler:
             self._on_txn_request(gateway, connection, message)
 
     def _on_query(self, connection: Connection, message: Any) -> None:
-        if isinstance(message, StatusRequest):
-            self._fan_out.status(message.wide, self._responder(connection, message.number, StatusResponse))
+        if isinstance(message, messages.StatusRequest):
+            self._fan_out.status(message.wide, self._responder(connection, message.number, messages.StatusResponse))
             return
-        if isinstance(message, MetricsRequest):
-            self._fan_out.metrics(self._responder(connection, message.number, MetricsResponse))
+        if isinstance(message, messages.MetricsRequest):
+            self._fan_out.metrics(self._responder(connection, message.number, messages.MetricsResponse))
             return
-        if isinstance(message, TransactionsRequest | TraceRequest):
+        if isinstance(message, messages.TransactionsRequest | messages.TraceRequest):
             self._on_fan_out(connection, message)
             return
         gateway = self._gateway()
         if gateway is None:
-            _send(connection, ErrorResponse(message.number, not_bootstrapped().info))
-        elif isinstance(message, TablesRequest | DefinitionsRequest):
+            _send_error(connection, message.number, not_bootstrapped())
+        elif isinstance(message, messages.TablesRequest | messages.DefinitionsRequest):
             self._on_schema(gateway, connection, message)
-        elif isinstance(message, ChangesRequest):
+        elif isinstance(message, messages.ChangesRequest):
             self._on_changes(gateway, connection, message)
-        elif isinstance(message, ShardsRequest):
-            _send(connection, ShardsResponse(message.number, listing.shards(gateway.host)))
-        elif isinstance(message, TransferLeaderRequest):
-            callback = self._responder(connection, message.number, TransferLeaderResponse)
+        elif isinstance(message, messages.ShardsRequest):
+            _send(connection, messages.ShardsResponse(message.number, listing.shards(gateway.host)))
+        elif isinstance(message, messages.TransferLeaderRequest):
+            callback = self._responder(connection, message.number, messages.TransferLeaderResponse)
             gateway.rpc.transfer_leader(message.group, message.to, message.timeout_ms, callback)
-        elif isinstance(message, ChangeNodesRequest):
+        elif isinstance(message, messages.ChangeNodesRequest):
             self._on_change_nodes(gateway, connection, message)
-        elif isinstance(message, CommitsRequest):
-            self._fan_out.list_commits(message, self._responder(connection, message.number, CommitsResponse))
+        elif isinstance(message, messages.CommitsRequest):
+            self._fan_out.list_commits(message, self._responder(connection, message.number, messages.CommitsResponse))
         elif isinstance(message, CancelRequest) and (refusal := cancel_error(message.id, message.user)) is not None:
-            _send(connection, ErrorResponse(message.number, refusal.info))
-        elif isinstance(message, WorkloadRequest):
-            self._fan_out.workload(message, self._responder(connection, message.number, WorkloadResponse))
-        elif isinstance(message, AnnotateRequest):
+            _send_error(connection, message.number, refusal)
+        elif isinstance(message, messages.WorkloadRequest):
+            self._fan_out.workload(message, self._responder(connection, message.number, messages.WorkloadResponse))
+        elif isinstance(message, messages.AnnotateRequest):
             _on_annotate(gateway, connection, message)
         else:
-            callback = self._responder(connection, message.number, TxnLookupResponse)
+            callback = self._responder(connection, message.number, messages.TxnLookupResponse)
             gateway.rpc.txn_status(message.id, message.fence, message.timeout_ms, callback, message.since, message.user)
 
-    def _on_fan_out(self, connection: Connection, message: TransactionsRequest | TraceRequest) -> None:
-        if isinstance(message, TransactionSearchRequest):
-            self._fan_out.search(message, self._responder(connection, message.number, TransactionsResponse))
-        elif isinstance(message, TransactionsRequest):
-            callback = self._responder(connection, message.number, TransactionsResponse)
+    def _on_fan_out(
+        self, connection: Connection, message: messages.TransactionsRequest | messages.TraceRequest
+    ) -> None:
+        if isinstance(message, messages.TransactionSearchRequest):
+            self._fan_out.search(message, self._responder(connection, message.number, messages.TransactionsResponse))
+        elif isinstance(message, messages.TransactionsRequest):
+            callback = self._responder(connection, message.number, messages.TransactionsResponse)
             self._fan_out.transactions(message.filter, message.limit, message.after, callback)
         else:
-            self._fan_out.trace(message.id, self._responder(connection, message.number, TraceResponse))
+            self._fan_out.trace(message.id, self._responder(connection, message.number, messages.TraceResponse))
 
     def _on_begin(self, gateway: Gateway, connection: Connection, message: BeginRequest) -> None:
         horizon = gateway.attempts.newest_ts - at_ms(gateway.host.constants.txn_age_max_ms)
         priority = self._priority(connection, message, horizon)
         if priority is not None:
-            gateway.interactive.begin(
-                message.user, priority, self._responder(connection, message.number, BeginResponse)
-            )
+            callback = self._responder(connection, message.number, BeginResponse)
+            gateway.interactive.begin(message.user, priority, callback)
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
         if _has_values(connection, message.number, message.statements):
-            callback = self._responder(
-                connection, message.number, self._done if message.verb == COMMIT else TxnResponse
-            )
+            response = self._done if message.verb == COMMIT else TxnResponse
+            callback = self._responder(connection, message.number, response)
             running = self._running.setdefault(connection, {})
             if not message.seq:  # a client that numbers its calls may reconnect and ask for the answer
                 running[message.number] = lambda: gateway.interactive.abandon(message)
@@ -212,10 +180,10 @@ class ClientHandler:
         if message.number in running:  # it is not over yet
             running[message.number] = stop
 
-    def _on_changes(self, gateway: Gateway, connection: Connection, message: ChangesRequest) -> None:
+    def _on_changes(self, gateway: Gateway, connection: Connection, message: messages.ChangesRequest) -> None:
         running = self._running.setdefault(connection, {})
         running[message.number] = lambda: None
-        stop = gateway.feeds.ask(message, self._responder(connection, message.number, ChangesResponse))
+        stop = gateway.feeds.ask(message, self._responder(connection, message.number, messages.ChangesResponse))
         if message.number in running:
             running[message.number] = stop
 
@@ -227,13 +195,15 @@ class ClientHandler:
         is_busy = gateway is not None and leader == gateway.host.node and self._load.is_high()
         return ExecuteResponse(number, reply, 0 if is_busy else leader)
 
-    def _on_change_nodes(self, gateway: Gateway, connection: Connection, message: ChangeNodesRequest) -> None:
+    def _on_change_nodes(self, gateway: Gateway, connection: Connection, message: messages.ChangeNodesRequest) -> None:
         """Passes an admin command to the gateway. The joining node may have contacted another node, so all are
         asked."""
 
         def order(descriptor: NodeDescriptor | None) -> None:
-            ordered = MembershipCommand(message.action, message.node, message.successor, message.fewer, descriptor)
-            callback = self._responder(connection, message.number, ChangeNodesResponse)
+            ordered = MembershipCommand(
+                message.action, message.node, message.successor, message.fewer_replicas, descriptor
+            )
+            callback = self._responder(connection, message.number, messages.ChangeNodesResponse)
             gateway.rpc.change_nodes(ordered, message.timeout_ms, callback)
 
         if message.action == ADD:
@@ -241,16 +211,17 @@ class ClientHandler:
         else:
             order(None)
 
-    def _on_schema(self, gateway: Gateway, connection: Connection, message: TablesRequest | DefinitionsRequest) -> None:
+    def _on_schema(
+        self, gateway: Gateway, connection: Connection, message: messages.TablesRequest | messages.DefinitionsRequest
+    ) -> None:
         def callback(error: StoreError | None) -> None:
             if error is not None:
-                _send(connection, ErrorResponse(message.number, error.info))
-            elif isinstance(message, TablesRequest):
-                _send(connection, TablesResponse(message.number, listing.tables(gateway.catalog, message)))
+                _send_error(connection, message.number, error)
+            elif isinstance(message, messages.TablesRequest):
+                _send(connection, messages.TablesResponse(message.number, listing.tables(gateway.catalog, message)))
             else:
-                _send(
-                    connection, DefinitionsResponse(message.number, listing.definitions(gateway.catalog, message.after))
-                )
+                definitions = listing.definitions(gateway.catalog, message.after)
+                _send(connection, messages.DefinitionsResponse(message.number, definitions))
 
         gateway.rpc.refresh_catalog(deadline_after(gateway.host.now, message.timeout_ms), callback)
 
@@ -273,15 +244,13 @@ class ClientHandler:
                 reason = "the age is older than a transaction may become: leave it out"
             else:
                 return priority
-        _send(
-            connection, ErrorResponse(message.number, BadRequest(f"{reason}; nothing happened", sqlstate="22023").info)
-        )
+        _send_error(connection, message.number, BadRequest(f"{reason}; nothing happened", sqlstate="22023"))
         return None
 
     def _responder(
-        self, connection: Connection, number: int, answer: Callable[[int, Any], ToClient]
+        self, connection: Connection, number: int, answer: Callable[[int, Any], messages.ToClient]
     ) -> Callable[[Any], None]:
-        """Returns the callback that answers call `number`: with Failed for an error, and otherwise with `answer`."""
+        """Returns the callback that answers call `number`: with ErrorResponse for an error, else with `answer`."""
 
         def callback(end: Any) -> None:
             self._running.get(connection, {}).pop(number, None)
@@ -302,14 +271,14 @@ class ClientHandler:
         return replace(info, detail={**info.detail, "age": signed})
 
 
-def _on_annotate(gateway: Gateway, connection: Connection, message: AnnotateRequest) -> None:
+def _on_annotate(gateway: Gateway, connection: Connection, message: messages.AnnotateRequest) -> None:
     host = gateway.host
     try:
-        host.trace.annotate(trace_annotations.steps_of(message.notes, host.cluster_id, message.user))
+        host.trace.annotate(trace_annotations.steps_of(message.annotations, host.cluster_id, message.user))
     except StoreError as error:
-        _send(connection, ErrorResponse(message.number, error.info))
+        _send_error(connection, message.number, error)
     else:
-        _send(connection, AnnotateResponse(message.number))
+        _send(connection, messages.AnnotateResponse(message.number))
 
 
 def _has_values(connection: Connection, number: int, statements: list[Statement]) -> bool:
@@ -319,10 +288,14 @@ def _has_values(connection: Connection, number: int, statements: list[Statement]
         params = statement.params
         if params and not are_values(params.values() if isinstance(params, dict) else params):
             reason = "a parameter is of a type that no column has; nothing happened"
-            _send(connection, ErrorResponse(number, BadRequest(reason, sqlstate="22P02", statement=index).info))
+            _send_error(connection, number, BadRequest(reason, sqlstate="22P02", statement=index))
             return False
     return True
 
 
 def _send(connection: Connection, message: Any) -> None:
     connection.send(response_codec.encode(message))
+
+
+def _send_error(connection: Connection, number: int, error: StoreError) -> None:
+    _send(connection, ErrorResponse(number, error.info))

@@ -160,9 +160,9 @@ class Node:
         return own
 
     def _make_bootstrapper(self, own: dict[type, Any]) -> Bootstrapper:
-        cluster_identity: ClusterIdentity | None = own.get(ClusterIdentity)
-        if cluster_identity is not None:
-            self._check_topology(cluster_identity)
+        identity: ClusterIdentity | None = own.get(ClusterIdentity)
+        if identity is not None:
+            self._check_topology(identity)
         self._boot: int = own[BootCount].number
         self._incarnation: bytes = own[Incarnation].incarnation
         self._boundaries: list[SegmentBoundary] = own[SegmentBoundaries].known if SegmentBoundaries in own else []
@@ -170,7 +170,7 @@ class Node:
             me=self.config.node,
             nodes=tuple(sorted(self.config.nodes)),
             incarnation=self._incarnation,
-            cluster_identity=cluster_identity,
+            cluster_identity=identity,
             is_complete=Bootstrapped in own,
             new_identity=self._new_identity,
             send=lambda node, message: self.send(node, [(NODE_CODE, message)]),
@@ -182,8 +182,8 @@ class Node:
             contacts=tuple(self.config.joined),
         )
 
-    def _check_topology(self, cluster_identity: ClusterIdentity) -> None:
-        has = (len(cluster_identity.incarnations), cluster_identity.shards, cluster_identity.replicas)
+    def _check_topology(self, identity: ClusterIdentity) -> None:
+        has = (len(identity.incarnations), identity.shards, identity.replicas)
         wanted = (len(self.config.nodes), self.config.shards, self.config.replicas)
         if has != wanted:
             raise ConfigError(f"the data has (nodes, shards, replicas) = {has}, the configuration {wanted}")
@@ -212,13 +212,13 @@ class Node:
             log=log,
         )
 
-    def _open(self, cluster_identity: ClusterIdentity) -> None:
+    def _open(self, identity: ClusterIdentity) -> None:
         """Starts the driver once the cluster is bootstrapped."""
         journal, records = self._journal, self._records
         self._records = {}
         self.driver = Driver(
             node=self.config.node,
-            cluster_identity=cluster_identity,
+            cluster_identity=identity,
             boot=self._boot,
             records=records,
             stores=self._stores,
@@ -227,16 +227,14 @@ class Node:
             network=self,
             log=log,
             constants=self.config.constants,
-            own_records=lambda: self._own_records(cluster_identity),
+            own_records=lambda: self._own_records(identity),
             boundaries=self._boundaries,
         )
-        log.info(
-            "n%d takes part in cluster %s (boot %d)", self.config.node, cluster_identity.cluster_id.hex(), self._boot
-        )
+        log.info("n%d takes part in cluster %s (boot %d)", self.config.node, identity.cluster_id.hex(), self._boot)
 
-    def _own_records(self, cluster_identity: ClusterIdentity) -> list[bytes]:
+    def _own_records(self, identity: ClusterIdentity) -> list[bytes]:
         """Returns the node's own records, which must survive when old journal segments are deleted."""
-        own = (Incarnation(self._incarnation), BootCount(self._boot), cluster_identity, Bootstrapped(), FormatMarker())
+        own = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), FormatMarker())
         return [encode_record((NODE_CODE, record)) for record in own]
 
     # -- the driver's Network interface
@@ -276,7 +274,7 @@ class Node:
 
     def _waiting(self) -> list[tuple[int, str, str]]:
         """Returns the nodes that ask to join."""
-        asking = self._known.pending_joins(self._bootstrapper.waiting, self._transport.is_heard)
+        asking = self._known.pending_joins(self._bootstrapper.waiting, self._transport.is_active)
         return [status.waiting_entry(descriptor) for descriptor in asking.values()]
 
     def _on_peer_message(self, peer: int, items: list[tuple[int, Any]]) -> None:
@@ -285,9 +283,8 @@ class Node:
             for _, message in items:
                 self._on_node_message(peer, message)
         elif self.driver is not None:
-            self.driver.receive(
-                peer, self._known.accepted_messages(peer, self._transport.incarnations.get(peer), items)
-            )
+            incarnation = self._transport.incarnations.get(peer)
+            self.driver.receive(peer, self._known.accepted_messages(peer, incarnation, items))
 
     def _on_node_message(self, peer: int, message: Any) -> None:
         if isinstance(message, Announce) and peer in self._known.membership.removed:
@@ -369,10 +366,10 @@ class Node:
 
     def local_status(self, wide: bool) -> dict[str, Any]:
         own = status.of_node(self.driver, wide) if self.driver else status.before_bootstrap()
-        cluster_identity = self._bootstrapper.cluster_identity
+        identity = self._bootstrapper.cluster_identity
         return own | {
             "node": self.config.node,
-            "cluster_id": cluster_identity.cluster_id.hex() if cluster_identity else "",
+            "cluster_id": identity.cluster_id.hex() if identity else "",
             "version": VERSION,
             "upgraded": True,
             "boot": self._boot,

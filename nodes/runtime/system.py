@@ -11,12 +11,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from nodes.core.engine import Store
-from nodes.core.work import Work
+from nodes.core.work import Work, WorkCallback
 from nodes.postgres.worker import WarmUp
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.pool import WorkerPool
 from nodes.workers.tasks import WorkerTask
-from txstore.errors import StoreError
 
 WARM_UP_MS = 60_000
 
@@ -53,15 +52,10 @@ class SystemEnvironment:
         self._threads.submit(job).add_done_callback(done)
 
     def work(
-        self,
-        store: Store | None,
-        work: Work,
-        user: int,
-        timeout_ms: int,
-        callback: Callable[[Any, StoreError | None], None],
+        self, store: Store | None, work: Work, user: int, timeout_ms: int, callback: WorkCallback
     ) -> Callable[[], None]:
         task = WorkerTask("" if store is None else str(store.path), work)  # type: ignore[arg-type]
-        return self.workers.submit(task, work.answer, user, timeout_ms / 1000, callback)
+        return self.workers.submit(task, work.result_type, user, timeout_ms / 1000, callback)
 
     def close(self) -> None:
         self.workers.close()

@@ -283,9 +283,8 @@ class InsertBinder:
         key = [row[at] for at in table.primary_key]
         if None in key:
             message = f'null value in column "{table.columns[table.primary_key[key.index(None)]].name}"'
-            raise ConstraintViolation(
-                f'{message} of relation "{table.name}" violates not-null constraint', sqlstate="23502"
-            )
+            reason = f'{message} of relation "{table.name}" violates not-null constraint'
+            raise ConstraintViolation(reason, sqlstate="23502")
         return key
 
     def _fragment(self, number: int, values: list[Value], rows: list[Value], locks: list[Lock]) -> Fragment:

@@ -32,10 +32,8 @@ class Catalog:
         if entry is not None:
             if self.numbered.get(entry.id) is entry:
                 del self.numbered[entry.id]
-            for lists, key in [
-                (self._by_short_name, entry.short_name or name),
-                *((self._dependents, each) for each in entry.needs),
-            ]:
+            dependents = ((self._dependents, each) for each in entry.needs)
+            for lists, key in [(self._by_short_name, entry.short_name or name), *dependents]:
                 lists.get(key, {}).pop(name, None)
                 if not lists.get(key, True):
                     del lists[key]

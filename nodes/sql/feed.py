@@ -14,21 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.sql.schema import (
-    ALL_CHANGES,
-    DELETES,
-    FIRST_ROWS,
-    LAST_ROWS,
-    UPSERTS,
-    FeedScan,
-    Fragment,
-    IndexDef,
-    Lock,
-    ShardRows,
-    TableDef,
-    TableLifetime,
-    literal,
-)
+from nodes.sql import schema
 from nodes.sql.values.types import to_client
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.feed import Changes, RowChange
@@ -38,7 +24,7 @@ PAGE_BYTES = 2 << 20
 
 _POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([0-9]{1,4})_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
-_decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
+_decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
 
 
 class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
@@ -83,7 +69,7 @@ class FeedStream(NamedTuple):
     """Describes one `part` of an entry's changes, with the commits above `after` and up to `until`. `values` has the
     engine's SQL for the `columns`, and `identity` is as in `FeedScan`."""
 
-    table: TableDef
+    table: schema.TableDef
     part: int
     after: int
     until: int
@@ -94,24 +80,26 @@ class FeedStream(NamedTuple):
     @property
     def ts(self) -> int:
         """Returns the timestamp of the snapshot that reads it."""
-        return self.after if self.part == LAST_ROWS else self.until
+        return self.after if self.part == schema.LAST_ROWS else self.until
 
     def first_shard(self, shards: int) -> int:
-        return shards + 1 if self.part == UPSERTS else 1
+        return shards + 1 if self.part == schema.UPSERTS else 1
 
 
 class Lineage:
     """Knows which entries have held the rows of each table, as far as the history reaches."""
 
-    def __init__(self, lifetimes: list[TableLifetime]) -> None:
+    def __init__(self, lifetimes: list[schema.TableLifetime]) -> None:
         self._lifetimes = {each.table.id: each for each in lifetimes}
         self._primary_keys = {
             (each.table.needs[0], each.end): each.table.detail.columns
             for each in lifetimes
-            if isinstance(each.table.detail, IndexDef) and each.table.detail.is_primary and not each.table.builder
+            if isinstance(each.table.detail, schema.IndexDef)
+            and each.table.detail.is_primary
+            and not each.table.builder
         }
 
-    def since(self, table: TableDef, position: FeedPosition) -> list[TableLifetime]:
+    def since(self, table: schema.TableDef, position: FeedPosition) -> list[schema.TableLifetime]:
         """Returns the table's entries back to the position, newest first. Raises SnapshotTooOld or BadRequest."""
         found = [self._lifetimes[table.id]]
         while found[-1].begin > position.ts or found[-1].table.id > position.table:
@@ -126,23 +114,23 @@ class Lineage:
             raise invalid_position()
         return found
 
-    def streams(self, table: TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
+    def streams(self, table: schema.TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
         """Returns the streams between the position and `ts`, in order."""
         found: list[FeedStream] = []
         shown, positions = table, list[int | str](table.visible)
-        newer: TableDef | None = None
+        newer: schema.TableDef | None = None
         for lifetime in self.since(table, position):
             entry, parts = lifetime.table, []
             if newer is not None and newer.origin is not None and newer.origin.columns is not None:
                 positions = [_in_origin(newer, newer.origin.columns, each) for each in positions]
             elif newer is not None:
                 shown, positions = entry, list[int | str](entry.visible)
-                parts.append((LAST_ROWS, lifetime.end - 1, lifetime.end))
+                parts.append((schema.LAST_ROWS, lifetime.end - 1, lifetime.end))
             last = min(ts, lifetime.end - 1) if lifetime.end else ts
-            kinds = (UPSERTS, DELETES) if entry.has_hidden_key else (ALL_CHANGES,)
+            kinds = (schema.UPSERTS, schema.DELETES) if entry.has_hidden_key else (schema.ALL_CHANGES,)
             parts += [(part, lifetime.begin, last) for part in kinds]
             if entry.origin is not None and entry.origin.columns is None:
-                parts.append((FIRST_ROWS, lifetime.begin - 1, lifetime.begin))
+                parts.append((schema.FIRST_ROWS, lifetime.begin - 1, lifetime.begin))
             values = [each if isinstance(each, str) else entry.columns[each].sql for each in positions]
             key = self._primary_keys.get((entry.name, lifetime.end), ())
             identity = [positions.index(at) for at in key] if all(at in positions for at in key) else []
@@ -154,32 +142,32 @@ class Lineage:
         return found[::-1]
 
 
-def _in_origin(copy: TableDef, origins: tuple[int, ...], place: int | str) -> int | str:
+def _in_origin(copy: schema.TableDef, origins: tuple[int, ...], place: int | str) -> int | str:
     """Returns a column's position before the copy, or else the SQL of the value that it has in older rows."""
     if isinstance(place, str):
         return place
-    return (
-        origins[place] if place < len(origins) and origins[place] >= 0 else literal(copy.columns[place].missing_value)
-    )
+    if place < len(origins) and origins[place] >= 0:
+        return origins[place]
+    return schema.literal(copy.columns[place].missing_value)
 
 
-def parts_for(stream: FeedStream, position: FeedPosition, shards: int, limit: int) -> dict[str, list[Fragment]]:
+def parts_for(stream: FeedStream, position: FeedPosition, shards: int, limit: int) -> dict[str, list[schema.Fragment]]:
     """Each fragment names a lock on the whole table, so that its snapshot waits for the commits in flight."""
     table, reached = stream.table, (position.table, position.shard)
     keys = [table.columns[at].sql for at in table.primary_key]
-    entries, locks, parts = [(table.id, table.version)], [Lock(table.id, b"", "S")], {}
+    entries, locks, parts = [(table.id, table.version)], [schema.Lock(table.id, b"", "S")], {}
     for shard in range(shards):
         source = (table.id, stream.first_shard(shards) + shard)
         ts = max(stream.after, position.ts + int(position.shard > 0 and source < reached))
         key = position.key if source == reached and ts == position.ts else []
-        since = FeedScan(
+        since = schema.FeedScan(
             ts, key, table.physical, keys, stream.values, limit, PAGE_BYTES // shards, stream.part, stream.identity
         )
-        parts[f"s{shard + 1}"] = [Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
+        parts[f"s{shard + 1}"] = [schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
     return parts
 
 
-def columns_of(table: TableDef) -> list[Column]:
+def columns_of(table: schema.TableDef) -> list[Column]:
     return [Column(table.columns[at].name, table.columns[at].type) for at in table.visible]
 
 
@@ -205,7 +193,7 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     """Turns the answers of all shards, which have read up to the snapshot `ts`, into an encoded `Changes`. The first
     stream that was not read begins at the position `unread`."""
 
-    answer: ClassVar[Any] = msgspec.Raw
+    result_type: ClassVar[Any] = msgspec.Raw
 
     table: int
     columns: list[Column]

@@ -163,10 +163,9 @@ class GatherPlan(msgspec.Struct, array_like=True):
 
     `rounds` lists the scans that are read together, in order. `written` lists the tables that may change, and
     `references` their foreign keys. `sequences` are those that the statement may use, each with the number of values
-    that it certainly takes: 0 if it only looks at it, and -1 if that is unknown.
-    A write may run page by page over the rows of the scan `paged`, unless that is -1. If it `may_replace_rows`, a row
-    that looks updated may have been deleted and inserted again. If it `reads_catalogs`, it uses no table of a user,
-    and changes nothing.
+    that it certainly takes: 0 if it only looks at it, and -1 if that is unknown. A write may run page by page over the
+    rows of the scan `paged`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
+    deleted and inserted again. If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     """
 
     sql: str

@@ -91,9 +91,8 @@ def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
     if keeps_only_next(sequence):
         return SequenceUpdate('"next" = pg_int8("next" + ?2)', [count * increment])
     steps = "max(0, min(?2 - 1 + is_called, (?4 - last_value) / ?3))"  # an overflow gives a large float, which loses
-    return SequenceUpdate(
-        f"last_value = last_value + ?3 * {steps}, is_called = 1", [count, increment, _end(sequence)], "?2 > 0"
-    )
+    assignments = f"last_value = last_value + ?3 * {steps}, is_called = 1"
+    return SequenceUpdate(assignments, [count, increment, _end(sequence)], "?2 > 0")
 
 
 def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) -> SequenceUpdate:

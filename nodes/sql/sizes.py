@@ -40,9 +40,8 @@ def _size(value: Any) -> int:
 
 def bytes_sql(columns: Iterable[ColumnDef]) -> str:
     """Returns the engine's expression for the bytes of a row's texts."""
-    return joined(
-        "+", [f"ifnull(octet_length({each.sql}), 0)" for each in columns if each.type not in _NUMBERS] or ["0"]
-    )
+    lengths = [f"ifnull(octet_length({each.sql}), 0)" for each in columns if each.type not in _NUMBERS]
+    return joined("+", lengths or ["0"])
 
 
 def byte_limit_sql(columns: Iterable[ColumnDef], max_bytes: int) -> str:

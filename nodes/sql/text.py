@@ -28,13 +28,13 @@ _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"]
 
 class StatementText(NamedTuple):
     """`sql` is for PostgreSQL. `names` lists the `:name` parameters by first use, and is None for positional ones.
-    `listed` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo
+    `name_list` holds the columns of SHARD BY, or the names after SET CONSTRAINTS. `shifts` undo
     the changes of length, for each round of edits."""
 
     sql: str
     kind: str
     names: list[str] | None = None
-    listed: tuple[str, ...] | None = None
+    name_list: tuple[str, ...] | None = None
     is_explained: bool = False
     shifts: tuple[list[tuple[int, int]], ...] = ()
 
@@ -69,14 +69,14 @@ def read(sql: str, style: int) -> StatementText:
     tokens = tokens[skipped:]
     if [token.text for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
         edits.append((tokens.pop(1), ""))
-    kind, listed, names = _kind(tokens, bool(skipped)), None, None
+    kind, name_list, names = _kind(tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
-        return StatementText(sql[: tokens[-1].end], kind, listed=_constraint_names(tokens[2:-1]))
+        return StatementText(sql[: tokens[-1].end], kind, name_list=_constraint_names(tokens[2:-1]))
     if kind == DDL:
-        listed = _remove_own_clauses(tokens, edits)
+        name_list = _strip_ddl_clauses(tokens, edits)
     else:
         names = _number_parameters(sql, tokens, style, edits)
-    return StatementText(sql, kind, names, listed, bool(skipped)).edited(edits)
+    return StatementText(sql, kind, names, name_list, bool(skipped)).edited(edits)
 
 
 def identifiers_in(sql: str) -> set[str]:
@@ -168,9 +168,8 @@ def _kind(tokens: list[Token], is_explained: bool) -> str:
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
     if command := command_name(head):
-        raise NotSupported(
-            f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/reference/sql.md lists the supported ones"
-        )
+        message = f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/reference/sql.md lists the supported ones"
+        raise NotSupported(message)
     return QUERY
 
 
@@ -194,7 +193,7 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
     return list(numbers) if style == NAMED and numbers else None
 
 
-def _remove_own_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
+def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
     """Returns the columns of SHARD BY. No index blocks writers, so CONCURRENTLY makes no difference."""
     lexemes = [token.text for token in tokens]
     if _creates_from_query(lexemes):

@@ -134,12 +134,10 @@ def _numeric(content: bytes) -> str:
     if head & 0x8000:
         is_negative, scale, weight, rest = head & 0x2000, head >> 7 & 63, (head & 63) - (head & 64), content[2:]
     else:
-        is_negative, scale, (weight,), rest = (
-            head & 0x4000,
-            head & 0x3FFF,
-            struct.unpack("<h", content[2:4]),
-            content[4:],
-        )
+        is_negative = head & 0x4000
+        scale = head & 0x3FFF
+        (weight,) = struct.unpack("<h", content[2:4])
+        rest = content[4:]
     units = 0
     for (digit,) in struct.iter_unpack("<h", rest):
         units = units * 10_000 + digit

@@ -23,7 +23,7 @@ _OURS = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming)")
 
 
 class SqliteStores:
-    """Implements `Stores` (nodes/core/engine.py). `open_file(group, path)` opens the group's kind of store."""
+    """Implements `StoreManager` (nodes/core/engine.py). `open_file(group, path)` opens the group's kind of store."""
 
     def __init__(self, directory: Path, open_file: Callable[[str, Path], Store]) -> None:
         directory.mkdir(parents=True, exist_ok=True)

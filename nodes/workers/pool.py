@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from nodes.core.work import CorruptionDetected, Evaluate, ReadRows
+from nodes.core.work import CorruptionDetected, Evaluate, ReadRows, WorkCallback
 from nodes.fairness import HEAVY_S, WorkerUsage
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.priority import EXITED, SLEEPING, PostgresBackend, ProcessHandle
@@ -79,9 +79,7 @@ class PendingTask:
 
     __slots__ = ("callback", "flow", "is_done", "is_long", "result_type", "task", "timer", "worker")
 
-    def __init__(
-        self, task: WorkerTask, result_type: Any, user: int, callback: Callable[[Any, StoreError | None], None]
-    ) -> None:
+    def __init__(self, task: WorkerTask, result_type: Any, user: int, callback: WorkCallback) -> None:
         self.task = task
         self.result_type = result_type
         self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)))
@@ -232,12 +230,7 @@ class WorkerPool:
         self._is_contended = False
 
     def submit(
-        self,
-        task: WorkerTask,
-        result_type: Any,
-        user: int,
-        seconds: float,
-        callback: Callable[[Any, StoreError | None], None],
+        self, task: WorkerTask, result_type: Any, user: int, seconds: float, callback: WorkCallback
     ) -> Callable[[], None]:
         """Queues a task that ends with `callback(result, None)` or `callback(None, error)`. Returns a cancel
         function."""
@@ -307,14 +300,10 @@ class WorkerPool:
             return min(count, MAX_LONG - self._count_long())
         if not self._is_contended or self._needs_background(queue):
             return count
-        foreground_flow = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
+        flows = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
         is_interactive = self._usage.is_interactive(queue.flow)
-        return max(
-            0,
-            min(
-                count, MAX_FOREGROUND - sum(self._usage.is_interactive(it) == is_interactive for it in foreground_flow)
-            ),
-        )
+        running = sum(self._usage.is_interactive(it) == is_interactive for it in flows)
+        return max(0, min(count, MAX_FOREGROUND - running))
 
     def _count_long(self) -> int:
         return sum(each.pending is not None and each.pending.is_long for each in self._workers)

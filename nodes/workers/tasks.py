@@ -35,7 +35,7 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
     """Merges the shards' encoded list[ShardRows] into a request's results. This `Work` needs no store. The node
     forwards the results to the client without decoding them."""
 
-    answer: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # the results and their row counts
+    result_type: ClassVar[Any] = tuple[msgspec.Raw, list[int]]  # results and row counts
 
     bounds: list[BoundStatement]
     rows: dict[str, msgspec.Raw]
@@ -47,8 +47,8 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
             raise results_too_large()
         if not any(bound.from_json for bound in self.bounds):
             return msgspec.Raw(encoded), counts
-        together = zip(self.bounds, results, strict=True)
-        return [large_as_text(result) if bound.from_json else result for bound, result in together], counts
+        pairs = zip(self.bounds, results, strict=True)
+        return [large_as_text(result) if bound.from_json else result for bound, result in pairs], counts
 
 
 def results_too_large() -> TooLarge:
@@ -58,7 +58,7 @@ def results_too_large() -> TooLarge:
 class MeasureTables(msgspec.Struct, array_like=True, tag="measure"):
     """Measures the largest tables in the store of `shard`. It reads every page of them."""
 
-    answer: ClassVar[Any] = list[TableSize]
+    result_type: ClassVar[Any] = list[TableSize]
 
     shard: str
 

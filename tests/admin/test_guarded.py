@@ -31,7 +31,7 @@ def test_every_page_of_the_admin_is_guarded() -> None:
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "path",
     [
         "monitoring/checkresult/?message__regex=^(?:.|[^@]){24}@",
         "monitoring/checkresult/?check_name__iregex=a",
@@ -40,17 +40,17 @@ def test_every_page_of_the_admin_is_guarded() -> None:
         "auth/user/?groups__name__regex=a",
     ],
 )
-def test_a_list_refuses_lookups_other_than_its_filters(viewer: Client, asked: str) -> None:
-    answer = viewer.get(f"/admin/{asked}")
+def test_a_list_refuses_lookups_other_than_its_filters(viewer: Client, path: str) -> None:
+    answer = viewer.get(f"/admin/{path}")
     assert answer.status_code == 400, answer
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "path",
     ["monitoring/checkresult/?check_name=canary&state__exact=ok", "auth/user/?is_staff__exact=1&groups__id__exact=1"],
 )
-def test_a_list_accepts_its_filters(viewer: Client, asked: str) -> None:
-    assert viewer.get(f"/admin/{asked}").status_code == 200
+def test_a_list_accepts_its_filters(viewer: Client, path: str) -> None:
+    assert viewer.get(f"/admin/{path}").status_code == 200
 
 
 def test_actions_need_the_permission_to_change(viewer: Client, admin_client: Client) -> None:

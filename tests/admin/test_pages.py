@@ -32,14 +32,14 @@ def text_of(answer: Any) -> str:
 def test_a_visitor_is_redirected_to_the_login(client: Client, cluster: FakeCluster, path: str) -> None:
     answer = client.get(path, follow=True)
     assert answer.redirect_chain[-1][0].startswith("/admin/login/?next=/admin/")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("path", PAGES)
 def test_a_user_who_is_not_staff_sees_nothing(client: Client, cluster: FakeCluster, path: str) -> None:
     client.force_login(User.objects.create_user("guest"))
     assert client.get(path).status_code == 302
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("path", PARTS)
@@ -48,13 +48,13 @@ def test_a_live_fragment_redirects_a_logged_out_page_to_the_login(
 ) -> None:
     answer = client.get(path)
     assert (answer.status_code, answer.headers["HX-Redirect"]) == (401, "/admin/login/")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("path", [*PAGES, *PARTS])
 def test_pages_refuse_post(admin_client: Client, cluster: FakeCluster, path: str) -> None:
     assert admin_client.post(path).status_code == 405
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_the_root_and_the_admin_lead_to_the_cluster_page(admin_client: Client, cluster: FakeCluster) -> None:
@@ -106,7 +106,7 @@ def test_the_list_applies_the_filter_and_links_to_the_next_page(admin_client: Cl
     one = transaction(state="aborted", cause="was <wounded>")
     cluster.answers["transactions"] = TxnSummaryPage([one], f"17.{TXN}", {1: 5}, [3])
     answer = admin_client.get("/admin/transactions/?filter=aborted")
-    assert cluster.asked == [("transactions", ("aborted", 25, ""))]
+    assert cluster.calls == [("transactions", ("aborted", 25, ""))]
     text = answer.content.decode()
     assert "was &lt;wounded&gt;" in text
     assert f'href="/admin/transactions/{TXN}/"' in text
@@ -121,7 +121,7 @@ def test_only_the_first_page_of_a_list_refreshes_itself(admin_client: Client, cl
 
 def test_an_unknown_filter_shows_the_newest_transactions(admin_client: Client, cluster: FakeCluster) -> None:
     admin_client.get("/admin/transactions/?filter=fastest")
-    assert cluster.asked == [("transactions", ("newest", 25, ""))]
+    assert cluster.calls == [("transactions", ("newest", 25, ""))]
 
 
 def test_an_id_is_looked_up(admin_client: Client, cluster: FakeCluster) -> None:

@@ -134,11 +134,11 @@ def test_a_no_vote_shows_its_first_reason() -> None:
 
 def test_an_abort_that_never_reached_its_commit_group_is_shown_as_needing_no_record() -> None:
     aborted = TxnStatus(TXN, "aborted", "did_not_happen", 0, "was wounded")
-    asked = TraceStep(BEGUN_US + 300, 2, "", "decision asked", {"to_node": 1, "group": "c1"})
+    request = TraceStep(BEGUN_US + 300, 2, "", "decision asked", {"to_node": 1, "group": "c1"})
     of_one_shard = TraceStep(BEGUN_US, 2, "", "begun", {"attempt": 1, "home": "s1"})
     never = context_of(status=aborted, steps=STEPS[:3])["decision"]
     assert never == "abort, which needs no record: its commit group was never asked to commit it"
-    for steps in ([*STEPS[:3], asked], [of_one_shard], []):
+    for steps in ([*STEPS[:3], request], [of_one_shard], []):
         assert context_of(status=aborted, steps=steps)["decision"].startswith("abort; no node remembers")
 
 

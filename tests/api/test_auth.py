@@ -111,13 +111,13 @@ def test_a_token_in_use_is_refreshed_before_it_leaves_the_cache(
 ) -> None:
     """Another thread refreshes it, so that no request waits for the database."""
     assert get(client, bob).status_code == 200
-    asked: SimpleQueue[threading.Thread] = SimpleQueue()
-    monkeypatch.setattr(auth, "_look_up", lambda *_: asked.put(threading.current_thread()))
+    calls: SimpleQueue[threading.Thread] = SimpleQueue()
+    monkeypatch.setattr(auth, "_look_up", lambda *_: calls.put(threading.current_thread()))
     assert get(client, bob).status_code == 200
     clock(auth.REFRESH_AFTER_S + 0.1)
     assert get(client, bob).status_code == 200
-    assert asked.get(timeout=60) is not threading.current_thread()
-    assert asked.empty()
+    assert calls.get(timeout=60) is not threading.current_thread()
+    assert calls.empty()
 
 
 def test_a_login_does_not_clear_the_token_cache(client: Any, bob: str) -> None:
@@ -215,10 +215,10 @@ def test_a_database_failure_gives_503(client: Any, cluster: FakeCluster, monkeyp
     monkeypatch.setattr(TokenAuthentication, "authenticate_credentials", fail)
     problem = check_problem(get(client, "0" * 64), 503, "unavailable")
     assert problem["outcome"] == "did_not_happen"
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("token", ["\x00", "a b", "é", "\ud800", "x" * 201, "0" * 64, "0" * 15, "'", "%00"])
 def test_a_malformed_token_gives_401(client: Any, cluster: FakeCluster, token: str) -> None:
     check_problem(get(client, token), 401, "unauthenticated")
-    assert cluster.asked == []
+    assert cluster.calls == []

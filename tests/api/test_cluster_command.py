@@ -87,7 +87,7 @@ def test_an_unknown_subcommand_is_refused(subcommand: list[str]) -> None:
 
 def test_transfer_leader_takes_a_group_and_a_node_by_name(cluster: FakeCluster) -> None:
     assert run("transfer-leader", "s1", "n2").strip() == "n2 leads s1 in epoch 7"
-    assert cluster.asked == [("transfer_leader", ("s1", 2))]
+    assert cluster.calls == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
     assert (row.by, row.via, row.what) == (getpass.getuser(), "command", "transfer-leader s1 n2")
     assert (row.outcome, row.message) == ("happened", "leads in epoch 7")

@@ -46,12 +46,12 @@ def test_an_invalid_request_for_a_database_is_refused(api: Any, cluster: FakeClu
     response = api.post(PATH, body, content_type="application/json")
     assert response.status_code == 400
     assert message in response.json()["detail"]
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_an_interactive_transaction_takes_no_database(api: Any, cluster: FakeCluster) -> None:
     response = api.post(f"{PATH}/t{'a' * 40}/statements", {"statements": [BILLING]}, content_type="application/json")
-    assert (response.status_code, cluster.asked) == (400, [])
+    assert (response.status_code, cluster.calls) == (400, [])
     assert "not in an interactive one" in response.json()["detail"]
 
 
@@ -70,6 +70,12 @@ def test_statements_of_other_kinds_are_refused(sql: str) -> None:
     with pytest.raises(BadRequest) as refused:
         commands.require_dml(sql, 3)
     assert refused.value.info.statement == 3
+
+
+def test_a_password_that_an_earlier_version_encrypted_still_decrypts() -> None:
+    stored = "gAAAAABrNB6h1sBPh4-3qxHV5ReAerB_2T2K_SotrJAgUHHXUxGKVbri-78r9LXdzPJV2AArBazNWGPXAYq9OVudsRxZUffNPg=="
+    with override_settings(SECRET_KEY="a fixed key"):
+        assert decrypt(stored) == "pässword"
 
 
 def test_decrypting_a_password_needs_the_same_secret_key() -> None:

@@ -31,19 +31,19 @@ def test_a_request_reaches_the_store_as_it_was_written(api: Any, cluster: FakeCl
     assert api.post(PATH, body, content_type="application/json").status_code == 200
     first = Statement("UPDATE a SET b = $1", [10, "12345678901234567", None, True, 1.5, "é"], 0, True)
     second = Statement("SELECT :x", {"x": -(2**63)}, from_json=True)
-    assert cluster.asked == [("submit", Request([first, second], 60_000, False))]
+    assert cluster.calls == [("submit", Request([first, second], 60_000, False))]
 
 
 def test_max_staleness_and_the_session_token_reach_the_store(api: Any, cluster: FakeCluster) -> None:
     body = {"statements": [{"sql": "SELECT 1"}], "max_staleness_ms": 3_600_000, "session_token": str(2**63 - 1)}
     assert api.post(PATH, body, content_type="application/json").status_code == 200
-    (_, request) = cluster.asked[-1]
+    (_, request) = cluster.calls[-1]
     assert (request.max_staleness_ms, request.session_token) == (3_600_000, 2**63 - 1)
 
 
 def test_omitted_fields_get_their_defaults(api: Any, cluster: FakeCluster) -> None:
     api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
-    assert cluster.asked == [("submit", Request([Statement("SELECT 1", [], -1, True)], 10_000, None))]
+    assert cluster.calls == [("submit", Request([Statement("SELECT 1", [], -1, True)], 10_000, None))]
 
 
 def test_a_reply_is_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:
@@ -121,7 +121,7 @@ def test_get_returns_the_status_of_a_transaction(api: Any, cluster: FakeCluster)
         "transaction": None,
         "known_since": None,
     }
-    assert cluster.asked == [("txn_status", TXN)]
+    assert cluster.calls == [("txn_status", TXN)]
 
 
 def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeCluster) -> None:
@@ -129,7 +129,7 @@ def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeC
     body = {"statements": [{"sql": "SELECT 1"}]}
     response = api.post(PATH, body, content_type="application/json", HTTP_IDEMPOTENCY_KEY=KEY.upper())
     assert response.json()["repeated"] is True
-    assert cluster.asked == [("submit", Request([Statement("SELECT 1", from_json=True)], 10_000, None, KEY))]
+    assert cluster.calls == [("submit", Request([Statement("SELECT 1", from_json=True)], 10_000, None, KEY))]
 
 
 def test_a_key_can_be_used_in_place_of_an_id(api: Any, cluster: FakeCluster) -> None:
@@ -139,13 +139,13 @@ def test_a_key_can_be_used_in_place_of_an_id(api: Any, cluster: FakeCluster) -> 
     assert (encoded["id"], encoded["transaction"], encoded["known_since"]) == (KEY, TXN, None)
     problem = check_problem(api.post(f"{PATH}/{KEY.upper()}/fence", content_type="application/json"), 404, "not_found")
     assert problem["known_since"].startswith("1970-01-01T00:00:00.00")
-    assert [argument for _, argument in cluster.asked] == [KEY, KEY]
+    assert [argument for _, argument in cluster.calls] == [KEY, KEY]
 
 
 def test_a_fence_needs_no_body(api: Any, cluster: FakeCluster) -> None:
     response = api.generic("POST", f"{PATH}/{TXN}/fence", b"", content_type="").json()
     assert (response["state"], response["outcome"], response["commit_ts"]) == ("aborted", "did_not_happen", None)
-    assert cluster.asked == [("fence", TXN)]
+    assert cluster.calls == [("fence", TXN)]
 
 
 def test_the_cluster_status_is_passed_on_unchanged(api: Any, cluster: FakeCluster) -> None:
@@ -155,7 +155,7 @@ def test_the_cluster_status_is_passed_on_unchanged(api: Any, cluster: FakeCluste
 def test_healthz_needs_neither_the_store_nor_a_token(client: Any, cluster: FakeCluster) -> None:
     response = client.get("/healthz")
     assert (response.status_code, response.content) == (200, b"ok\n")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_readyz_lists_each_check_without_naming_nodes(client: Any, cluster: FakeCluster) -> None:

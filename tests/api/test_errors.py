@@ -113,7 +113,7 @@ def test_a_request_without_the_token_never_reaches_the_store(
     response = post(client, path, HTTP_AUTHORIZATION=header)
     check_problem(response, 401, "unauthenticated")
     assert response["WWW-Authenticate"].startswith("Bearer")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_the_word_bearer_may_be_lowercase(client: Any, cluster: FakeCluster) -> None:
@@ -190,7 +190,7 @@ def test_the_api_docs_page_refuses_a_wrong_method_like_any_other_path(api: Any) 
 def test_a_malformed_id_is_not_found(api: Any, cluster: FakeCluster, id: str) -> None:
     check_problem(api.get(f"/api/v1/transactions/{id}"), 404, "not_found")
     check_problem(post(api, f"/api/v1/transactions/{id}/fence", {}), 404, "not_found")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:

@@ -33,7 +33,7 @@ def test_an_operator_transfers_leadership_and_it_is_logged(
 ) -> None:
     response = put(client, user(*who.pop("groups"), **who), {"node": 2})
     assert (response.status_code, response.json()) == (200, {"group": "s1", "leader": 2, "epoch": 7})
-    assert cluster.asked == [("transfer_leader", ("s1", 2))]
+    assert cluster.calls == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "REST", "transfer-leader s1 n2", "happened")
 
@@ -41,7 +41,7 @@ def test_an_operator_transfers_leadership_and_it_is_logged(
 @pytest.mark.parametrize("groups", [[], ["readers"], ["writers"]], ids=str)
 def test_only_operators_may_transfer_leadership(client: Any, cluster: FakeCluster, groups: list[str]) -> None:
     assert "operators" in check_problem(put(client, user(*groups), {"node": 2}), 403, "forbidden")["detail"]
-    assert cluster.asked == []
+    assert cluster.calls == []
     assert not Operation.objects.exists()
 
 
@@ -51,7 +51,7 @@ def test_only_operators_may_transfer_leadership(client: Any, cluster: FakeCluste
 )  # fmt: skip
 def test_an_invalid_body_is_refused(client: Any, cluster: FakeCluster, body: Any) -> None:
     check_problem(put(client, user("operators"), body), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
     assert not Operation.objects.exists()
 
 
@@ -88,7 +88,7 @@ def test_a_choice_on_the_page_is_carried_out_and_logged(client: Any, cluster: Fa
     client.force_login(user("operators", is_staff=True))
     response = client.post("/admin/cluster/groups/s1/", {"node": "2"})
     assert (response.status_code, response.url) == (302, "/admin/cluster/")
-    assert cluster.asked == [("transfer_leader", ("s1", 2))]
+    assert cluster.calls == [("transfer_leader", ("s1", 2))]
     row = Operation.objects.get()
     assert (row.by, row.via, row.outcome) == ("olga", "admin", "happened")
 
@@ -109,7 +109,7 @@ def test_the_page_is_for_operators(client: Any, cluster: FakeCluster, groups: li
     client.force_login(user(*groups, is_staff=True))
     assert client.get("/admin/cluster/groups/s1/").status_code == 403
     assert client.post("/admin/cluster/groups/s1/", {"node": "2"}).status_code == 403
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_an_unknown_group_or_malformed_node_is_not_found(client: Any, cluster: FakeCluster) -> None:

@@ -67,7 +67,7 @@ def test_the_page_shows_participants_votes_locks_waiters_and_the_missing_decisio
     ):  # fmt: skip
         assert message in text, message
     assert f"/admin/transactions/{OTHER}/" in response.content.decode()
-    assert cluster.asked == [("transactions", ("in_doubt", 25, ""))]
+    assert cluster.calls == [("transactions", ("in_doubt", 25, ""))]
     assert text_of(operator.get(f"{PAGE}live/")) in text
 
 
@@ -108,7 +108,7 @@ def test_databases_that_have_not_committed_are_listed_with_what_to_do(operator: 
         assert message in text, message
     assert "billing25" not in text
     assert f"/admin/transactions/?table=txstore_decisions&amp;key={KEY}%2C0" in response.content.decode()
-    ((_, (before, most)),) = cluster.asked
+    ((_, (before, most)),) = cluster.calls
     assert (timezone.now() - before >= timedelta(seconds=5), most) == (True, 26)
 
 
@@ -135,7 +135,7 @@ def test_only_operators_can_resolve_a_transaction(client: Any, cluster: FakeClus
     assert "Resolve t" not in text_of(client.get(PAGE))
     for method in ("get", "post"):
         assert getattr(client, method)(RESOLVE).status_code == 403
-    assert [method for method, _ in cluster.asked] == ["transactions"]
+    assert [method for method, _ in cluster.calls] == ["transactions"]
     assert not Operation.objects.exists()
 
 
@@ -143,11 +143,11 @@ def test_resolving_asks_for_confirmation_and_fences_the_transaction(operator: An
     text = text_of(operator.get(RESOLVE))
     assert "commit group, c1, for its decision" in text
     assert "c1 decides abort. The transaction can then never commit" in text
-    assert cluster.asked == []
+    assert cluster.calls == []
     response = operator.post(RESOLVE, follow=True)
     assert response.redirect_chain == [(PAGE, 302)]
     assert f"{TXN} is aborted: its shards are being notified." in text_of(response)
-    assert cluster.asked[0] == ("fence", TXN)
+    assert cluster.calls[0] == ("fence", TXN)
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome, row.message) == (
         "olga", "admin", f"resolve {TXN}", "happened", "aborted"
@@ -180,4 +180,4 @@ def test_a_failure_to_resolve_is_shown_and_logged(
 def test_a_malformed_id_is_not_found(operator: Any, cluster: FakeCluster, id: str) -> None:
     for method in ("get", "post"):
         assert getattr(operator, method)(f"{PAGE}{id}/resolve/").status_code == 404
-    assert cluster.asked == []
+    assert cluster.calls == []

@@ -51,13 +51,13 @@ def test_begin_returns_the_location_and_the_lifetime(api: Any, cluster: FakeClus
     assert (body["id"], body["state"], body["idle_ms"], body["lives_ms"]) == (TXN, "active", 30_000, 300_000)
     left = datetime.fromisoformat(body["expires_at"]) - before
     assert timedelta(seconds=30) <= left < timedelta(seconds=35)
-    assert cluster.asked == [("begin", (10.0, ""))]
+    assert cluster.calls == [("begin", (10.0, ""))]
 
 
 def test_begin_accepts_an_age_and_a_timeout(api: Any, cluster: FakeCluster) -> None:
     body = fits("Transaction", {"mode": "interactive", "age": AGE, "timeout_ms": 500})
     assert post(api, PATH, body).status_code == 201
-    assert cluster.asked == [("begin", (0.5, AGE))]
+    assert cluster.calls == [("begin", (0.5, AGE))]
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_begin_accepts_an_age_and_a_timeout(api: Any, cluster: FakeCluster) -> N
 )
 def test_begin_refuses_invalid_fields(api: Any, cluster: FakeCluster, field: dict[str, Any]) -> None:
     check_problem(post(api, PATH, {"mode": "interactive", **field}), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_an_idempotency_key_is_refused(api: Any, cluster: FakeCluster) -> None:
@@ -86,12 +86,12 @@ def test_an_idempotency_key_is_refused(api: Any, cluster: FakeCluster) -> None:
     assert "Idempotency-Key" in check_problem(response, 400, "bad_request")["detail"]
     for action, body in ACTIONS.items():
         check_problem(post(api, f"{OPEN}/{action}", body, HTTP_IDEMPOTENCY_KEY=KEY), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_the_one_shot_mode_may_be_given_explicitly(api: Any, cluster: FakeCluster) -> None:
     assert post(api, PATH, fits("Transaction", {**RUN, "mode": "one-shot"})).status_code == 200
-    assert [name for name, _ in cluster.asked] == ["submit"]
+    assert [name for name, _ in cluster.calls] == ["submit"]
 
 
 # -- calls within a transaction
@@ -109,21 +109,21 @@ def test_statements_are_run_and_answered(api: Any, cluster: FakeCluster) -> None
             {"columns": [], "rows": [], "row_count": 0},
         ],
     }
-    assert cluster.asked == [("run", (TXN, 0.7, [Statement("SELECT b", [1], 1, True), Statement("X", from_json=True)]))]
+    assert cluster.calls == [("run", (TXN, 0.7, [Statement("SELECT b", [1], 1, True), Statement("X", from_json=True)]))]
 
 
 def test_a_commit_gets_the_same_reply_as_a_one_shot_transaction(api: Any, cluster: FakeCluster) -> None:
     response = post(api, f"{OPEN}/commit", {"timeout_ms": 2_000})
     body = fits("Reply", response.json())
     assert (response.status_code, body["state"], body["commit_ts"]) == (200, "committed", str(5 << 16))
-    assert cluster.asked == [("commit", (TXN, 2.0))]
+    assert cluster.calls == [("commit", (TXN, 2.0))]
 
 
 def test_a_rollback_and_savepoints_are_answered_with_the_state(api: Any, cluster: FakeCluster) -> None:
     assert fits("RolledBack", post(api, f"{OPEN}/rollback").json()) == {"id": TXN, "state": "aborted"}
     assert fits("Open", post(api, f"{OPEN}/savepoints", {"name": "a_1"}).json()) == {"id": TXN, "state": "active"}
     assert fits("Open", post(api, f"{OPEN}/savepoints/a_1/rollback").json()) == {"id": TXN, "state": "active"}
-    assert cluster.asked == [
+    assert cluster.calls == [
         ("rollback", (TXN, None)),
         ("savepoint", (TXN, None, "a_1")),
         ("rollback_to", (TXN, None, "a_1")),
@@ -138,12 +138,12 @@ def test_an_empty_body_counts_as_an_empty_object(api: Any, cluster: FakeCluster)
 @pytest.mark.parametrize("name", ["", "1a", "a b", "a\0", "é", "a" * 64, None, 5, "a\n"])
 def test_a_savepoint_name_must_be_an_identifier(api: Any, cluster: FakeCluster, name: Any) -> None:
     check_problem(post(api, f"{OPEN}/savepoints", {"name": name}), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_malformed_savepoint_name_is_not_found(api: Any, cluster: FakeCluster) -> None:
     check_problem(post(api, f"{OPEN}/savepoints/a%20b/rollback"), 404, "not_found")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("action", ACTIONS)
@@ -152,13 +152,13 @@ def test_unknown_fields_and_parameters_are_refused(api: Any, cluster: FakeCluste
         if body is not None or action in ("statements", "savepoints"):
             check_problem(post(api, f"{OPEN}/{action}", body), 400, "bad_request")
     check_problem(post(api, f"{OPEN}/{action}?x=1", ACTIONS[action]), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("action", ACTIONS)
 def test_a_key_does_not_identify_an_open_transaction(api: Any, cluster: FakeCluster, action: str) -> None:
     check_problem(post(api, f"{PATH}/{KEY}/{action}", ACTIONS[action]), 404, "not_found")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 # -- errors
@@ -228,7 +228,7 @@ def test_a_reader_may_not_use_interactive_transactions(client: Any, cluster: Fak
     check_problem(post(api, PATH, {"mode": "interactive"}), 403, "forbidden")
     for action, body in ACTIONS.items():
         check_problem(post(api, f"{OPEN}/{action}", body), 403, "forbidden")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_writer_may_use_interactive_transactions(client: Any, cluster: FakeCluster) -> None:
@@ -236,4 +236,4 @@ def test_a_writer_may_use_interactive_transactions(client: Any, cluster: FakeClu
     assert post(api, PATH, {"mode": "interactive"}).status_code == 201
     for action, body in ACTIONS.items():
         assert post(api, f"{OPEN}/{action}", body).status_code == 200
-    assert len(cluster.asked) == 6
+    assert len(cluster.calls) == 6

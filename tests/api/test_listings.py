@@ -25,13 +25,13 @@ def test_a_table_is_shown_with_its_values_encoded_as_documented(api: Any, cluste
     }
     assert api.get("/api/v1/tables/accounts").json() == expected
     assert api.get("/api/v1/tables").json() == {"results": [expected], "next": None}
-    assert cluster.asked == [("table", "accounts"), ("tables", ("", 101))]
+    assert cluster.calls == [("table", "accounts"), ("tables", ("", 101))]
 
 
 @pytest.mark.parametrize(("path", "name"), [("a%2Fb", "a/b"), ("%C3%A9%20%22", 'é "'), ("a/b", "a/b"), ("%25", "%")])
 def test_a_table_name_may_contain_special_characters(api: Any, cluster: FakeCluster, path: str, name: str) -> None:
     assert api.get(f"/api/v1/tables/{path}").status_code == 200
-    assert cluster.asked == [("table", name)]
+    assert cluster.calls == [("table", name)]
 
 
 def test_a_missing_table_is_not_found(api: Any, cluster: FakeCluster) -> None:
@@ -39,7 +39,7 @@ def test_a_missing_table_is_not_found(api: Any, cluster: FakeCluster) -> None:
     assert check_problem(api.get("/api/v1/tables/b"), 404, "not_found")["sqlstate"] == "42P01"
     check_problem(api.get("/api/v1/tables/a%00b"), 404, "not_found")
     check_problem(api.get("/api/v1/tables/"), 404, "not_found")
-    assert cluster.asked == [("table", "b")]
+    assert cluster.calls == [("table", "b")]
 
 
 def test_a_list_gives_503_when_the_store_is_unavailable(api: Any, cluster: FakeCluster) -> None:
@@ -71,7 +71,7 @@ def test_the_next_page_starts_after_the_last_entry(api: Any, cluster: FakeCluste
     assert [table["name"] for table in page["results"]] == ["a", "b&c"]
     assert page["next"] == "/api/v1/tables?limit=2&after=b%26c"
     api.get(page["next"])
-    assert cluster.asked == [("tables", ("Z", 3)), ("tables", ("b&c", 3))]
+    assert cluster.calls == [("tables", ("Z", 3)), ("tables", ("b&c", 3))]
 
 
 @pytest.mark.parametrize("path", ["tables", "shards", "tokens"])
@@ -82,7 +82,7 @@ def test_the_next_page_starts_after_the_last_entry(api: Any, cluster: FakeCluste
 )  # fmt: skip
 def test_invalid_pagination_is_refused(api: Any, cluster: FakeCluster, path: str, query: str) -> None:
     check_problem(api.get(f"/api/v1/{path}?{query}"), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_cursor_that_is_not_a_shard_name_is_refused(api: Any, cluster: FakeCluster) -> None:

@@ -53,13 +53,13 @@ def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
         "n4 is copying the catalog",
         "n4 is a member and serves. It takes over missing replicas and those of leaving nodes.",
     ]
-    assert cluster.asked[0] == ("add_node", 4)
+    assert cluster.calls[0] == ("add_node", 4)
     logged = Operation.objects.get()
     assert (logged.by, logged.via, logged.what) == (getpass.getuser(), "command", "add-node n4")
 
 
 @pytest.mark.parametrize(
-    ("command", "asked", "first"),
+    ("command", "calls", "first"),
     [
         (["remove-node", "n2"], ("remove_node", (2, False)), "n2 leaves, any node with room takes its place."),
         (["remove-node", "2", "--fewer-replicas"], ("remove_node", (2, True)),
@@ -68,7 +68,7 @@ def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
     ],
 )  # fmt: skip
 def test_the_command_waits_until_a_leaving_node_is_gone(
-    cluster: FakeCluster, command: list[str], asked: Any, first: str
+    cluster: FakeCluster, command: list[str], calls: Any, first: str
 ) -> None:
     empty = changing()
     empty["groups"][1]["members"] = [1, 4]
@@ -80,20 +80,20 @@ def test_the_command_waits_until_a_leaving_node_is_gone(
         "n2 holds no replica any more, and is being removed",
         "n2 is gone. Its process, if it runs, ends by itself; its data can be deleted.",
     ]
-    assert cluster.asked[0] == asked
+    assert cluster.calls[0] == calls
 
 
 @pytest.mark.parametrize("command", [["add-node", "n4"], ["remove-node", "n2"], ["replace-node", "n2", "n4"]])
 def test_no_wait_still_sends_the_command(cluster: FakeCluster, command: list[str]) -> None:
     run(*command, "--no-wait")
-    assert [method for method, _ in cluster.asked] == [command[0].replace("-", "_")]
+    assert [method for method, _ in cluster.calls] == [command[0].replace("-", "_")]
     assert Operation.objects.get().outcome == "happened"
 
 
 def test_the_command_does_not_wait_for_a_node_that_is_already_gone(cluster: FakeCluster) -> None:
     cluster.answers["remove_node"] = NodeRemovals({}, [2])
     assert run("remove-node", "n2") == "n2 is gone.\n"
-    assert len(cluster.asked) == 1
+    assert len(cluster.calls) == 1
 
 
 def test_a_timeout_says_that_the_cluster_continues(cluster: FakeCluster) -> None:
@@ -116,5 +116,5 @@ def test_a_refusal_is_reported_and_logged_without_waiting(cluster: FakeCluster) 
     cluster.answers["add_node"] = NotFound("n4 has not asked to join")
     with pytest.raises(CommandError, match="has not asked"):
         run("add-node", "n4")
-    assert [method for method, _ in cluster.asked] == ["add_node"]
+    assert [method for method, _ in cluster.calls] == ["add_node"]
     assert Operation.objects.get().outcome == "did_not_happen"

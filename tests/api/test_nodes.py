@@ -47,7 +47,7 @@ def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "body", "asked", "logged", "response"),
+    ("method", "path", "body", "calls", "logged", "response"),
     [
         ("put", "/4", {}, ("add_node", 4), "add-node n4", ("member", None)),
         ("put", "/4", {"timeout_ms": 500}, ("add_node", 4), "add-node n4", ("member", None)),
@@ -58,12 +58,12 @@ def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster
     ],
 )  # fmt: skip
 def test_an_operator_changes_the_membership_and_it_is_logged(
-    client: Any, cluster: FakeCluster, method: str, path: str, body: Any, asked: Any, logged: str, response: Any
+    client: Any, cluster: FakeCluster, method: str, path: str, body: Any, calls: Any, logged: str, response: Any
 ) -> None:
     reported = send(client, method, path, body)
     assert reported.status_code == 200, reported.content
     assert (reported.json()["state"], reported.json()["successor"]) == response
-    assert cluster.asked == [asked]
+    assert cluster.calls == [calls]
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "REST", logged, "happened")
 
@@ -79,7 +79,7 @@ def test_only_operators_may_change_the_membership(client: Any, cluster: FakeClus
     caller = user(*groups)
     for method, path, body in (("put", "/4", {}), ("delete", "/2", None), ("put", "/2/successor", {"node": 4})):
         assert "operators" in check_problem(send(client, method, path, body, caller), 403, "forbidden")["detail"]
-    assert cluster.asked == []
+    assert cluster.calls == []
     assert not Operation.objects.exists()
 
 
@@ -103,7 +103,7 @@ def test_an_invalid_command_is_refused(
     client: Any, cluster: FakeCluster, method: str, path: str, body: Any, status: int
 ) -> None:
     check_problem(send(client, method, path, body), status, "bad_request" if status == 400 else "not_found")
-    assert cluster.asked == []
+    assert cluster.calls == []
     assert not Operation.objects.exists()
 
 
@@ -169,11 +169,11 @@ def test_a_reader_sees_the_nodes_but_cannot_change_them(client: Any, cluster: Fa
     assert "n5 asks to join" in shown
     assert "Add n5" not in shown
     assert "Remove n1" not in shown
-    cluster.asked.clear()
+    cluster.calls.clear()
     assert client.post(f"{PAGE}5/add/").status_code == 403
     for method in (client.get, client.post):
         assert method(f"{PAGE}2/leave/").status_code == 403
-    assert cluster.asked == []
+    assert cluster.calls == []
     assert not Operation.objects.exists()
 
 
@@ -181,7 +181,7 @@ def test_a_visitor_sees_nothing(client: Any, cluster: FakeCluster) -> None:
     assert client.get(PAGE).url.startswith("/admin/login/")
     assert client.get(f"{PAGE}live/").headers["HX-Redirect"] == "/admin/login/"
     assert client.post(f"{PAGE}5/add/").url.startswith("/admin/login/")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeCluster) -> None:
@@ -197,7 +197,7 @@ def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeC
 
 
 @pytest.mark.parametrize(
-    ("path", "body", "asked", "logged", "message"),
+    ("path", "body", "calls", "logged", "message"),
     [
         ("5/add/", {}, ("add_node", 5), "add-node n5", "n5 was added."),
         ("2/leave/", {}, ("remove_node", (2, False)), "remove-node n2",
@@ -209,13 +209,13 @@ def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeC
     ],
 )  # fmt: skip
 def test_a_command_from_the_page_is_sent_confirmed_and_logged(
-    client: Any, cluster: FakeCluster, path: str, body: Any, asked: Any, logged: str, message: str
+    client: Any, cluster: FakeCluster, path: str, body: Any, calls: Any, logged: str, message: str
 ) -> None:
     client.force_login(user("operators", is_staff=True))
     response = client.post(PAGE + path, body, follow=True)
     assert response.redirect_chain == [(PAGE, 302)]
     assert message in text_of(response)
-    assert cluster.asked[0] == asked
+    assert cluster.calls[0] == calls
     row = Operation.objects.get()
     assert (row.by, row.via, row.what, row.outcome) == ("olga", "admin", logged, "happened")
 

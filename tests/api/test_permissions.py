@@ -14,8 +14,8 @@ from txstore.errors import BadRequest, Forbidden, NotSupported
 from txstore.protocol import ids
 from txstore.server.models import Operation
 
-FOREIGN = Forbidden("the transaction belongs to another user")
-READING = ["cluster", "tables", "tables/accounts", "shards", f"transactions/{TXN}"]
+NOT_OWNER = Forbidden("the transaction belongs to another user")
+READ_PATHS = ["cluster", "tables", "tables/accounts", "shards", f"transactions/{TXN}"]
 
 
 @pytest.fixture
@@ -44,11 +44,11 @@ def test_the_groups_are_made_by_the_migration() -> None:
 
 def test_a_user_without_a_group_is_refused_before_the_store_is_asked(client_for: Any, cluster: FakeCluster) -> None:
     send = client_for([])
-    for path in READING:
+    for path in READ_PATHS:
         assert "readers" in check_problem(send("get", path), 403, "forbidden")["detail"]
     check_problem(send("post", "transactions", {"statements": [{"sql": "SELECT 1"}]}), 403, "forbidden")
     check_problem(send("post", f"transactions/{TXN}/fence", {}), 403, "forbidden")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize(
@@ -56,16 +56,16 @@ def test_a_user_without_a_group_is_refused_before_the_store_is_asked(client_for:
 )
 def test_the_read_permission_opens_every_read_endpoint(client_for: Any, cluster: FakeCluster, who: Any) -> None:
     send = client_for(*who)
-    assert {send("get", path).status_code for path in READING} == {200}
+    assert {send("get", path).status_code for path in READ_PATHS} == {200}
 
 
-@pytest.mark.parametrize("stated", [{}, {"read_only": True}, {"read_only": False}, {"read_only": None}])
+@pytest.mark.parametrize("options", [{}, {"read_only": True}, {"read_only": False}, {"read_only": None}])
 def test_the_request_of_a_reader_is_always_read_only(
-    client_for: Any, cluster: FakeCluster, stated: dict[str, Any]
+    client_for: Any, cluster: FakeCluster, options: dict[str, Any]
 ) -> None:
     send = client_for(["readers"])
-    assert send("post", "transactions", {"statements": [{"sql": "SELECT 1"}], **stated}).status_code == 200
-    (_, request) = cluster.asked[-1]
+    assert send("post", "transactions", {"statements": [{"sql": "SELECT 1"}], **options}).status_code == 200
+    (_, request) = cluster.calls[-1]
     assert request.read_only is True
 
 
@@ -87,14 +87,14 @@ def test_a_reader_gets_other_errors_unchanged(client_for: Any, cluster: FakeClus
 
 def test_a_reader_may_not_fence(client_for: Any, cluster: FakeCluster) -> None:
     check_problem(client_for(["readers"])("post", f"transactions/{TXN}/fence", {}), 403, "forbidden")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("who", [{"groups": ["writers"]}, {"groups": [], "is_superuser": True}], ids=str)
 def test_writers_and_superusers_may_write_and_fence(client_for: Any, cluster: FakeCluster, who: Any) -> None:
     send = client_for(**who)
     assert send("post", "transactions", {"statements": [{"sql": "DELETE FROM a"}]}).status_code == 200
-    assert cluster.asked[-1][1].read_only is None
+    assert cluster.calls[-1][1].read_only is None
     assert send("post", f"transactions/{TXN}/fence", {}).status_code == 200
 
 
@@ -106,7 +106,7 @@ def test_a_writer_who_writes_in_a_read_only_request_gets_400(client_for: Any, cl
 
 # -- ownership of transactions
 
-ENDS = ["fence", "rollback"]
+ABORT_ACTIONS = ["fence", "rollback"]
 BODIES: dict[str, dict[str, Any]] = {"statements": {"statements": [{"sql": "SELECT 1"}]}, "savepoints": {"name": "a"}}
 
 
@@ -119,22 +119,22 @@ def test_the_nodes_receive_the_user_and_check_ownership(client_for: Any, cluster
     send = client_for(["writers"])
     assert send("post", f"transactions/{TXN}/{action}", BODIES.get(action, {})).status_code == 200
     assert cluster.users == [User.objects.get(username="bob").pk]
-    cluster.answers |= dict.fromkeys(("fence", "run", "commit", "rollback", "savepoint", "rollback_to"), FOREIGN)
+    cluster.answers |= dict.fromkeys(("fence", "run", "commit", "rollback", "savepoint", "rollback_to"), NOT_OWNER)
     problem = check_problem(send("post", f"transactions/{TXN}/{action}", BODIES.get(action, {})), 403, "forbidden")
-    assert problem["detail"] == str(FOREIGN)
+    assert problem["detail"] == str(NOT_OWNER)
 
 
-@pytest.mark.parametrize("action", ENDS)
+@pytest.mark.parametrize("action", ABORT_ACTIONS)
 def test_an_operator_ends_the_transaction_of_another_user_and_it_is_logged(
     client_for: Any, cluster: FakeCluster, action: str
 ) -> None:
     assert client_for(["operators"])("post", f"transactions/{TXN}/{action}", {}).status_code == 200
-    assert (cluster.users, [name for name, _ in cluster.asked]) == ([ids.owner_of(ids.from_text(TXN))], [action])
+    assert (cluster.users, [name for name, _ in cluster.calls]) == ([ids.owner_of(ids.from_text(TXN))], [action])
     operation = Operation.objects.get()
     assert (operation.by, operation.via, operation.outcome) == ("bob", "REST", "happened")
 
 
-@pytest.mark.parametrize("action", ENDS)
+@pytest.mark.parametrize("action", ABORT_ACTIONS)
 def test_an_operator_ends_their_own_transaction_as_an_ordinary_user(
     client_for: Any, cluster: FakeCluster, action: str
 ) -> None:
@@ -153,12 +153,12 @@ def test_an_operator_who_may_not_write_runs_nothing_in_a_transaction(client_for:
     send = client_for(["operators"])
     for action in ("statements", "commit", "savepoints"):
         check_problem(send("post", f"transactions/{TXN}/{action}", {}), 403, "forbidden")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_reader_may_not_fence_by_ending_a_transaction(client_for: Any, cluster: FakeCluster) -> None:
     check_problem(client_for(["readers"])("delete", f"transactions/{TXN}"), 403, "forbidden")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_reader_cannot_make_the_server_match_long_texts(client_for: Any, cluster: FakeCluster) -> None:

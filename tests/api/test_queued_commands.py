@@ -46,7 +46,7 @@ def test_a_command_that_no_worker_takes_is_withdrawn(cluster: FakeCluster, sent:
     with pytest.raises(Unavailable, match="nothing was done"):
         submit()
     tasks.execute(*sent)  # the worker arrives too late
-    assert cluster.asked == []
+    assert cluster.calls == []
     assert not Operation.objects.exists()
 
 
@@ -76,7 +76,7 @@ def test_a_duplicate_message_runs_the_command_once(cluster: FakeCluster, sent: l
     )
     for _ in range(2):
         tasks.execute(row.pk)
-    assert cluster.asked == [("add_node", 4)]
+    assert cluster.calls == [("add_node", 4)]
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_the_worker_checks_permissions_itself(cluster: FakeCluster, by: str, com
     row.refresh_from_db()
     assert row.state == QueuedCommand.FAILED
     assert "forbidden" in row.answer
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_former_operator_is_refused(cluster: FakeCluster, olga: User) -> None:

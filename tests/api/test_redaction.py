@@ -77,20 +77,20 @@ def pages() -> list[str]:
 def test_no_page_shows_statements_values_or_ids_to_staff_without_the_permission(
     client: Any, secret_cluster: FakeCluster
 ) -> None:
-    asked = staff(client)
+    viewer = staff(client)
     assert {LIST, f"{LIST}live/", f"{LIST}{TXN}/", IN_DOUBT, f"{IN_DOUBT}live/"} <= set(pages())
     for path in pages():
-        text = asked.get(path).content.decode().replace(path, "")
+        text = viewer.get(path).content.decode().replace(path, "")
         assert [word for word in (SECRET, TXN, OTHER) if word in text] == [], path
 
 
 def test_staff_without_the_permission_still_sees_operational_details(client: Any, secret_cluster: FakeCluster) -> None:
-    asked = staff(client)
-    text = asked.get(LIST).content.decode()
+    viewer = staff(client)
+    text = viewer.get(LIST).content.decode()
     for message in ("in doubt", "5.0 ms", "s1, s4", "on n2, attempt 2", "constraint", "prepared: s4 for 65 s"):
         assert message in text, message
     assert "shown to users who may read the store" in text
-    text = asked.get(IN_DOUBT).content.decode()
+    text = viewer.get(IN_DOUBT).content.decode()
     for message in ("A transaction", "s1, s4", "X on 2 keys of t", "4 transactions", "ballot 3.n2, slot 41"):
         assert message in text, message
 
@@ -99,24 +99,24 @@ def test_the_transaction_page_names_the_permission_that_it_needs(client: Any, se
     response = staff(client).get(f"{LIST}{TXN}/")
     assert response.status_code == 403
     assert "the permission to read the store" in response.content.decode()
-    assert secret_cluster.asked == []
+    assert secret_cluster.calls == []
 
 
 def test_the_read_permission_shows_everything(client: Any, secret_cluster: FakeCluster) -> None:
-    asked = staff(client, "read")
+    viewer = staff(client, "read")
     for path in (LIST, f"{LIST}live/", f"{LIST}{TXN}/", IN_DOUBT):
-        text = asked.get(path).content.decode()
+        text = viewer.get(path).content.decode()
         assert SECRET in text, path
         assert TXN in text, path
 
 
 def test_an_operator_sees_ids_to_resolve_but_no_values(client: Any, secret_cluster: FakeCluster) -> None:
-    asked = staff(client, "operate")
-    assert TXN in asked.get(IN_DOUBT).content.decode()
-    response = asked.post(f"{IN_DOUBT}{TXN}/resolve/", follow=True)
+    viewer = staff(client, "operate")
+    assert TXN in viewer.get(IN_DOUBT).content.decode()
+    response = viewer.post(f"{IN_DOUBT}{TXN}/resolve/", follow=True)
     assert f"{TXN} is aborted" in response.content.decode()
     assert SECRET not in response.content.decode()
-    assert SECRET not in asked.get("/admin/txstore/operation/").content.decode()
+    assert SECRET not in viewer.get("/admin/txstore/operation/").content.decode()
 
 
 def test_a_redacted_transaction_contains_no_user_text() -> None:

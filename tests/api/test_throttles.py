@@ -47,7 +47,7 @@ def test_a_throttled_request_gets_retry_after(api: Any, cluster: FakeCluster, cl
     problem = check_problem(response, 429, "too_many_requests")
     assert (problem["outcome"], problem["retryable"]) == ("did_not_happen", True)
     assert response["Retry-After"] == "20"
-    assert len(cluster.asked) == 3
+    assert len(cluster.calls) == 3
 
 
 def test_the_bucket_refills_evenly_up_to_its_size(api: Any, cluster: FakeCluster, clock: Clock) -> None:

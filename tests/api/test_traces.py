@@ -48,7 +48,7 @@ def test_the_list_has_every_recorded_field_of_a_transaction(api: Any, cluster: F
     )
     response = api.get(PATH)
     assert response.status_code == 200
-    assert cluster.asked == [("transactions", ("newest", 50, ""))]
+    assert cluster.calls == [("transactions", ("newest", 50, ""))]
     assert response.json() == {
         "results": [
             {
@@ -99,14 +99,14 @@ def test_the_link_to_the_next_page_works(api: Any, cluster: FakeCluster) -> None
     following = api.get(f"{PATH}?filter=aborted&limit=1").json()["next"]
     assert following == f"{PATH}?filter=aborted&limit=1&after=17.{TXN}"
     assert api.get(following).status_code == 200
-    assert cluster.asked[-1] == ("transactions", ("aborted", 1, f"17.{TXN}"))
+    assert cluster.calls[-1] == ("transactions", ("aborted", 1, f"17.{TXN}"))
 
 
 @pytest.mark.parametrize("query", ["filter=fastest", "limit=0", "limit=201", "limit=x", "limit=", "page=2"])
 def test_an_invalid_query_is_refused_before_the_store_is_asked(api: Any, cluster: FakeCluster, query: str) -> None:
     response = api.get(f"{PATH}?{query}")
     assert (response.status_code, response.json()["code"]) == (400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_the_store_refuses_an_invalid_cursor(api: Any, cluster: FakeCluster) -> None:
@@ -116,7 +116,7 @@ def test_the_store_refuses_an_invalid_cursor(api: Any, cluster: FakeCluster) -> 
 
 def test_post_refuses_the_query_parameters_of_the_list(api: Any, cluster: FakeCluster) -> None:
     response = api.post(f"{PATH}?filter=slow", {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
-    assert (response.status_code, cluster.asked) == (400, [])
+    assert (response.status_code, cluster.calls) == (400, [])
 
 
 def test_a_trace_has_the_ordered_steps_the_status_and_the_statements(api: Any, cluster: FakeCluster) -> None:
@@ -179,14 +179,14 @@ def test_the_status_is_null_if_the_commit_group_did_not_answer(api: Any, cluster
 
 def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:
     assert api.get(f"{PATH}/t1/trace").status_code == 404
-    assert cluster.asked == []
+    assert cluster.calls == []
     cluster.answers["trace"] = NotFound("no such transaction: the id was minted by another cluster")
     assert api.get(f"{PATH}/{TXN}/trace").status_code == 404
 
 
 def test_both_endpoints_need_a_token(client: Any, cluster: FakeCluster) -> None:
     assert [client.get(path).status_code for path in (PATH, f"{PATH}/{TXN}/trace")] == [401, 401]
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_an_unreachable_cluster_gives_503(api: Any, cluster: FakeCluster) -> None:

@@ -32,7 +32,7 @@ NOT_JSON = {
 @pytest.mark.parametrize("body", NOT_JSON.values(), ids=NOT_JSON.keys())
 def test_a_body_that_is_not_one_json_value_is_refused(api: Any, cluster: FakeCluster, body: bytes) -> None:
     check_problem(api.generic("POST", PATH, body, content_type="application/json"), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize(
@@ -115,59 +115,59 @@ WRONG_VALUE = {
 def test_a_malformed_request_is_refused(api: Any, cluster: FakeCluster, body: Any) -> None:
     problem = check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")
     assert problem["outcome"] == "did_not_happen"
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("body", WRONG_STATEMENT.values(), ids=WRONG_STATEMENT.keys())
 def test_a_malformed_statement_is_refused_with_its_index(api: Any, cluster: FakeCluster, body: Any) -> None:
     assert check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")["statement"] == 1
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize(("body", "sqlstate"), WRONG_VALUE.values(), ids=WRONG_VALUE.keys())
 def test_a_value_that_cannot_be_sent_is_refused(api: Any, cluster: FakeCluster, body: Any, sqlstate: str) -> None:
     problem = check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")
     assert (problem["sqlstate"], problem["statement"]) == (sqlstate, 1)
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 @pytest.mark.parametrize("key", ["", "0197", KEY.replace("-", ""), f"{{{KEY}}}", KEY.replace("0", "x")])
 def test_a_key_that_is_not_a_uuid_is_refused(api: Any, cluster: FakeCluster, key: str) -> None:
     response = api.post(PATH, ONE, content_type="application/json", HTTP_IDEMPOTENCY_KEY=key)
     assert "Idempotency-Key" in check_problem(response, 400, "bad_request")["detail"]
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_key_is_refused_where_it_has_no_meaning(api: Any, cluster: FakeCluster) -> None:
     for method, path in (("get", PATH), ("get", f"{PATH}/{TXN}"), ("post", f"{PATH}/{TXN}/fence")):
         response = getattr(api, method)(path, HTTP_IDEMPOTENCY_KEY=KEY)
         assert "Idempotency-Key" in check_problem(response, 400, "bad_request")["detail"]
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_query_parameter_is_refused_not_ignored(api: Any, cluster: FakeCluster) -> None:
     check_problem(api.get("/api/v1/cluster?wide=0"), 400, "bad_request")
     check_problem(api.post(f"{PATH}?timeout_ms=1", ONE, content_type="application/json"), 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_body_without_a_length_is_refused_not_ignored(api: Any, cluster: FakeCluster) -> None:
     response = api.generic("POST", f"{PATH}/{TXN}/fence", b"", HTTP_TRANSFER_ENCODING="chunked")
     assert "Content-Length" in check_problem(response, 400, "bad_request")["detail"]
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_a_fence_takes_no_fields(api: Any, cluster: FakeCluster) -> None:
     for body in (b'{"timeout_ms": 1}', b"[]", b"null", b"0"):
         response = api.generic("POST", f"{PATH}/{TXN}/fence", body, content_type="application/json")
         check_problem(response, 400, "bad_request")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_too_many_statements_are_too_large(api: Any, cluster: FakeCluster) -> None:
     body = {"statements": [{"sql": "SELECT 1"}] * 1_001}
     check_problem(api.post(PATH, body, content_type="application/json"), 413, "too_large")
-    assert cluster.asked == []
+    assert cluster.calls == []
 
 
 def test_only_strings_may_make_a_body_long(api: Any, cluster: FakeCluster) -> None:

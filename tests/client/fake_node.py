@@ -22,7 +22,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
 from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo, encode_refusal
 from txstore.protocol.messages import (
     COMMIT,
@@ -112,7 +112,7 @@ class FakeConnection:
             self.node.ended.append(self)
 
     def _run_handshake(self) -> FrameDecoder:
-        local_info = PeerInfo(FORMAT, NODE, self.node.number, b"", b"i", os.urandom(NONCE_BYTES))
+        local_info = PeerInfo(WIRE_VERSION, NODE, self.node.number, b"", b"i", os.urandom(NONCE_BYTES))
         handshake, decoder = Handshake({CLIENT: self.node.secret}, local_info, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
         while not handshake.is_done:
             for body in decoder.feed(self.read()):

@@ -1,4 +1,4 @@
-"""Tests the client's calls for transaction lists, traces and notes, and their failover to another node."""
+"""Tests the client's calls for transaction lists, traces and annotations, and their failover to another node."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def test_a_malformed_id_is_not_found_without_asking_a_node(node: MakeNode, clien
 
 def test_many_annotations_go_in_one_message(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
-    notes = [(txn_id(4), 5, "prepared", "billing", ""), (txn_id(5), 6, "committed", "billing", "late")]
-    client(n1).annotate(notes)
+    sent = [(txn_id(4), 5, "prepared", "billing", ""), (txn_id(5), 6, "committed", "billing", "late")]
+    client(n1).annotate(sent)
     (message,) = n1.received
-    assert message.notes == [TraceAnnotation(*note) for note in notes]
+    assert message.annotations == [TraceAnnotation(*each) for each in sent]
 
 
 @pytest.mark.parametrize("wrong", [(txn_id(4), "now", "prepared", "billing", ""), (txn_id(4), 5), "prepared", None])

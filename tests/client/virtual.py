@@ -19,7 +19,7 @@ from txstore.client.environment import Address, ClientEnvironment
 from txstore.client.threads import BlockingWakeup
 from txstore.errors import Conflict, TransactionAborted, Unavailable
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
 from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo
 from txstore.protocol.messages import (
     AttemptStarted,
@@ -203,7 +203,9 @@ class VirtualNode:
     def __init__(self, socket: VirtualSocket, model: ClusterModel, plan: FaultPlan) -> None:
         self.takes_nothing = False
         self._socket, self._model, self._plan = socket, model, plan
-        self._handshake = Handshake({CLIENT: SECRET}, PeerInfo(FORMAT, NODE, 1, b"", b"i", b"n" * NONCE_BYTES), False)
+        self._handshake = Handshake(
+            {CLIENT: SECRET}, PeerInfo(WIRE_VERSION, NODE, 1, b"", b"i", b"n" * NONCE_BYTES), False
+        )
         self._decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._is_dead = False
 

@@ -40,7 +40,7 @@ class ChangingMembers(RandomSchedule):
             if step is None or not self.cluster.serving(node):
                 continue
             with suppress(NotLeader, ChangeRefused):
-                core.change(step, core.epoch)
+                core.reconfigure(step, core.epoch)
                 self.changed += 1
             self.cluster.pump(node)
 

@@ -152,7 +152,7 @@ class LogCluster:
     def join_record(self, leader: int) -> ReplicaAdded | None:
         """Returns the members that this leader would announce, or None if it does not serve or is not settled."""
         known, core = self.members[leader].known, self[leader]
-        is_announced = self.serving(leader) and core.configuration == known and core.is_settled
+        is_announced = self.serving(leader) and core.configuration == known and core.is_config_stable
         return ReplicaAdded(*known) if known is not None and is_announced else None
 
     def join(self, node: int, joined: ReplicaAdded) -> None:

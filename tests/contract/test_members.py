@@ -21,9 +21,9 @@ def cluster(core: Core) -> LogCluster:
     return cluster
 
 
-def change(cluster: LogCluster, leader: int, members: Members) -> int:
+def reconfigure(cluster: LogCluster, leader: int, members: Members) -> int:
     """Proposes new members and returns their slot."""
-    slot = cluster[leader].change(members, cluster[leader].epoch)
+    slot = cluster[leader].reconfigure(members, cluster[leader].epoch)
     cluster.pump(leader)
     return slot
 
@@ -34,7 +34,7 @@ def members(cluster: LogCluster, node: int) -> Members:
 
 def join(cluster: LogCluster, node: int) -> None:
     """Lets n1 add the node as a learner, and waits until it has caught up."""
-    change(cluster, 1, with_learner(members(cluster, 1), node))
+    reconfigure(cluster, 1, with_learner(members(cluster, 1), node))
     cluster.run_until(lambda: cluster.join_record(1) is not None)
     join_record = cluster.join_record(1)
     assert join_record is not None
@@ -44,10 +44,10 @@ def join(cluster: LogCluster, node: int) -> None:
 
 def replace(cluster: LogCluster, outgoing: int, node: int) -> None:
     """Lets n1 promote the learner `node`, and then remove `outgoing`."""
-    change(cluster, 1, promoted(members(cluster, 1), node, outgoing))
-    cluster.run_until(lambda: cluster[1].is_settled)
-    change(cluster, 1, without(members(cluster, 1), outgoing))
-    cluster.run_until(lambda: cluster[1].is_settled)
+    reconfigure(cluster, 1, promoted(members(cluster, 1), node, outgoing))
+    cluster.run_until(lambda: cluster[1].is_config_stable)
+    reconfigure(cluster, 1, without(members(cluster, 1), outgoing))
+    cluster.run_until(lambda: cluster[1].is_config_stable)
 
 
 def test_a_learner_catches_up_and_does_not_count_for_a_majority(cluster: LogCluster) -> None:
@@ -76,7 +76,7 @@ def test_a_learner_never_stands_for_election(cluster: LogCluster) -> None:
 def test_a_learner_gets_a_store_with_the_members_in_it(cluster: LogCluster) -> None:
     cluster.propose_many(1, [b"%d" % number for number in range(20)])
     cluster.run(3)
-    change(cluster, 1, with_learner(members(cluster, 1), 4))
+    reconfigure(cluster, 1, with_learner(members(cluster, 1), 4))
     cluster.run_until(lambda: cluster.join_record(1) is not None)
     for node in (1, 2, 3):
         cluster.store(node)
@@ -112,16 +112,16 @@ def test_members_do_not_change_before_the_leaders_first_entry_is_chosen(cluster:
     (leader,) = cluster.leaders()
     assert not cluster.serving(leader), "its own entry has reached nobody yet"
     with pytest.raises(ChangeRefused):
-        cluster[leader].change(without(members(cluster, leader), 1), cluster[leader].epoch)
+        cluster[leader].reconfigure(without(members(cluster, leader), 1), cluster[leader].epoch)
     cluster.run_until(lambda: cluster.serving(leader))
-    change(cluster, leader, without(members(cluster, leader), 1))
+    reconfigure(cluster, leader, without(members(cluster, leader), 1))
 
 
 def test_a_change_is_refused_until_the_previous_one_is_chosen(cluster: LogCluster) -> None:
     cluster.partition((1,), (2, 3))
-    change(cluster, 1, with_learner(members(cluster, 1), 4))
+    reconfigure(cluster, 1, with_learner(members(cluster, 1), 4))
     with pytest.raises(ChangeRefused):
-        cluster[1].change(with_learner(members(cluster, 1), 5), cluster[1].epoch)
+        cluster[1].reconfigure(with_learner(members(cluster, 1), 5), cluster[1].epoch)
 
 
 @pytest.mark.parametrize(
@@ -140,27 +140,27 @@ def test_an_unsafe_change_is_refused(cluster: LogCluster, wanted: Members) -> No
     """R19: a leader does not remove itself, it hands over first."""
     before = cluster[1].last_slot
     with pytest.raises(ChangeRefused):
-        cluster[1].change(wanted, cluster[1].epoch)
+        cluster[1].reconfigure(wanted, cluster[1].epoch)
     assert cluster[1].last_slot == before
 
 
 def test_a_removed_node_cannot_rejoin(cluster: LogCluster) -> None:
-    change(cluster, 1, without(members(cluster, 1), 3))
-    cluster.run_until(lambda: cluster[1].is_settled)
+    reconfigure(cluster, 1, without(members(cluster, 1), 3))
+    cluster.run_until(lambda: cluster[1].is_config_stable)
     with pytest.raises(ChangeRefused):
-        cluster[1].change(with_learner(members(cluster, 1), 3), cluster[1].epoch)
+        cluster[1].reconfigure(with_learner(members(cluster, 1), 3), cluster[1].epoch)
 
 
 def test_a_follower_cannot_change_the_members(cluster: LogCluster) -> None:
     with pytest.raises(NotLeader):
-        cluster[2].change(with_learner(members(cluster, 2), 4), cluster[2].epoch)
+        cluster[2].reconfigure(with_learner(members(cluster, 2), 4), cluster[2].epoch)
 
 
 def test_an_overwritten_change_has_no_effect(cluster: LogCluster) -> None:
     """R18: a partitioned leader appends a change, and the next leader overwrites it."""
     before = members(cluster, 1)
     cluster.partition((1,), (2, 3))
-    change(cluster, 1, without(before, 3))
+    reconfigure(cluster, 1, without(before, 3))
     cluster.run_until(lambda: any(cluster.serving(node) for node in (2, 3)))
     cluster.heal()
     leader = cluster.elect()
@@ -175,7 +175,7 @@ def test_installing_a_store_discards_an_unchosen_change(core: Core) -> None:
     assert cluster.elect() == 1
     cluster.run(3)
     cluster.partition((1,), (2, 3))
-    change(cluster, 1, without(members(cluster, 1), 2))
+    reconfigure(cluster, 1, without(members(cluster, 1), 2))
     cluster.run_until(lambda: any(cluster.serving(node) for node in (2, 3)))
     leader = next(node for node in (2, 3) if cluster.serving(node))
     cluster.propose_many(leader, [b"%d" % number for number in range(30)])
@@ -193,8 +193,8 @@ def test_a_candidate_stops_counting_itself_when_a_store_removes_it(core: Core) -
     assert cluster.elect() == 2
     cluster.run(3)
     cluster.partition((1,), (2, 3, 4))
-    change(cluster, 2, without(members(cluster, 2), 1))
-    cluster.run_until(lambda: cluster[2].is_settled)
+    reconfigure(cluster, 2, without(members(cluster, 2), 1))
+    cluster.run_until(lambda: cluster[2].is_config_stable)
     cluster.run(3)
     snapshot = cluster.copy(2)
     for _ in range(40):  # n1 starts a pre-vote
@@ -218,25 +218,25 @@ def test_a_leader_leaves_when_it_has_handed_over(cluster: LogCluster) -> None:
     cluster.pump(1)
     cluster.run_until(lambda: cluster.serving(2))
     cluster.run(3)
-    change(cluster, 2, without(members(cluster, 2), 1))
-    cluster.run_until(lambda: cluster[2].is_settled)
+    reconfigure(cluster, 2, without(members(cluster, 2), 1))
+    cluster.run_until(lambda: cluster[2].is_config_stable)
     cluster.propose(2, b"without n1")
     cluster.run_until(lambda: cluster.members[3].data[-1:] == [b"without n1"])
 
 
 def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogCluster) -> None:
     """One of two voters is removed and leaves. The other restarts from its durable state and continues alone."""
-    change(cluster, 1, without(members(cluster, 1), 3))
-    cluster.run_until(lambda: cluster[1].is_settled)
+    reconfigure(cluster, 1, without(members(cluster, 1), 3))
+    cluster.run_until(lambda: cluster[1].is_config_stable)
     cluster.leave(3)
     cluster.stall_disk(1)
-    slot = change(cluster, 1, without(members(cluster, 1), 2))
+    slot = reconfigure(cluster, 1, without(members(cluster, 1), 2))
     waiting = cluster.members[1].unsynced
     while cluster[1].chosen_slot < slot:
         if len(waiting) > 0:
             cluster.sync(1, 1)
         cluster.deliver_all()
-    if cluster[1].configuration.members.voters == (1,) and cluster[1].is_settled:
+    if cluster[1].configuration.members.voters == (1,) and cluster[1].is_config_stable:
         cluster.leave(2)
     cluster.restart(1)
     cluster.members[1].is_disk_stalled = False
@@ -246,8 +246,8 @@ def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogClu
 def test_a_node_unaware_of_its_removal_does_not_disturb_the_group(cluster: LogCluster) -> None:
     """Covers case R20."""
     cluster.partition((1, 2), (3,))
-    change(cluster, 1, without(members(cluster, 1), 3))
-    cluster.run_until(lambda: cluster[1].is_settled)
+    reconfigure(cluster, 1, without(members(cluster, 1), 3))
+    cluster.run_until(lambda: cluster[1].is_config_stable)
     cluster.run(100)
     epoch = cluster[1].epoch
     cluster.heal()

@@ -1,4 +1,4 @@
-"""The history and its baselines, fed with invented scrapes and minutes."""
+"""The history and its baselines, fed with synthetic scrapes and minutes."""
 
 from __future__ import annotations
 
@@ -119,8 +119,8 @@ def test_the_measurement_counts_alarms_and_missed_doublings():
     window = range(2 * baseline.DAY, 3 * baseline.DAY)
     incident = {at: 5.0 if 3_000 <= at < 3_030 else 1.0 for at in range(window.stop)}
     assert backtest.score(incident, window, 0, [3_500]) == backtest.Score(baseline.DAY, 1, 1, 0, [7])
-    wild = {at: 10.0 ** (at % 3) for at in range(window.stop)}
-    assert backtest.score(wild, window, 0, [3_500]) == backtest.Score(baseline.DAY, 0, 1, 0, [])
+    noisy = {at: 10.0 ** (at % 3) for at in range(window.stop)}
+    assert backtest.score(noisy, window, 0, [3_500]) == backtest.Score(baseline.DAY, 0, 1, 0, [])
 
 
 def test_the_command_measures_the_history_of_the_data_dir():

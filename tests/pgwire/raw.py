@@ -58,7 +58,7 @@ class RawConnection:
         self._file.close()
         self.socket.close()
 
-    def ask(self, *messages: bytes) -> list[str]:
+    def send(self, *messages: bytes) -> list[str]:
         self.socket.sendall(b"".join(messages))
         return self.answers()
 

@@ -99,7 +99,7 @@ def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
         server.shell(f"{writer} user.groups.set(Group.objects.filter(name='readers'))")
         eventually(lambda: is_refused(probe, "DELETE FROM t WHERE false"))
         assert is_refused(early, "SELECT * FROM t FOR UPDATE")
-        assert "E 42501" in bound.ask(execute(), SYNC)
+        assert "E 42501" in bound.send(execute(), SYNC)
         early.execute("ROLLBACK")
         server.shell(f"{writer} user.groups.clear(); user.set_password('new'); user.save()")
         eventually(lambda: is_refused(probe, "SELECT 1") and probe.closed)
@@ -200,7 +200,7 @@ def test_malformed_messages_of_a_user_get_errors(server: SqlServer, seed: int) -
             ]
             sent = [query(sql)] if random.random() < 0.5 else steps
             sent = [mutated(random, each) if random.random() < 1.5 / len(sent) else each for each in sent]
-            assert raw.ask(*sent, *[SYNC] * (len(sent) > 1))[-1].startswith("Z"), (sent, server.log.read_text())
+            assert raw.send(*sent, *[SYNC] * (len(sent) > 1))[-1].startswith("Z"), (sent, server.log.read_text())
 
 
 @pytest.mark.parametrize(
@@ -223,6 +223,6 @@ def test_malformed_messages_of_a_user_get_errors(server: SqlServer, seed: int) -
 )
 def test_small_messages_cannot_take_much_memory(server: SqlServer, sent: list[bytes]) -> None:
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
-        assert any(each.startswith("E") for each in raw.ask(*sent))
+        assert any(each.startswith("E") for each in raw.send(*sent))
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
-        assert raw.ask(query("SELECT 1"))[-2:] == ["C b'SELECT 1\\x00'", "Z b'I'"]
+        assert raw.send(query("SELECT 1"))[-2:] == ["C b'SELECT 1\\x00'", "Z b'I'"]

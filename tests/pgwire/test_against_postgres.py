@@ -218,7 +218,7 @@ def test_the_answers_and_the_rows_are_those_of_postgresql(both: ConnectionPair, 
     with closing(RawConnection(both[0])) as ours, closing(RawConnection(both[1])) as theirs:
         for step in [*SCRIPTS[name], ALL]:
             messages = [query(step)] if isinstance(step, str) else step
-            assert _without_binding(ours.ask(*messages)) == _without_binding(theirs.ask(*messages)), step
+            assert _without_binding(ours.send(*messages)) == _without_binding(theirs.send(*messages)), step
 
 
 @pytest.mark.parametrize(("target", "options", "data"), COPIES)

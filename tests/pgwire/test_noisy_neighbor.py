@@ -56,7 +56,7 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
         return time.clock_gettime((~server.process.pid << 3) | 2)
 
     with server.connect("writer") as writer, closing(RawConnection(writer)) as raw, ThreadPoolExecutor(1) as thread:
-        answered, longest = thread.submit(raw.ask, FLOODS[name]), 0.0
+        answered, longest = thread.submit(raw.send, FLOODS[name]), 0.0
         while not answered.done():
             before = cpu_s()
             connection.execute("SHOW application_name")
@@ -72,7 +72,7 @@ def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) ->
     with ExitStack() as stack:
         for _ in range(20):
             raw = stack.enter_context(closing(RawConnection(stack.enter_context(server.connect("reader")))))
-            raw.ask(framed(b"S", stray))
+            raw.send(framed(b"S", stray))
         assert server.resident_mb() < before + 150
 
 
@@ -97,26 +97,26 @@ def peeked(connection: socket.socket) -> bytes:
 
 def is_refused(server: SqlServer) -> bool:
     with server.connect() as connection, closing(RawConnection(connection)) as raw:
-        return "E 53400" in raw.ask(query("SELECT 1"))
+        return "E 53400" in raw.send(query("SELECT 1"))
 
 
 def test_the_columns_of_a_described_statement_count_while_it_exists(server: SqlServer) -> None:
     wide = f"SELECT {', '.join('*' * 40)} FROM (SELECT {', '.join('v' * 40)} FROM t) AS x"
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
-        raw.ask(query("BEGIN"))
-        assert raw.ask(parse(LONG), *(bind(portal=f"p{n}") for n in range(280)), SYNC)[-1] == "Z b'T'", "16 MB remain"
-        answers = (raw.ask(parse(wide, f"s{n}"), describe("S", f"s{n}"), SYNC) for n in range(100))
+        raw.send(query("BEGIN"))
+        assert raw.send(parse(LONG), *(bind(portal=f"p{n}") for n in range(280)), SYNC)[-1] == "Z b'T'", "16 MB remain"
+        answers = (raw.send(parse(wide, f"s{n}"), describe("S", f"s{n}"), SYNC) for n in range(100))
         assert any("E 53400" in each for each in answers)
-        assert raw.ask(query("ROLLBACK; DEALLOCATE ALL; SELECT 1"))[-2] == "C b'SELECT 1\\x00'"
+        assert raw.send(query("ROLLBACK; DEALLOCATE ALL; SELECT 1"))[-2] == "C b'SELECT 1\\x00'"
 
 
 def test_listing_the_cursors_of_a_session_takes_little_memory(server: SqlServer) -> None:
     portals = [bind(portal=f"p{n}") for n in range(50)]
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
-        raw.ask(query("BEGIN"))
-        raw.ask(parse(LONG), *portals, SYNC)
+        raw.send(query("BEGIN"))
+        raw.send(parse(LONG), *portals, SYNC)
         before = server.resident_mb()
-        assert "D b'\\x00\\x01\\x00\\x00\\x00\\x0250'" in raw.ask(query("SELECT count(*) FROM pg_cursors"))
+        assert "D b'\\x00\\x01\\x00\\x00\\x00\\x0250'" in raw.send(query("SELECT count(*) FROM pg_cursors"))
         assert server.resident_mb() < before + 50
 
 
@@ -132,13 +132,13 @@ def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:
                     pass
                 done.append("greedy")
 
-        async def ask() -> None:
+        async def send() -> None:
             for _ in range(3):
                 await light.take()
                 await asyncio.sleep(0)
             done.append("light")
 
-        await asyncio.gather(*(flood() for _ in range(30)), ask())
+        await asyncio.gather(*(flood() for _ in range(30)), send())
         return done
 
     done = asyncio.run(play())

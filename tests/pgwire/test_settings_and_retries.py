@@ -111,22 +111,22 @@ def test_the_statement_timeout_ends_a_computation(holder, connection: Connection
 )
 def test_a_timeout_ends_the_session(server: SqlServer, holder, connection, sql: str, expected: str) -> None:
     with closing(server.connect()) as victim, closing(RawConnection(victim)) as raw:
-        assert [*raw.ask(query(sql)), *raw.answers()][-1] == f"E {expected}"
+        assert [*raw.send(query(sql)), *raw.answers()][-1] == f"E {expected}"
     holder.execute("ROLLBACK")
     assert connection.execute("TABLE t ORDER BY id FOR UPDATE").fetchall() == ROWS
 
 
 def test_a_session_that_works_is_not_idle(connection: Connection) -> None:
     with closing(RawConnection(connection)) as raw:
-        raw.ask(query("SET idle_session_timeout = 100"), query("SELECT pg_sleep(0.2); RESET ALL"))
+        raw.send(query("SET idle_session_timeout = 100"), query("SELECT pg_sleep(0.2); RESET ALL"))
         assert raw.answers()[-1] == "Z b'I'"
 
 
 def test_the_statement_timeout_ends_a_copy_that_waits_for_data(holder, connection: Connection) -> None:
     connection.execute("SET statement_timeout = 500")
     with closing(RawConnection(connection)) as raw:
-        assert raw.ask(query("COPY kids FROM STDIN"), DATA[0][:7])[-2:] == ["E 57014", "Z b'I'"]
-        assert raw.ask(DATA[0][7:], DATA[1], query("")) == ["I", "Z b'I'"]
+        assert raw.send(query("COPY kids FROM STDIN"), DATA[0][:7])[-2:] == ["E 57014", "Z b'I'"]
+        assert raw.send(DATA[0][7:], DATA[1], query("")) == ["I", "Z b'I'"]
 
 
 # -- cursors
@@ -142,7 +142,7 @@ def test_a_locking_cursor_returns_no_outdated_row(holder, write: str) -> None:
     assert sqlstate(holder, "FETCH b") == "0A000"
     holder.execute("ROLLBACK TO s")
     with closing(RawConnection(holder)) as raw:
-        assert raw.ask(execute("b"), SYNC)[0] == "E 0A000"
+        assert raw.send(execute("b"), SYNC)[0] == "E 0A000"
 
 
 # -- schema changes in transactions
@@ -166,8 +166,8 @@ def test_a_transaction_cannot_destroy_what_its_rollback_would_not_bring_back(hol
             assert sqlstate(connection, script) == "25001", script
             connection.execute("ROLLBACK")
     with closing(RawConnection(connection)) as raw:
-        assert "E 25001" in raw.ask(parse(DESTRUCTIVE[0]), bind(), execute(), parse("SELECT 1 / 0"), SYNC)
-        assert "E 42P01" in raw.ask(parse("DROP TABLE u"), bind(), execute(), FLUSH, SYNC), "it is alone"
+        assert "E 25001" in raw.send(parse(DESTRUCTIVE[0]), bind(), execute(), parse("SELECT 1 / 0"), SYNC)
+        assert "E 42P01" in raw.send(parse("DROP TABLE u"), bind(), execute(), FLUSH, SYNC), "it is alone"
     assert rows(connection) == ROWS
     assert not [sql for sql in HARMLESS if split(sql)[0].destroys]
 
@@ -198,7 +198,7 @@ def test_hints_are_checked(connection: Connection, tables: None) -> None:
     }  # fmt: skip
     assert {sql: sqlstate(connection, sql) for sql in expected} == expected
     with closing(RawConnection(connection)) as raw:
-        assert "G" in raw.ask(query("CREATE TABLE frozen (a int); COPY frozen FROM STDIN FREEZE"), framed(b"c"))
+        assert "G" in raw.send(query("CREATE TABLE frozen (a int); COPY frozen FROM STDIN FREEZE"), framed(b"c"))
 
 
 def test_refusals_have_fitting_sqlstates(connection: Connection) -> None:
@@ -239,23 +239,23 @@ def test_comments_on_constraints_and_fields_are_kept(connection: Connection) -> 
 # -- conflicts
 
 ADD = "INSERT INTO kids VALUES (1, 1) RETURNING id"
-ADD_LATER = "INSERT INTO kids VALUES (1, NULL, 1) RETURNING repeat('x', 100000)"  # it loses during its commit
+ADD_DEFERRED = "INSERT INTO kids VALUES (1, NULL, 1) RETURNING repeat('x', 100000)"  # it loses during its commit
 DATA = [framed(b"d", b"1\t\\N\t1\n"), framed(b"c")]
 ONE = [parse("SELECT 1"), bind(), describe("P"), execute()]
 WIDE = [parse("SELECT repeat('x', 100000)"), bind(), execute()]
-NAMED = [parse(ADD_LATER, "s"), bind(statement="s"), execute(max_rows=1), framed(b"C", b"Ss\0")]
+NAMED = [parse(ADD_DEFERRED, "s"), bind(statement="s"), execute(max_rows=1), framed(b"C", b"Ss\0")]
 AUTOCOMMITS = {
     "pipeline": [*ONE, *WIDE, parse(ADD), bind(), describe("P"), execute(), *ONE, SYNC],
     "pipeline's commit": [*ONE, bind(), execute(), *NAMED, *ONE, parse("SELECT 2"), SYNC],
-    "bound before": [parse(ADD_LATER), bind(portal="p"), *ONE, execute("p"), FLUSH, SYNC],
+    "bound before": [parse(ADD_DEFERRED), bind(portal="p"), *ONE, execute("p"), FLUSH, SYNC],
     "functions": [query(f"SELECT set_config('jit', 'on', true); SELECT repeat('x', 100000); {ADD}")],
     "binary": [parse(ADD), bind(results=(1,)), describe("P"), execute(), SYNC],
-    "commit": [parse(ADD_LATER), bind(results=(1,)), execute(), SYNC],
+    "commit": [parse(ADD_DEFERRED), bind(results=(1,)), execute(), SYNC],
     "portal": [parse(ADD), bind(portal="p"), execute("p", 5), SYNC],
     "encoding": [query(f"SET NAMES 'latin1'; {ADD}")],
     "several": [query(f"SELECT 1; {ADD}")],
     "EXECUTE": [query("EXECUTE adding")],
-    "COPY TO": [query(f"COPY ({ADD_LATER}) TO STDOUT")],
+    "COPY TO": [query(f"COPY ({ADD_DEFERRED}) TO STDOUT")],
     "COPY FROM": [query("COPY kids FROM STDIN"), *DATA],
     "extended COPY": [parse("COPY kids FROM STDIN"), bind(), execute(), SYNC, *DATA, SYNC],
 }
@@ -265,13 +265,13 @@ AUTOCOMMITS = {
 def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, holder, connection, name: str) -> None:
     """The statement writes its row and waits for the holder, which is older and then takes that row from it."""
     with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
-        raw.ask(query(f"PREPARE adding AS {ADD}"))
+        raw.send(query(f"PREPARE adding AS {ADD}"))
         raw.socket.sendall(b"".join(AUTOCOMMITS[name]))
         eventually(lambda: has_added(connection))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
         answers = raw.answers()
         assert connection.execute("DELETE FROM kids").rowcount == 1
-        assert answers == raw.ask(*AUTOCOMMITS[name])
+        assert answers == raw.send(*AUTOCOMMITS[name])
 
 
 def has_added(connection: Connection) -> bool:

@@ -44,15 +44,15 @@ def test_each_statement_of_a_regression_file_gets_its_verdict(store, database, t
         verdicts = [
             each.verdict for each in regression.run(tmp_path, "short", store, Database(twin), Database(database))
         ]
-    assert verdicts == [EQUAL, EQUAL, REFUSED, regression.FOLLOWS, regression.LEFT_OUT, EQUAL, DIFFERENT]
+    assert verdicts == [EQUAL, EQUAL, REFUSED, regression.CASCADED, regression.SKIPPED, EQUAL, DIFFERENT]
 
 
 @pytest.mark.parametrize(("begun", "is_allowed"), [(1, True), (3, False)])
 def test_a_read_may_miss_only_a_write_that_had_not_ended(database, begun, is_allowed):
     spec, postgres = isolation.parse(SPEC), Database(database)
-    with closing(postgres.emptied()) as session:
-        session.ask(*spec.setup)
-        look, add = ([(sql, session.ask(sql))] for name in ("look", "add") for sql in spec.steps[name].statements)
+    with closing(postgres.reset()) as session:
+        session.query(*spec.setup)
+        look, add = ([(sql, session.query(sql))] for name in ("look", "add") for sql in spec.steps[name].statements)
     transactions = [isolation.Transaction("one", 0, 2, add), isolation.Transaction("two", begun, 4, look)]
     difference = isolation.serial_difference(spec, isolation.History(transactions, {"t": ["('1',)"]}), postgres)
     assert (not difference) == is_allowed
@@ -71,6 +71,8 @@ def test_commands_of_the_session_get_the_sqlstate_of_postgresql_or_a_refusal(sto
         "RESET transaction_isolation": "0A000",
         "RESET nonsense": "42704",
     }
-    with closing(store.emptied()) as session:
-        assert {sql: session.ask(sql).error for sql in sqlstates} == sqlstates
-        assert session.ask("INSERT INTO t DEFAULT VALUES RETURNING a").rows == [("1",)], "the refused COPY has not run"
+    with closing(store.reset()) as session:
+        assert {sql: session.query(sql).error for sql in sqlstates} == sqlstates
+        assert session.query("INSERT INTO t DEFAULT VALUES RETURNING a").rows == [("1",)], (
+            "the refused COPY has not run"
+        )

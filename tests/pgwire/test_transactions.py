@@ -173,15 +173,15 @@ def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connectio
 def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, connection, table: str) -> None:
     """Drivers run the statement again after this error."""
     with server.connect() as other, closing(RawConnection(other)) as raw:
-        raw.ask(parse(f"INSERT INTO {table} VALUES (11, 0) RETURNING *", "s"), describe("S", "s"), SYNC)
+        raw.send(parse(f"INSERT INTO {table} VALUES (11, 0) RETURNING *", "s"), describe("S", "s"), SYNC)
         connection.execute(f"ALTER TABLE {table} ADD a int")
-        assert "E 0A000" in raw.ask(bind(statement="s"), execute(), SYNC)
+        assert "E 0A000" in raw.send(bind(statement="s"), execute(), SYNC)
     assert one(connection, f"SELECT count(*) FROM {table}") == 10
 
 
 def test_copy_out_belongs_to_the_transaction_of_its_query(server: SqlServer, connection, table: str) -> None:
     with server.connect() as other, closing(RawConnection(other)) as raw:
-        raw.ask(query(f"COPY {table} TO STDOUT; BEGIN"))
+        raw.send(query(f"COPY {table} TO STDOUT; BEGIN"))
         with pytest.raises(errors.LockNotAvailable):
             connection.execute(f"SELECT * FROM {table} FOR UPDATE NOWAIT")
 
@@ -233,7 +233,7 @@ def test_a_result_that_waits_for_its_reader_is_cancelled(server, connection, tab
         raw.socket.sendall(query(f"COPY (SELECT repeat('x', 2000) || id FROM {table}) TO STDOUT"))
         assert raw.socket.recv(1, socket.MSG_PEEK)
         victim.cancel_safe()
-        assert raw.ask()[-2:] == ["E 57014", "Z b'I'"]
+        assert raw.send()[-2:] == ["E 57014", "Z b'I'"]
 
 
 def test_an_unlock_that_is_reported_as_cancelled_has_kept_its_lock(server: SqlServer, connection: Connection) -> None:
@@ -318,10 +318,10 @@ def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server,
 def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connection, table: str) -> None:
     for id in range(100, 110):
         with closing(server.connect()) as victim, closing(RawConnection(victim)) as raw:
-            raw.ask(query(f"BEGIN; INSERT INTO {table} VALUES ({id}, 0)"))
+            raw.send(query(f"BEGIN; INSERT INTO {table} VALUES ({id}, 0)"))
             raw.socket.sendall(parse("COMMIT") + bind() + execute() + FLUSH + SYNC)
             connection.execute("SELECT pg_terminate_backend(%s)", [victim.info.backend_pid])
-            assert raw.ask()[-1].startswith("Z") == one(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
+            assert raw.send()[-1].startswith("Z") == one(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
 
 
 @pytest.mark.long
@@ -354,7 +354,7 @@ def test_a_failed_transaction_gives_up_its_locks_before_its_rollback(server, con
 
 def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: Connection, table: str) -> None:
     with closing(server.connect()) as other, closing(RawConnection(other)) as raw:
-        raw.ask(query(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}"))
+        raw.send(query(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}"))
         raw.socket.sendall(query(f"SELECT pg_sleep(600) FROM generate_series(1, 2) LEFT JOIN {table} ON true"))
         eventually(is_running(server, "pg_sleep"))
         raw.socket.shutdown(2)

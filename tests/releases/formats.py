@@ -76,7 +76,7 @@ def describe() -> dict[str, Any]:
         "wire": [shape(kind) for kind in wire],
         "stored": [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)],
         "fixed": {
-            "format numbers": [frames.FORMAT, segments.FORMAT, store.FORMAT],
+            "format numbers": [frames.WIRE_VERSION, segments.FORMAT, store.FORMAT],
             "frame": frames.encode_frame(b"body").hex(),
             "segment header": segments.encode_header(3, 2, 1).hex(),
             "transaction id": ids.to_text(ids.new_txn_id(1, 2, 3, 4, "c1", b"abc", 5)),

@@ -18,7 +18,7 @@ from txstore.client.connection import Connection as ClientConnection
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import FORMAT, LENGTH_BYTES, FrameDecoder, encode_frame
+from txstore.protocol.frames import LENGTH_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
 from txstore.protocol.handshake import CLIENT, NODE, OPERATOR, Handshake, PeerInfo, decode_close_reason
 
 CLUSTER = b"cluster 1"
@@ -126,7 +126,7 @@ async def shake_hands(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, secret: bytes = b"", **changes: Any
 ) -> list[bytes]:
     """Performs the handshake, and returns the frames that arrived directly after it."""
-    fields = {"format": FORMAT, "role": NODE if number else CLIENT, "node": number, "cluster": CLUSTER}
+    fields = {"format": WIRE_VERSION, "role": NODE if number else CLIENT, "node": number, "cluster": CLUSTER}
     hello = PeerInfo(**{**fields, "incarnation": b"i%d" % number, "nonce": random.randbytes(32), **changes})
     handshake, splitter = Handshake(secret or SECRETS[hello.role], hello, is_dialler=True), FrameDecoder(1000)
     writer.writelines(map(encode_frame, handshake.begin()))

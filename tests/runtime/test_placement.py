@@ -27,26 +27,26 @@ N4 = NodeDescriptor(4, b"i4", "127.0.0.1", 7104)
 def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_membership() -> None:
     """A majority may need that node, so an older report of the members must not lock it out."""
     initial_voters = {SYSTEM_SHARD: (1, 2, 3)}
-    rosters: list[ClusterMembership] = []
-    named = Configuration(30, with_learner(Members((1, 2, 3), membership=ClusterMembership((N4,))), 4))
-    log = SimpleNamespace(configuration=named)
+    announced: list[ClusterMembership] = []
+    unchosen = Configuration(30, with_learner(Members((1, 2, 3), membership=ClusterMembership((N4,))), 4))
+    log = SimpleNamespace(configuration=unchosen)
     group = SimpleNamespace(log=log, served_epoch=0, stopped="")
     driver = SimpleNamespace(
         node=2, now=0, router=Router(initial_voters), log=logging.getLogger("test"),
-        groups={ids.group_code(SYSTEM_SHARD): group}, network=SimpleNamespace(on_membership=rosters.append),
+        groups={ids.group_code(SYSTEM_SHARD): group}, network=SimpleNamespace(on_membership=announced.append),
     )  # fmt: skip
     placement = Placement(driver, initial_voters, initial_voters[SYSTEM_SHARD])  # type: ignore[arg-type]
     placement.tick()
-    assert rosters[-1].joined == (N4,)
+    assert announced[-1].joined == (N4,)
     placement.update_members(SYSTEM_SHARD, Configuration(26, initial_configuration(1, 2, 3).members))
-    assert rosters[-1].joined == ()
+    assert announced[-1].joined == ()
     placement.tick()
-    assert rosters[-1].joined == (N4,)
+    assert announced[-1].joined == (N4,)
     placement.tick()
-    assert len(rosters) == 3, "an unchanged roster should not be announced again"
+    assert len(announced) == 3, "an unchanged membership should not be announced again"
 
 
-def test_a_node_is_not_free_until_every_group_has_reported_with_the_current_membership() -> None:
+def test_a_node_is_not_drained_until_every_group_has_reported_with_the_current_membership() -> None:
     """A leader with an older membership might still add the node, and its group would then lose a member."""
     initial_voters = {SYSTEM_SHARD: (1, 2, 3), "s1": (1, 2, 3)}
     leaving = Members((1, 2, 3), membership=ClusterMembership(leaving={3: 0}), membership_slot=20)
@@ -62,15 +62,15 @@ def test_a_node_is_not_free_until_every_group_has_reported_with_the_current_memb
     placement = Placement(driver, initial_voters, initial_voters[SYSTEM_SHARD])  # type: ignore[arg-type]
     placement.update_members(SYSTEM_SHARD, Configuration(20, leaving))
     assert placement.membership_slot == 20
-    assert not placement._is_free(3)
+    assert not placement._is_drained(3)
     without = Members((1, 2), former=(3,))
-    for slot, members, membership_slot, is_free in (
+    for slot, members, membership_slot, is_drained in (
         (7, Members((1, 2, 3)), 20, False),
         (8, without, 19, False),
         (9, without, 20, True),
     ):
         placement.on_announcement(ids.group_code("s1"), MembersAnnouncement(slot, members, membership_slot))
-        assert placement._is_free(3) is is_free
+        assert placement._is_drained(3) is is_drained
 
 
 def test_a_removed_replica_leaves_despite_unchosen_members_in_its_log(monkeypatch: pytest.MonkeyPatch) -> None:

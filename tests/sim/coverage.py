@@ -303,7 +303,7 @@ _before(ReplicaLoader, "rebuild")(lambda self, group: iter(["replica begun again
 _before(Placement, "_leave")(lambda self, group, slot: iter(["replica removed"]))
 
 
-@_before(Placement, "change")
+@_before(Placement, "reconfigure")
 def _changes(self: Placement, group: Group, members: Any) -> Iterator[str]:
     yield from _if(len(members.voters) > len(group.configuration.members.voters), "learner made a voter")
 
@@ -344,7 +344,7 @@ def _store_is_complete(
 
 @_before(raft.Leader, "tick")
 def _raft_leader_ticks(self: raft.Leader) -> Iterator[str]:
-    heard = 1 + sum(self._is_heard(progress) for progress in self.peers.values())
+    heard = 1 + sum(self._is_active(progress) for progress in self.peers.values())
     yield from _if(heard < self.replica.members.quorum, "leader without a majority stepped down")
 
 

@@ -211,7 +211,7 @@ class Simulation:
         if locked is None:
             locked = self.rng.random() < 0.3
         operation = Operation(len(self.operations), steps, node, named, locked, timeout_ms, key=key)
-        operation.after = self.max_acknowledged_ts
+        operation.start_ts = self.max_acknowledged_ts
         return self.send(operation)
 
     def send(self, operation: Operation) -> Operation:
@@ -226,7 +226,7 @@ class Simulation:
         def response(reply: Reply | StoreError) -> None:
             reply = as_received(reply)
             operation.response, operation.responded_at = reply, self.cluster.timeline.now
-            operation.newest = max(self.max_acknowledged_ts, self.model.newest)
+            operation.end_ts = max(self.max_acknowledged_ts, self.model.newest)
             self.cluster.log_event(f"request {operation.number} gets {formatting.answer(reply)}", node, "<")
             self.past.on_response(operation, reply)
             self.stale.on_response(operation, reply)

@@ -84,7 +84,7 @@ def test_a_deposed_leader_does_not_fail_a_schema_change_with_a_row_that_is_gone(
 def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulation) -> None:
     driver = simulation.cluster.drivers()[0]
     simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
-    until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.in_steps) == 2)
+    until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.sessions) == 2)
     driver.gateway._abandon(*driver.gateway.requests)
     driver.wake()
     simulation.cluster.run(SECOND)
@@ -97,7 +97,7 @@ def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simul
     driver = simulation.cluster.drivers()[0]
     with simulation.shop.small_pages():
         asked = simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
-        until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.in_steps) == 2)
+        until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.sessions) == 2)
         simulation.cluster.pause(driver.node, 5 * BRIEF.history_kept_ms * MS)
         assert isinstance(wait_for_response(simulation, asked), Reply)
 

@@ -58,7 +58,7 @@ class SchemaTestbed:
         """Runs until a backfill on n1 writes a page."""
         attempts = self.cluster.drivers()[0].gateway.attempts
         until(self.simulation, self.staged)
-        until(self.simulation, lambda: len(attempts.in_steps) == 2)
+        until(self.simulation, lambda: len(attempts.sessions) == 2)
 
 
 @pytest.fixture

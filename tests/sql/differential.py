@@ -77,7 +77,7 @@ class PostgresClient:
                 self.connection.adapters.register_loader(known.oid, _loader(_PARSERS.get(known.name, str)))
         self.connection.adapters.register_loader(psycopg.postgres.types["box"].array_oid, _loader(str))
 
-    def ask(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
+    def query(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
         """Sends parameters as untyped text, so that PostgreSQL infers their types as the store does."""
         try:
             cursor = self.connection.execute(sql.encode(), [as_text(value) for value in params] or None)
@@ -151,7 +151,7 @@ class StoreClient:
             return Result()
         return (self.transaction or self.client).execute(sql, params)
 
-    def ask(self, sql: str, params: Any = ()) -> QueryOutcome:
+    def query(self, sql: str, params: Any = ()) -> QueryOutcome:
         try:
             result = self.execute(sql, params)
         except StoreError as error:
@@ -187,12 +187,12 @@ class DatabasePair(NamedTuple):
     theirs: PostgresClient
     ours: StoreClient
 
-    def ask(self, sql: str, params: Sequence[Any] = ()) -> tuple[QueryOutcome, QueryOutcome]:
-        return self.theirs.ask(sql, params), self.ours.ask(sql, params)
+    def query(self, sql: str, params: Sequence[Any] = ()) -> tuple[QueryOutcome, QueryOutcome]:
+        return self.theirs.query(sql, params), self.ours.query(sql, params)
 
     def run(self, sql: str, params: Sequence[Any] = ()) -> None:
         """Runs a statement that must succeed on both."""
-        theirs, ours = self.ask(sql, params)
+        theirs, ours = self.query(sql, params)
         assert not theirs.error, f"{sql}: {theirs}"
         assert not ours.error, f"{sql}: {ours}"
 

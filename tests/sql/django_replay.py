@@ -80,13 +80,13 @@ class Replay:
     def _verdict(self, sql: str, context: str) -> str:
         if self._class:
             self._databases.run("SAVEPOINT statement")
-        theirs, ours = self._databases.ask(sql)
+        theirs, ours = self._databases.query(sql)
         if self._class and (theirs.error or ours.error):
             self._databases.run("ROLLBACK TO statement")
         equal = EQUAL
         if ours.error == REFUSED and "within an interactive transaction" in ours.message:
-            self._databases.ask("COMMIT")
-            equal, (theirs, ours) = DDL, self._databases.ask(sql)
+            self._databases.query("COMMIT")
+            equal, (theirs, ours) = DDL, self._databases.query(sql)
             self._begin()
         if not (diff := difference(theirs, ours, _is_ordered(sql))):
             return equal
@@ -114,7 +114,7 @@ class Replay:
         count = 0
         while count < len(ours.rows):
             first = f" FETCH FIRST {int(offset) + count + 1} ROWS WITH TIES" if _is_ordered(sql) else ""
-            allowed = self._databases.theirs.ask(whole + first)
+            allowed = self._databases.theirs.query(whole + first)
             if allowed.error and self._class:
                 self._databases.run("ROLLBACK TO statement")
             count = max(count + 1, len(allowed.rows) - int(offset))

@@ -88,7 +88,7 @@ def run(databases: DatabasePair, path: Path) -> Counter[str]:
     databases.clear()
     counts = Counter[str]()
     for record in records(path.read_text(encoding="utf-8")):
-        theirs, ours = databases.ask(record.sql)
+        theirs, ours = databases.query(record.sql)
         counts[found := verdict(record, theirs, ours)] += 1
         if found in (UNANSWERED, WRONG):
             print(f"{path.name}:{record.line}: {found}: {record.sql}{difference(theirs, ours, True)}", flush=True)

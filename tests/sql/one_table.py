@@ -35,7 +35,7 @@ def answers(databases: DatabasePair, sql: str, params: Sequence[Any] = ()) -> tu
     is_ddl, is_write = _DDL.match(sql), not sql.startswith("SELECT") or " INTO " in sql.upper()
     if is_write and not is_ddl:
         databases.run("BEGIN")
-    theirs, ours = databases.ask(sql, params)
+    theirs, ours = databases.query(sql, params)
     if is_ddl and not (theirs.error and ours.error):
         databases.clear()
         create(databases)

@@ -119,7 +119,7 @@ def test_floats_have_the_digits_of_postgresql(shared, seed, type, max_power):
     ]
     numbers += [2e23, *(2.0**power for power in range(-max_power, max_power + 1))]
     query = f"SELECT n::float8, n::text FROM unnest($1::float8[]::{type}[]) AS n"
-    pairs = shared.theirs.ask(query, [numbers]).rows
+    pairs = shared.theirs.query(query, [numbers]).rows
     assert len(pairs) == len(numbers)
     assert [text for number, text in pairs if text_format._WRITERS[type](float(number)) != text] == []
 
@@ -141,6 +141,6 @@ def test_random_statements_agree_with_postgresql(with_table, seed, offset):
     [("a'b", """'"a''b"'"""), ("a\\b", r"""E'"a\\b"'"""), ("a-b", "'public.a-b'"), ("aé", r"U&'a\00e9'")],
 )
 def test_the_first_use_of_a_name_may_be_in_a_string_with_escapes(shared, name, literal):
-    assert not shared.ours.ask(f'CREATE SEQUENCE "{name}"').error
-    assert shared.ours.ask(f"SELECT setval({literal}, 5)").rows == [[5]]
-    assert not shared.ours.ask(f'DROP SEQUENCE "{name}"').error
+    assert not shared.ours.query(f'CREATE SEQUENCE "{name}"').error
+    assert shared.ours.query(f"SELECT setval({literal}, 5)").rows == [[5]]
+    assert not shared.ours.query(f'DROP SEQUENCE "{name}"').error

@@ -80,9 +80,9 @@ def test_a_number_with_very_many_digits_gets_the_answer_of_postgresql_or_is_refu
         (f"SELECT 1 LIMIT {'9' * 4301}",),
         ("SELECT '1e999999'::numeric",),
     ]:
-        assert not difference(*databases.ask(sql, params), is_ordered=True), sql[:50]
+        assert not difference(*databases.query(sql, params), is_ordered=True), sql[:50]
     for sql, value in [("SELECT 1.0 * $1 * $1 * $1 * $1", "1e1500"), ("SELECT $1 + 1.5", "1e-4400")]:
-        assert databases.ours.ask(sql, [value]).error == REFUSED
+        assert databases.ours.query(sql, [value]).error == REFUSED
 
 
 def test_arithmetic_works_on_numbers_with_many_digits(store):

@@ -22,7 +22,7 @@ def test_the_examples_run_or_are_refused_as_they_are_marked(store):
     marked = [
         (sql, REFUSED if mark else "") for mark, text in BLOCKS for sql in re.split(r"(?<=;)\n", text) if sql.strip()
     ]
-    assert [(sql, store.ask(sql).error) for sql, _ in marked] == marked
+    assert [(sql, store.query(sql).error) for sql, _ in marked] == marked
     assert {error for _, error in marked} == {REFUSED, ""}
 
 
@@ -50,7 +50,7 @@ BOUNDS = {
 def test_each_limit_is_as_documented(store, pattern):
     count = documented_number(pattern)
     store.execute(*BOUNDS[pattern](count))
-    assert store.ask(*BOUNDS[pattern](count + 1)).error[:2] in ("54", "0A")
+    assert store.query(*BOUNDS[pattern](count + 1)).error[:2] in ("54", "0A")
 
 
 def test_the_limit_on_result_rows_is_as_documented_even_if_each_shard_is_within_it(store):

@@ -43,7 +43,7 @@ def test_the_refusal_of_a_function_in_a_default_says_what_to_do(store):
 )
 def test_a_system_column_does_not_meet_a_stored_one(store, sql):
     store.execute("CREATE TABLE t (place tid)")
-    assert store.ask(sql).error == "0A000"
+    assert store.query(sql).error == "0A000"
 
 
 def test_a_composite_value_cannot_store_the_identifier_of_an_object(store):
@@ -52,7 +52,7 @@ def test_a_composite_value_cannot_store_the_identifier_of_an_object(store):
     store.execute('CREATE TABLE "My t" (a link, b links)')
     store.execute("CREATE TABLE t ()")
     for values in ("'(t,1)'", "NULL, ROW(ARRAY[('t', 1)::link])", """NULL, ROW(ARRAY[('"My t"', 1)::link])"""):
-        assert store.ask(f'INSERT INTO "My t" VALUES ({values})').error == "0A000", values
+        assert store.query(f'INSERT INTO "My t" VALUES ({values})').error == "0A000", values
     store.execute("""INSERT INTO "My t" VALUES ('(pg_class,1)')""")
 
 

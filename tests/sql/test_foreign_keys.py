@@ -51,15 +51,15 @@ def test_a_foreign_key_finds_equal_values(databases, case):
         DELETE FROM p
         SELECT k::text FROM c"""
     for sql, _, error in (line.partition(" -- ") for line in script.splitlines()):
-        theirs, ours = databases.ask(sql)
+        theirs, ours = databases.query(sql)
         assert (ours.error, difference(theirs, ours, is_ordered=False)) == (error, ""), sql
 
 
 def test_a_foreign_key_that_postgresql_could_not_load_again_is_refused(store):
     store.execute("CREATE TABLE p (k varchar(3)[] PRIMARY KEY)")
-    assert store.ask("CREATE TABLE c (k varchar(3)[] REFERENCES p)").error == "0A000"
+    assert store.query("CREATE TABLE c (k varchar(3)[] REFERENCES p)").error == "0A000"
     store.execute("CREATE TABLE c (k varchar(3)[])")
-    assert store.ask("ALTER TABLE c ADD FOREIGN KEY (k) REFERENCES p NOT VALID").error == "0A000"
+    assert store.query("ALTER TABLE c ADD FOREIGN KEY (k) REFERENCES p NOT VALID").error == "0A000"
     store.execute("DROP TABLE c, p")
 
 

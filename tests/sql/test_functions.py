@@ -51,26 +51,26 @@ def differences(databases, forms):
     for form, listed in forms:
         sql = "SELECT " + form.format(*(f"${at}::{type}" for at, type in enumerate(listed, 1)))
         nulls = [None] * len(listed)
-        if databases.theirs.ask(sql, nulls).error or not databases.ours.is_pushed_down(sql, nulls):
+        if databases.theirs.query(sql, nulls).error or not databases.ours.is_pushed_down(sql, nulls):
             continue
         pushdown += 1
         combinations = list(product(*([*VALUES[type], None] for type in listed)))
         for params in random.Random(sql).sample(combinations, min(SAMPLES, len(combinations))):
-            diff = mismatch(sql, *databases.ask(sql, params), is_ordered=True)
+            diff = mismatch(sql, *databases.query(sql, params), is_ordered=True)
             found += [f"{sql} {params}{diff}"] if diff else []
     assert pushdown, "the shards run none of these"
     return "\n".join(found)
 
 
 def test_every_type_of_the_engine_has_values_here(databases):
-    names = databases.theirs.ask("SELECT format_type(unnest($1::oid[]), NULL)", [list(types.NATIVE)]).rows
+    names = databases.theirs.query("SELECT format_type(unnest($1::oid[]), NULL)", [list(types.NATIVE)]).rows
     assert {name for (name,) in names} == set(VALUES)
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_each_signature_gives_the_values_and_errors_of_postgresql(databases, name):
     forms = []
-    for (listed,) in databases.theirs.ask(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
+    for (listed,) in databases.theirs.query(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
         placeholders = ["{}"] * len(listed)
         form = (
             f'"{name}"({", ".join(placeholders)})' if name[0].isalpha() else f"{'{}' * (len(listed) - 1)} {name} {{}}"

@@ -62,7 +62,7 @@ WRONG = [
 
 
 def test_wrong_parameters_are_refused(bank):
-    assert [(sql, params, bank.ask(sql, params).error) for sql, params, _ in WRONG] == WRONG
+    assert [(sql, params, bank.query(sql, params).error) for sql, params, _ in WRONG] == WRONG
 
 
 @pytest.mark.parametrize("value", [None, 5, "5", " -5 ", str(2**63 - 1)])
@@ -78,6 +78,6 @@ def test_context_gives_a_parameter_its_type(bank):
 
 @pytest.mark.parametrize(("sql", "params"), [("SELECT $1::bytea", ["cGV0"]), ("SELECT :y::bytea", {"y": "cGV0"})])
 def test_only_json_requests_may_pass_bytes_as_text(store, sql, params):
-    assert "takes bytes, not a text" in store.ask(sql, params).message
+    assert "takes bytes, not a text" in store.query(sql, params).message
     assert store.client.submit(Request([Statement(sql, params, from_json=True)])).results[0].rows == [[b"pet"]]
     assert store.execute(sql, [b"pet"] if isinstance(params, list) else {"y": b"pet"}).rows == [[b"pet"]]

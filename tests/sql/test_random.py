@@ -8,7 +8,7 @@ import json
 import pytest
 
 from tests.sql.differential import PATHS, database_pair
-from tests.sql.fuzz.all_types import OWN_TYPES, SAMPLES
+from tests.sql.fuzz.all_types import SAMPLES, USER_TYPES
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.sql.fuzz.storage import CYCLE, StorageRound
 from tests.sql.fuzz.values import TYPES
@@ -56,11 +56,11 @@ def test_unloading_keeps_the_trailing_spaces_that_loading_cannot_restore(tiny):
 def test_every_type_of_postgresql_has_samples(tiny):
     """The category Z has internal types. Neither they nor gtsvector take any input."""
     tiny.theirs.clear()
-    for sql in (*TYPES, *OWN_TYPES):
-        tiny.theirs.ask(sql)
+    for sql in (*TYPES, *USER_TYPES):
+        tiny.theirs.query(sql)
     missing = """SELECT typname FROM pg_type WHERE typtype IN ('b', 'r', 'm') AND typarray <> 0 AND typcategory <> 'Z'
         AND oid <> ALL ($1::regtype[])"""
-    assert tiny.theirs.ask(missing, [list(SAMPLES)]).rows == [["gtsvector"]]
+    assert tiny.theirs.query(missing, [list(SAMPLES)]).rows == [["gtsvector"]]
 
 
 @pytest.mark.long
@@ -72,12 +72,12 @@ def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed, kind):
 
 @pytest.mark.long
 def test_a_round_notices_a_lost_row(tiny, monkeypatch):
-    ask = tiny.ours.ask
+    real = tiny.ours.query
 
     def losing(sql, params=()):
-        answer = ask(sql, params)
+        answer = real(sql, params)
         return answer._replace(rows=answer.rows[1:]) if " JOIN " in sql else answer
 
-    monkeypatch.setattr(tiny.ours, "ask", losing)
+    monkeypatch.setattr(tiny.ours, "query", losing)
     with pytest.raises(MismatchError, match="make sql-random SEED=0"):
         Round(tiny, 0).run()

@@ -51,9 +51,9 @@ DJANGO = [
 
 def corrupt_results(monkeypatch, store, change):
     """Makes the store's answers to SELECTs wrong."""
-    ask = store.ask
+    query = store.query
     monkeypatch.setattr(
-        store, "ask", lambda sql, *rest: (change if "SELECT " in sql[:7] else QueryOutcome._make)(ask(sql, *rest))
+        store, "query", lambda sql, *rest: (change if "SELECT " in sql[:7] else QueryOutcome._make)(query(sql, *rest))
     )
 
 

@@ -18,8 +18,8 @@ SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
 def mismatch(databases: DatabasePair, line: str) -> str:
     sql, _, mark = line.partition(" -- ")
     if mark == "refused":
-        return "" if (ours := databases.ours.ask(sql)).error == REFUSED else f": it is not refused: {ours}"
-    theirs, ours = databases.ask(sql)
+        return "" if (ours := databases.ours.query(sql)).error == REFUSED else f": it is not refused: {ours}"
+    theirs, ours = databases.query(sql)
     if bool(theirs.error) != (mark == "fails"):
         return f": its mark does not fit PostgreSQL's answer: {theirs}"
     is_new_index = theirs.message.startswith("could not create unique index")  # the store reports the duplicate

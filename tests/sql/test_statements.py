@@ -11,7 +11,7 @@ from txstore.protocol.requests import Column
 
 
 def refusal(store, sql, params=()) -> tuple[str, str]:
-    answer = store.ask(sql, params)
+    answer = store.query(sql, params)
     return answer.error, answer.message
 
 
@@ -114,7 +114,7 @@ def test_names_are_folded_and_truncated_as_in_postgresql(store):
 def test_a_deeply_nested_statement_is_answered_or_refused_without_a_crash(databases):
     for depth in (150, 1_500, 15_000):
         for sql in ("SELECT " + "(" * depth + "1" + ")" * depth, "SELECT " + " + ".join(["1"] * depth)):
-            assert not difference(*databases.ask(sql), is_ordered=True)
+            assert not difference(*databases.query(sql), is_ordered=True)
 
 
 def test_the_definition_of_a_table_is_bounded(bank) -> None:

@@ -28,7 +28,7 @@ DEFAULTS = {
 
 def common_sqlstate(databases: DatabasePair, sql: str, *params: object) -> str:
     """Returns the sqlstate that both have given."""
-    theirs, ours = databases.ask(sql, params)
+    theirs, ours = databases.query(sql, params)
     assert not difference(theirs, ours, is_ordered=False), sql
     return ours.error
 
@@ -86,13 +86,13 @@ def test_a_row_must_fit_on_a_page_of_postgresql(databases):
     databases.run(f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{n} uuid' for n in range(520))})")
     assert common_sqlstate(databases, f"INSERT INTO t VALUES (1{', $1' * 520})", "0" * 32) == "54000"
     databases.run(f"INSERT INTO t VALUES (1{', $1' * 500})", ["0" * 32])
-    assert databases.ours.ask("ALTER TABLE t ADD a name DEFAULT '', ADD b name DEFAULT ''").error == "54000"
+    assert databases.ours.query("ALTER TABLE t ADD a name DEFAULT '', ADD b name DEFAULT ''").error == "54000"
 
 
 def test_no_row_depends_on_an_object_that_may_be_dropped(store):
     store.execute("CREATE TABLE t (id int PRIMARY KEY, target regclass)")
     store.execute("INSERT INTO t VALUES (1, 'pg_class')")
-    assert store.ask("INSERT INTO t VALUES (2, 't')").error == "0A000"
+    assert store.query("INSERT INTO t VALUES (2, 't')").error == "0A000"
 
 
 def test_no_row_has_a_value_that_postgresql_cannot_read_back(store):
@@ -104,7 +104,7 @@ def test_no_row_has_a_value_that_postgresql_cannot_read_back(store):
         "UPDATE t SET tree = (SELECT ev_action FROM pg_rewrite LIMIT 1)",
         "ALTER TABLE t ALTER f TYPE regproc USING 'abs(int)'::regprocedure",
     ):
-        assert store.ask(sql).error == "0A000", sql
+        assert store.query(sql).error == "0A000", sql
 
 
 def test_a_constant_in_a_stored_definition_is_not_validated_again(databases):
@@ -157,7 +157,7 @@ def test_new_values_are_validated_beside_a_row_that_would_not_pass(violating_row
         "hits = -1": "23514", "due = at - 1": "23514", "a = hits": "23502", "url = url || 'x'": "54000",
         "note = 'x'": "22P02", "doc = '1.0'": "23505", "id = 2, note = '1'": "23505", f"url = '{LONG}'": "23505",
     }  # fmt: skip
-    assert {each: violating_rows.ask(f"UPDATE t SET at = 'infinity', {each}").error for each in refused} == refused
+    assert {each: violating_rows.query(f"UPDATE t SET at = 'infinity', {each}").error for each in refused} == refused
 
 
 def test_a_schema_change_validates_rows_only_by_what_it_adds(violating_rows):
@@ -167,7 +167,7 @@ def test_a_schema_change_validates_rows_only_by_what_it_adds(violating_rows):
         "ADD CHECK (at > now())": "23514", f"{key}, ADD CHECK (at > now())": "23514", "ADD UNIQUE (note)": "54000",
         f"{key}, ADD late future": "23514",
     }  # fmt: skip
-    assert {each: violating_rows.ask(f"ALTER TABLE t {each}").error for each in changes} == changes
+    assert {each: violating_rows.query(f"ALTER TABLE t {each}").error for each in changes} == changes
 
 
 def test_a_stored_row_can_be_backed_up_and_restored(violating_rows, tmp_path):
@@ -195,8 +195,8 @@ def test_a_definition_that_is_refused_by_now_can_be_restored_and_changed(store, 
     store.clear()
     restore(store.client, backup, ParallelJobs(1))
     store.execute("ALTER TABLE t ADD more int")
-    assert store.ask("INSERT INTO t (id, query, dates) VALUES (2, 'a', NULL)").error == "23505"
-    assert store.ask("ALTER TABLE t REPLICA IDENTITY FULL").error == "0A000"
+    assert store.query("INSERT INTO t (id, query, dates) VALUES (2, 'a', NULL)").error == "23505"
+    assert store.query("ALTER TABLE t REPLICA IDENTITY FULL").error == "0A000"
     assert store.execute("DELETE FROM t RETURNING id, (SELECT max(mark) FROM v)").rows == [[1, "y"]]
 
 

@@ -114,7 +114,7 @@ REFUSED = [
 
 
 def test_a_value_of_another_type_is_refused(values):
-    found = [(name, value, values.ask(f"UPDATE v SET {name} = $1", [value]).error) for name, value, _ in REFUSED]
+    found = [(name, value, values.query(f"UPDATE v SET {name} = $1", [value]).error) for name, value, _ in REFUSED]
     assert found == REFUSED
 
 

@@ -6,15 +6,15 @@ from txstore.client import Cluster
 
 ACCOUNTS = 12
 BALANCE = 100
-WITHIN_IDLE_S = 25.0  # a request with this timeout ends before a forgotten lock would expire
-ADD = "UPDATE held SET balance = balance + $1 WHERE id = $2"
-READ = "SELECT balance FROM held WHERE id = $1"
+LOCK_WAIT_S = 25.0  # a request with this timeout ends before a forgotten lock would expire
+ADD = "UPDATE wallets SET balance = balance + $1 WHERE id = $2"
+READ = "SELECT balance FROM wallets WHERE id = $1"
 
 
 def create_accounts(client: Cluster) -> None:
-    client.execute("CREATE TABLE held (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))")
+    client.execute("CREATE TABLE wallets (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))")
     rows = ", ".join(f"({id}, {BALANCE})" for id in range(1, ACCOUNTS + 1))
-    client.execute(f"INSERT INTO held (id, balance) VALUES {rows}", expect_rows=ACCOUNTS)
+    client.execute(f"INSERT INTO wallets (id, balance) VALUES {rows}", expect_rows=ACCOUNTS)
 
 
 def balance(client: Cluster, id: int) -> int:
@@ -23,4 +23,4 @@ def balance(client: Cluster, id: int) -> int:
 
 
 def total(client: Cluster) -> int:
-    return int(client.query("SELECT sum(balance) FROM held")[0][0])
+    return int(client.query("SELECT sum(balance) FROM wallets")[0][0])

@@ -44,7 +44,7 @@ class Window:
     def __init__(self, browser: Browser, address: str, width: int, theme: str, scheme: str = "http") -> None:
         self.width, self.theme = width, theme
         self.errors: list[str] = []
-        self.foreign: list[str] = []
+        self.external_urls: list[str] = []
         self._origin = f"{scheme}://{address}"
         self.context = browser.new_context(
             base_url=self._origin,
@@ -122,7 +122,7 @@ class Window:
         self.theme = before
         self.page.evaluate(OTHER_THEME)
 
-    def review(self, name: str, widths: Sequence[int] = WIDTHS) -> None:
+    def check_layout(self, name: str, widths: Sequence[int] = WIDTHS) -> None:
         """Checks the layout of the open page at each width and in each theme, and saves a picture of each."""
         before = self.width
         for self.width in widths:
@@ -139,7 +139,7 @@ class Window:
 
     def _on_request(self, request: Request) -> None:
         if not request.url.startswith((f"{self._origin}/", *OWN)):
-            self.foreign.append(request.url)
+            self.external_urls.append(request.url)
 
 
 @contextlib.contextmanager

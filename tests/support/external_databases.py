@@ -29,16 +29,16 @@ MAKE_USERS = """
 import json
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
-made = {}
+users = {}
 for name, group in (("alice", "writers"), ("rita", "readers"), ("mallory", "writers")):
     user = User.objects.create(username=name)
     user.groups.set(Group.objects.filter(name=group))
-    made[name] = (user.pk, AuthToken.objects.create(user)[1])
-print(json.dumps(made))
+    users[name] = (user.pk, AuthToken.objects.create(user)[1])
+print(json.dumps(users))
 """
 
 
-def started(*settings: str) -> PostgresServer:
+def start_server(*settings: str) -> PostgresServer:
     """Starts a server whose user `app` needs a password."""
     server = PostgresServer("shared_buffers=16MB", *settings)
     server.start()
@@ -49,7 +49,7 @@ def started(*settings: str) -> PostgresServer:
     return server
 
 
-def form(name: str, server: PostgresServer, users: list[int], **fields: Any) -> dict[str, Any]:
+def admin_form(name: str, server: PostgresServer, users: list[int], **fields: Any) -> dict[str, Any]:
     """Returns the fields of the form that registers a database."""
     found = dict(part.split("=") for part in server.address.split())
     address = {"host": found["host"], "port": found["port"], "database": found["dbname"], "user": "app"}
@@ -61,19 +61,19 @@ class DatabaseTestbed:
 
     def __init__(self, web: WebServer) -> None:
         self.web = web
-        self.pages = AdminClient(web.address)
-        self.pages.log_in(web.password)
-        made = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
-        self.ids = {name: id for name, (id, _) in made.items()}
-        self.apis = {name: ApiClient(web.address, token) for name, (_, token) in made.items()}
+        self.admin = AdminClient(web.address)
+        self.admin.log_in(web.password)
+        users = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
+        self.ids = {name: id for name, (id, _) in users.items()}
+        self.apis = {name: ApiClient(web.address, token) for name, (_, token) in users.items()}
         self.apis["admin"] = ApiClient(web.address, web.token)
-        self.servers = {name: started("max_prepared_transactions=64") for name in NAMES}
+        self.servers = {name: start_server("max_prepared_transactions=64") for name in NAMES}
         for name, server in self.servers.items():
             self.register(name, server)
 
     def register(self, name: str, server: PostgresServer, **fields: Any) -> None:
-        named = [self.ids["alice"], self.ids["rita"]]
-        page = self.pages.post("/admin/databases/database/add/", form(name, server, named, **fields))
+        allowed = [self.ids["alice"], self.ids["rita"]]
+        page = self.admin.post("/admin/databases/database/add/", admin_form(name, server, allowed, **fields))
         assert "was added successfully" in page
 
     def end(self) -> None:
@@ -88,7 +88,7 @@ class DatabaseTestbed:
     def balance(self, name: str, account: int) -> int:
         return int(self.query(name, "SELECT balance FROM accounts WHERE id = %s", account)[0][0])
 
-    def prepared(self) -> int:
+    def count_prepared(self) -> int:
         return sum(self.query(name, "SELECT count(*) FROM pg_prepared_xacts")[0][0] for name in NAMES)
 
 

@@ -18,7 +18,7 @@ class FakeCluster:
     """Returns or raises the values in `answers`."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[str, Any]] = []
+        self.calls: list[tuple[str, Any]] = []
         self.answers: dict[str, Any] = {
             "status": status(),
             "transactions": TxnSummaryPage([], "", {1: 1_700_000_000_000_000}),
@@ -38,7 +38,7 @@ class FakeCluster:
         return self._answer("trace", id)
 
     def _answer(self, method: str, request: Any) -> Any:
-        self.asked.append((method, request))
+        self.calls.append((method, request))
         response = self.answers[method]
         if isinstance(response, Exception):
             raise response

@@ -31,13 +31,13 @@ TABLE = TableInfo("accounts", 2, [TableColumn("id", "BIGINT", False, True, 2**60
 
 
 class FakeCluster:
-    """Returns or raises the values in `answers`, and records each call in `asked`.
+    """Returns or raises the values in `answers`, and records each call in `calls`.
 
     A list of statuses is returned one by one, and the last one repeats.
     """
 
     def __init__(self) -> None:
-        self.asked: list[tuple[str, Any]] = []
+        self.calls: list[tuple[str, Any]] = []
         self.users: list[int] = []
         self.answers: dict[str, Any] = {
             "submit": Reply(TXN, COMMITTED, 5 << 16, 1, ["s1"], []),
@@ -128,7 +128,7 @@ class FakeCluster:
         return self._answer("replace_node", (node, successor))
 
     def _answer(self, method: str, request: Any) -> Any:
-        self.asked.append((method, request))
+        self.calls.append((method, request))
         response = self.answers[method]
         if method == "status" and isinstance(response, list):
             response = response.pop(0) if len(response) > 1 else response[0]

@@ -17,7 +17,7 @@ def files_in(directory: Path) -> list[Path]:
     return sorted(file for pattern in ("logs/*", "nodes/*/log*", "*.log") for file in directory.glob(pattern))
 
 
-def faults(directory: Path) -> list[str]:
+def log_errors(directory: Path) -> list[str]:
     """Returns `file: line` for each sign of an unexpected error in a data directory's logs."""
     logs = files_in(directory)
     assert logs, f"there are no logs in {directory}"

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import CLIENT, NODE, OPERATOR, Secrets
-from txstore.protocol.frames import FORMAT, FrameError
+from txstore.protocol.frames import WIRE_VERSION, FrameError
 from txstore.protocol.handshake import (
     Greeting,
     Handshake,
@@ -30,12 +30,12 @@ encode = msgspec.msgpack.encode
 
 
 def hello(node: int, nonce: int, **changes: Any) -> PeerInfo:
-    fields = {"format": FORMAT, "role": NODE, "node": node, "cluster": CLUSTER, "incarnation": b"i%d" % node}
+    fields = {"format": WIRE_VERSION, "role": NODE, "node": node, "cluster": CLUSTER, "incarnation": b"i%d" % node}
     return PeerInfo(**{**fields, "nonce": bytes([nonce]) * 32, **changes})
 
 
 def dialler(role: str = NODE, secret: bytes = b"", **changes: Any) -> Handshake:
-    mine = hello(1, 1, **changes) if role == NODE else PeerInfo(FORMAT, role, 0, b"", b"", b"\1" * 32)
+    mine = hello(1, 1, **changes) if role == NODE else PeerInfo(WIRE_VERSION, role, 0, b"", b"", b"\1" * 32)
     return Handshake(secret or SECRETS[role], mine, is_dialler=True)
 
 
@@ -60,7 +60,7 @@ def test_two_ends_with_one_credential_know_each_other_afterwards(role: str) -> N
     assert one.is_done
     assert other.is_done
     assert one.peer == hello(2, 2)
-    assert other.peer == (hello(1, 1) if role == NODE else PeerInfo(FORMAT, role, 0, b"", b"", b"\1" * 32))
+    assert other.peer == (hello(1, 1) if role == NODE else PeerInfo(WIRE_VERSION, role, 0, b"", b"", b"\1" * 32))
     assert one.secret == other.secret == SECRETS[role]
     assert not [secret for secret in SECRETS.values() if secret in b"".join(sent)]
 
@@ -182,10 +182,10 @@ def test_two_handshakes_with_one_node_cannot_be_played_against_each_other() -> N
 
 
 def test_a_format_mismatch_is_reported_after_authentication() -> None:
-    with pytest.raises(AuthenticationFailed, match=f"speaks format 9, this one {FORMAT}"):
+    with pytest.raises(AuthenticationFailed, match=f"speaks format 9, this one {WIRE_VERSION}"):
         run(dialler(CLIENT), acceptor(format=9))
-    with pytest.raises(AuthenticationFailed, match=f"speaks format 9, this one {FORMAT}"):
-        run(dialler(format=9), acceptor(format=FORMAT))
+    with pytest.raises(AuthenticationFailed, match=f"speaks format 9, this one {WIRE_VERSION}"):
+        run(dialler(format=9), acceptor(format=WIRE_VERSION))
 
 
 def test_another_cluster_is_refused() -> None:
@@ -216,7 +216,7 @@ def test_a_bootstrapping_node_without_a_cluster_id_is_admitted(side: Any) -> Non
 def test_a_handshake_that_does_not_begin_with_a_good_greeting_is_refused(body: bytes) -> None:
     with pytest.raises(FrameError) as refusal:
         acceptor().receive(body)
-    assert str(FORMAT) not in str(refusal.value)
+    assert str(WIRE_VERSION) not in str(refusal.value)
 
 
 def test_a_client_cannot_be_dialled() -> None:

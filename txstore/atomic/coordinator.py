@@ -38,12 +38,8 @@ from txstore.transactions import TxnScope, activate, in_transaction, nested_bloc
 logger = logging.getLogger(__name__)
 
 NO_FREE_SLOT = ("55000", "53200")  # max_prepared_transactions is 0, or its limit is reached
-DEFINITE_FAILURES = (
-    "23",
-    "25",
-    "40",
-    "42",
-)  # after an error of these classes, a COMMIT of the backend certainly did not happen
+# After an error of these classes, a COMMIT of the backend certainly did not happen.
+DEFINITE_FAILURES = ("23", "25", "40", "42")
 
 _open: ContextVar[_OpenBlock | None] = ContextVar("txstore.atomic", default=None)
 
@@ -150,9 +146,8 @@ def block(
             with _within_test(aliases, scope):
                 yield
         elif backend_alias := next(filter(is_backend, aliases), ""):
-            with _with_backend(
-                backend_alias, [alias for alias in aliases if alias != backend_alias], scope, retry or RetryState()
-            ):
+            others = [alias for alias in aliases if alias != backend_alias]
+            with _with_backend(backend_alias, others, scope, retry or RetryState()):
                 yield
         else:
             with two_phase_commit(aliases, scope, ClientBranch(scope), retry or RetryState()):
@@ -185,27 +180,25 @@ def _within_test(aliases: Sequence[str], scope: TxnScope) -> Iterator[None]:
 @contextmanager
 def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, retry: RetryState) -> Iterator[None]:
     """Runs a block in which the database `backend_alias` is the store itself."""
-    store_branch = BackendBranch(backend_alias)
+    store = BackendBranch(backend_alias)
     try:
         if others:
-            with two_phase_commit(others, scope, store_branch, retry), store_branch.running(scope, others[0]):
+            with two_phase_commit(others, scope, store, retry), store.running(scope, others[0]):
                 yield
             return
         with transaction.atomic(backend_alias), activate(scope):
             transaction.on_commit(lambda: setattr(retry, "is_committed", True), backend_alias)
             yield
-            store_branch.check_single_transaction(scope)
+            store.check_single_transaction(scope)
             if transaction.get_rollback(backend_alias):
                 scope.commit_hooks.clear()
     finally:
         scope.rollback()
-        store_branch.rollback()  # after an unknown outcome, the connection must not stay in its transaction
+        store.rollback()  # after an unknown outcome, the connection must not stay in its transaction
 
 
 @contextmanager
-def two_phase_commit(
-    aliases: Sequence[str], scope: TxnScope, store_branch: StoreBranch, retry: RetryState
-) -> Iterator[None]:
+def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState) -> Iterator[None]:
     """Runs the five steps in the module docstring."""
     for alias in aliases:
         check_can_participate(alias, "distributed_atomic")
@@ -226,20 +219,20 @@ def two_phase_commit(
             if needs_rollback:
                 for alias in aliases:
                     transaction.set_rollback(True, alias)
-                store_branch.rollback()
+                store.rollback()
                 scope.commit_hooks.clear()
                 return
             hooks = _take_hooks(aliases)
             for alias in each.keys() - written:
                 each[alias].close()  # readers commit first, so their failure still aborts all writes
-            if len(written) + store_branch.participates > 1:
-                _prepare(written, store_branch, branches)
+            if len(written) + store.participates > 1:
+                _prepare(written, store, branches)
     except BaseException:
         _finish(branches, decided=None)
-        store_branch.rollback()
+        store.rollback()
         raise
-    if branches or store_branch.participates:
-        _decide(branches, store_branch)
+    if branches or store.participates:
+        _decide(branches, store)
     retry.is_committed = True
     _open.set(None)  # a hook may begin a new transaction, and must not join this one
     first = connections[aliases[0]]
@@ -250,13 +243,13 @@ def two_phase_commit(
         raise RuntimeError(f"the transaction is committed; what was to follow failed: {error}") from error
 
 
-def _prepare(aliases: Sequence[str], store_branch: StoreBranch, branches: list[Branch]) -> None:
+def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch]) -> None:
     """Adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens."""
     prefix = decisions.prefix(get_cluster())
     for alias in sorted(aliases):  # snapshot.py locks in the same order
         connection = connections[alias]
         branches.append(
-            Branch(prefix, store_branch.key, decisions.new_row(), alias, commands.identity(connection), decisions.now())
+            Branch(prefix, store.key, decisions.new_row(), alias, commands.identity(connection), decisions.now())
         )
         try:
             commands.prepare(connection, branches[-1].name)
@@ -278,10 +271,10 @@ def _take_hooks(aliases: Sequence[str]) -> list[Any]:
     return hooks
 
 
-def _decide(branches: Sequence[Branch], store_branch: StoreBranch) -> None:
+def _decide(branches: Sequence[Branch], store: StoreBranch) -> None:
     """Records the decision and finishes the branches (steps 3 and 4)."""
     try:
-        decided = store_branch.commit(branches)
+        decided = store.commit(branches)
     except (StoreError, DatabaseError) as error:
         if (
             error.info.outcome == DID_NOT_HAPPEN
@@ -289,7 +282,7 @@ def _decide(branches: Sequence[Branch], store_branch: StoreBranch) -> None:
             else sqlstate(error)[:2] in DEFINITE_FAILURES
         ):
             _finish(branches, decided=None)
-            store_branch.rollback()
+            store.rollback()
         raise
     _finish(branches, decided)
 

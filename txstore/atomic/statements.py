@@ -57,9 +57,8 @@ class StatementTracker:
         is_idle = context["connection"].connection.info.transaction_status == TransactionStatus.IDLE
         if is_idle or _has_restarted(context["cursor"].cursor, sql):
             message = f"a command within {sql.strip()!r} has ended the transaction of the database"
-            raise transaction.TransactionManagementError(
-                f"{message} {context['connection'].alias}; the other databases are rolled back"
-            )
+            reason = f"{message} {context['connection'].alias}; the other databases are rolled back"
+            raise transaction.TransactionManagementError(reason)
         return found
 
 

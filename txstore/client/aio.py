@@ -19,7 +19,6 @@ import socket
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from types import TracebackType
 from typing import Any, Self, cast
 
 from txstore.client.base import BaseCluster
@@ -51,7 +50,7 @@ class AsyncioEnvironment(ClientEnvironment):
         self._tasks.add(task := asyncio.create_task(work, context=Context()))
         task.add_done_callback(self._tasks.discard)
 
-    def has_moved(self) -> bool:
+    def owner_changed(self) -> bool:
         loop, process = asyncio.get_running_loop(), os.getpid()
         if self._owner is None:
             self._owner = (loop, process)
@@ -187,7 +186,5 @@ class AsyncCluster(BaseCluster):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()

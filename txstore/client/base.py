@@ -30,26 +30,8 @@ from txstore.client.statements import Params, Rows, StatementTuples, build_state
 from txstore.client.submission import Submission
 from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
-from txstore.protocol import ids, messages
+from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import CLIENT, OPERATOR, Credential
-from txstore.protocol.requests import (
-    ABORTED,
-    NEWEST,
-    CommitsPage,
-    Leadership,
-    NodeRemovals,
-    Reply,
-    Request,
-    Result,
-    SchemaObject,
-    ShardInfo,
-    Statement,
-    TableInfo,
-    Trace,
-    TraceAnnotation,
-    TxnStatus,
-    TxnSummaryPage,
-)
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
 
@@ -106,7 +88,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Closes the idle connections. Later calls raise Unavailable."""
         self._pool.close()
 
-    async def submit(self, request: Request, in_order: bool = False, fence: Fence = "") -> Reply:
+    async def submit(self, request: requests.Request, in_order: bool = False, fence: Fence = "") -> requests.Reply:
         """Runs a one-shot request within its `timeout_ms`. Raises OutcomeUnknown only if its status stays unknown. With
         `in_order`, it goes to the first address that answers, instead of the best gateway. With a `fence`, which is a
         lock or the id of its lease, it raises LockLost unless that lock is held."""
@@ -122,7 +104,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
         fence: Fence = "",
-    ) -> Result:
+    ) -> requests.Result:
         """Runs one statement as a transaction. Raises ResultsLost if it committed but the reply was lost. With an
         `idempotency_key` it happens at most once, and every repeat returns the same result."""
         request = self._request([statement(sql, params, expect_rows)], timeout, idempotency_key)
@@ -138,7 +120,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         max_staleness: Duration = 0,
         session_token: int | str = 0,
         fence: Fence = "",
-    ) -> Reply:
+    ) -> requests.Reply:
         """Runs several statements as one transaction, in one round trip. `expect_rows` is the default for each. With an
         `idempotency_key` they happen at most once, and the reply's `repeated` says that an earlier call ran them. See
         `query` for `session_token`, and for `as_of` and `max_staleness`, which allow only SELECTs."""
@@ -178,9 +160,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Attaches to an open transaction, which another client may have begun. Raises NotFound for an invalid id. Its
         requests are not numbered, so a statement whose reply is lost raises Unavailable and may have run."""
         seconds = self._seconds(timeout)
-        return AsyncTransaction(
-            self._channel, lambda: seconds, id=arguments.checked_id(id, allows_key=False), fence=fence
-        )
+        txn_id = arguments.checked_id(id, allows_key=False)
+        return AsyncTransaction(self._channel, lambda: seconds, id=txn_id, fence=fence)
 
     async def run(
         self,
@@ -197,14 +178,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
             self._channel, self._seconds(timeout), lambda txn: function(txn, *args, **kwargs), fence
         )
 
-    async def txn_status(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> TxnStatus:
+    async def txn_status(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> requests.TxnStatus:
         """Returns the status of a transaction, by id or key. Raises NotFound for an id that is not from this cluster,
         or an unknown key. For a key, pass as `since` a time or cluster timestamp from before its first use: the state
         is then *expired* if its record may have been deleted."""
         id, seconds = arguments.checked_id(id), self._seconds(timeout)
         return await look_up_status(self._channel, id, fence=False, seconds=seconds, since=arguments.timestamp(since))
 
-    async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> TxnStatus:
+    async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> requests.TxnStatus:
         """Works like `txn_status`, and guarantees that a transaction that has not committed yet never will. For a key,
         this holds as long as its record is kept. An expired key is not fenced."""
         id, seconds = arguments.checked_id(id), self._seconds(timeout)
@@ -212,52 +193,49 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
         """Returns the nodes, groups, leaders and lag. With `wide`, the contacted node also asks all others."""
-        return (
-            await self._call(lambda number, ms: messages.StatusRequest(number, wide), messages.StatusResponse, timeout)
-        ).status
+        response = await self._call(lambda n, ms: messages.StatusRequest(n, wide), messages.StatusResponse, timeout)
+        return response.status
 
     async def metrics(self, timeout: float | None = None) -> list[Sample]:
         """Returns the samples of all nodes that answer, each with the label `node` (docs/reference/metrics.md)."""
-        return (
-            await self._call(lambda number, ms: messages.MetricsRequest(number), messages.MetricsResponse, timeout)
-        ).samples
+        return (await self._call(lambda n, ms: messages.MetricsRequest(n), messages.MetricsResponse, timeout)).samples
 
     async def running(self, timeout: float | None = None) -> Workload:
         """Returns the oldest requests and open transactions of each node in `running`, and their `locks`."""
-        return await self._workload(lambda number, ms: messages.ActivityRequest(number), timeout)
+        return await self._workload(lambda n, ms: messages.ActivityRequest(n), timeout)
 
     async def cancel(self, id: str, timeout: float | None = None) -> bool:
         """Ends the transaction or read that `running` lists under `id`. Returns False if that came too late: the
         transaction has committed, or the read is over. Only its user and operators may end it."""
         try:
-            found = await self._workload(lambda number, ms: messages.CancelRequest(number, id), timeout)
+            found = await self._workload(lambda n, ms: messages.CancelRequest(n, id), timeout)
         except Unavailable:
             if not is_transaction(id):
                 raise
             found = Workload()  # the fence decides, or says that the outcome is unknown
         newest = found.running[0].id if found.running else id  # it may have been listed before its first attempt
         if is_transaction(newest):
-            return (await self.fence(newest, timeout)).state == ABORTED
+            return (await self.fence(newest, timeout)).state == requests.ABORTED
         if found.silent and not found.running:
             raise Unavailable(f"n{found.silent[0]} did not answer, so the read may still run there; ask again")
         return bool(found.running)
 
     async def statistics(self, after: Mapping[int, int] | None = None, timeout: float | None = None) -> Workload:
         """Returns recent statistics in `periods`. `after` maps nodes to the last period that the caller has."""
-        return await self._workload(lambda number, ms: messages.StatisticsRequest(number, dict(after or {})), timeout)
+        return await self._workload(lambda n, ms: messages.StatisticsRequest(n, dict(after or {})), timeout)
 
     async def table_sizes(self, timeout: float | None = None) -> Workload:
         """Returns the last measured `sizes`, and starts a new measurement if one is due. The first call finds none."""
-        return await self._workload(lambda number, ms: messages.TableSizesRequest(number), timeout)
+        return await self._workload(lambda n, ms: messages.TableSizesRequest(n), timeout)
 
     async def transactions(
         self,
-        filter: str = NEWEST,
+        filter: str = requests.NEWEST,
         limit: int = 50,
         after: str = "",
         timeout: float | None = None,
         search: TxnSearch | None = None,
-    ) -> TxnSummaryPage:
+    ) -> requests.TxnSummaryPage:
         """Returns a page of the `newest`, `slow`, `aborted` or `in_doubt` transactions that the nodes remember.
         `after` is the `next` of the previous page. Raises BadRequest for a wrong filter, limit, cursor or search."""
 
@@ -268,7 +246,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
         return (await self._call(make_request, messages.TransactionsResponse, timeout)).page
 
-    async def trace(self, id: str, timeout: float | None = None) -> Trace:
+    async def trace(self, id: str, timeout: float | None = None) -> requests.Trace:
         """Returns the remembered steps and the status of a transaction, by id or key. Raises NotFound for an id that is
         not from this cluster, or a key under which nothing was committed."""
         known = arguments.checked_id(id)
@@ -276,13 +254,11 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
             known = (await self.txn_status(known, timeout)).transaction
             if not known:
                 raise NotFound("nothing was committed under this key", transaction=id)
-        return (
-            await self._call(lambda number, ms: messages.TraceRequest(number, known), messages.TraceResponse, timeout)
-        ).trace
+        return (await self._call(lambda n, ms: messages.TraceRequest(n, known), messages.TraceResponse, timeout)).trace
 
     async def commits(
         self, commit_group: str, first_ts: int, last_ts: int, after: str = "", timeout: float | None = None
-    ) -> CommitsPage:
+    ) -> requests.CommitsPage:
         """Returns a page of the transactions that the group `commit_group` committed from `first_ts` to `last_ts`.
         `after` is the `next` of the previous page. Raises NotFound for an unknown group, BadRequest for a wrong
         range."""
@@ -300,16 +276,16 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         annotation is (id, microseconds since 1970, step, group, detail): `(reply.id, at_us, "prepared", "billing",
         "")`. A call takes at most 500 of them. If it raises an error, the nodes keep none of them."""
         try:
-            checked = msgspec.convert(list(annotations), list[TraceAnnotation])
+            checked = msgspec.convert(list(annotations), list[requests.TraceAnnotation])
         except msgspec.ValidationError as error:
             raise BadRequest(f"a note is (id, at_us, step, group, detail): {error}; none was kept") from error
-        await self._call(
-            lambda number, ms: messages.AnnotateRequest(number, checked), messages.AnnotateResponse, timeout
-        )
+        await self._call(lambda n, ms: messages.AnnotateRequest(n, checked), messages.AnnotateResponse, timeout)
 
-    async def tables(self, after: str = "", limit: int | None = None, timeout: float | None = None) -> list[TableInfo]:
+    async def tables(
+        self, after: str = "", limit: int | None = None, timeout: float | None = None
+    ) -> list[requests.TableInfo]:
         """Returns up to `limit` tables whose names come after `after`, in bytewise order."""
-        found: list[TableInfo] = []
+        found: list[requests.TableInfo] = []
         while limit is None or len(found) < limit:
             page_size = TABLES_PER_PAGE if limit is None else min(TABLES_PER_PAGE, limit - len(found))
             page = await self._tables("", found[-1].name if found else after, page_size, timeout)
@@ -318,16 +294,16 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
                 break
         return found
 
-    async def table(self, name: str, timeout: float | None = None) -> TableInfo:
+    async def table(self, name: str, timeout: float | None = None) -> requests.TableInfo:
         """Returns a table by its name in the catalog (`accounts`, without quotes). Raises NotFound."""
         found = await self._tables(name, after="", page_size=1, timeout=timeout) if name else []
         if not found:
             raise NotFound(f'relation "{name}" does not exist', sqlstate="42P01")
         return found[0]
 
-    async def definitions(self, timeout: float | None = None) -> list[SchemaObject]:
+    async def definitions(self, timeout: float | None = None) -> list[requests.SchemaObject]:
         """Returns all objects of the schema, by their ids. A schema change between two pages may show in part."""
-        found: list[SchemaObject] = []
+        found: list[requests.SchemaObject] = []
 
         def make_request(number: int, ms: int) -> messages.DefinitionsRequest:
             return messages.DefinitionsRequest(number, found[-1].id if found else 0, ms)
@@ -336,54 +312,47 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
             found.extend(page)
         return found
 
-    async def shards(self, timeout: float | None = None) -> list[ShardInfo]:
+    async def shards(self, timeout: float | None = None) -> list[requests.ShardInfo]:
         """Returns every shard with its slots and nodes, `s0` first."""
-        return (
-            await self._call(lambda number, ms: messages.ShardsRequest(number), messages.ShardsResponse, timeout)
-        ).shards
+        return (await self._call(lambda n, ms: messages.ShardsRequest(n), messages.ShardsResponse, timeout)).shards
 
-    async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> Leadership:
+    async def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> requests.Leadership:
         """Makes the node the group's leader, and returns once it leads. Raises NotFound if the group does not exist or
         has no replica there, and Unavailable while the node is down or far behind. The group's preferred leader takes
         over again the next time that it returns from an outage."""
-        return (
-            await self._call(
-                lambda number, ms: messages.TransferLeaderRequest(number, group, node, ms),
-                messages.TransferLeaderResponse,
-                timeout,
-            )
-        ).leadership
 
-    async def add_node(self, node: int, timeout: float | None = None) -> NodeRemovals:
+        def make_request(number: int, ms: int) -> messages.TransferLeaderRequest:
+            return messages.TransferLeaderRequest(number, group, node, ms)
+
+        return (await self._call(make_request, messages.TransferLeaderResponse, timeout)).leadership
+
+    async def add_node(self, node: int, timeout: float | None = None) -> requests.NodeRemovals:
         """Admits a node, and returns once that is recorded. Raises NotFound if the node has not asked to join."""
         return await self._change_nodes("add", node, successor=0, fewer=False, timeout=timeout)
 
-    async def remove_node(self, node: int, fewer: bool = False, timeout: float | None = None) -> NodeRemovals:
+    async def remove_node(self, node: int, fewer: bool = False, timeout: float | None = None) -> requests.NodeRemovals:
         """Removes a node, and returns once that is recorded; its replicas then move in the background. Raises
         BadRequest if too few nodes would remain for all replicas, unless `fewer` is set."""
         return await self._change_nodes("remove", node, successor=0, fewer=fewer, timeout=timeout)
 
-    async def replace_node(self, node: int, successor: int, timeout: float | None = None) -> NodeRemovals:
+    async def replace_node(self, node: int, successor: int, timeout: float | None = None) -> requests.NodeRemovals:
         """Replaces a live or dead node with `successor`, which must have been added. Returns once that is recorded; the
         replicas then move in the background."""
         return await self._change_nodes("replace", node, successor, fewer=False, timeout=timeout)
 
     async def _change_nodes(
         self, action: str, node: int, successor: int, fewer: bool, timeout: float | None
-    ) -> NodeRemovals:
+    ) -> requests.NodeRemovals:
         def make_request(number: int, ms: int) -> messages.ChangeNodesRequest:
             return messages.ChangeNodesRequest(number, action, node, successor, fewer, ms)
 
         return (await self._call(make_request, messages.ChangeNodesResponse, timeout)).nodes
 
-    async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[TableInfo]:
-        return (
-            await self._call(
-                lambda number, ms: messages.TablesRequest(number, name, after, page_size, ms),
-                messages.TablesResponse,
-                timeout,
-            )
-        ).tables
+    async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[requests.TableInfo]:
+        def make_request(number: int, ms: int) -> messages.TablesRequest:
+            return messages.TablesRequest(number, name, after, page_size, ms)
+
+        return (await self._call(make_request, messages.TablesResponse, timeout)).tables
 
     async def _workload(self, make_request: RequestFactory, timeout: float | None) -> Workload:
         return (await self._call(make_request, messages.WorkloadResponse, timeout)).workload
@@ -394,15 +363,15 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     def _request(
         self,
-        statements: list[Statement],
+        statements: list[requests.Statement],
         timeout: float | None,
         key: str | UUID = "",
         as_of: AsOf = "",
         staleness_ms: int = 0,
         session_token: int | str = 0,
-    ) -> Request:
+    ) -> requests.Request:
         key, timeout_ms = arguments.key(key), round(self._seconds(timeout) * 1000)
-        return Request(
+        return requests.Request(
             statements, timeout_ms, None, key, arguments.as_of_text(as_of), staleness_ms, arguments.token(session_token)
         )
 
@@ -414,7 +383,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return timeout
 
 
-def _only_result(reply: Reply) -> Result:
+def _only_result(reply: requests.Reply) -> requests.Result:
     if reply.results_lost:
         raise ResultsLost("the transaction is committed, but its answer was lost", transaction=reply.id)
     return reply.results[0]

@@ -187,12 +187,7 @@ class Cluster:
         return Transaction(self._base.attach(id, timeout, fence))
 
     def run(
-        self,
-        function: Callable[..., T],
-        *args: Any,
-        timeout: float | None = None,
-        fence: Fence = "",
-        **kwargs: Any,
+        self, function: Callable[..., T], *args: Any, timeout: float | None = None, fence: Fence = "", **kwargs: Any
     ) -> T:
         """See `BaseCluster.run`."""
 

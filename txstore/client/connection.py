@@ -17,7 +17,14 @@ from collections import deque
 from txstore.client.environment import Address, ClientEnvironment, Deadline, Socket
 from txstore.errors import AuthenticationFailed, Unavailable
 from txstore.protocol.capabilities import Capabilities
-from txstore.protocol.frames import FORMAT, MAX_HANDSHAKE_BYTES, MAX_NODE_BYTES, FrameDecoder, FrameError, encode_frame
+from txstore.protocol.frames import (
+    MAX_HANDSHAKE_BYTES,
+    MAX_NODE_BYTES,
+    WIRE_VERSION,
+    FrameDecoder,
+    FrameError,
+    encode_frame,
+)
 from txstore.protocol.handshake import CLIENT, NONCE_BYTES, Handshake, PeerInfo
 
 
@@ -108,7 +115,7 @@ class Connection:
         self._socket.abandon()
 
     async def _run_handshake(self, secrets: bytes, role: str, deadline: Deadline) -> None:
-        local_info = PeerInfo(FORMAT, role, 0, b"", b"", os.urandom(NONCE_BYTES))
+        local_info = PeerInfo(WIRE_VERSION, role, 0, b"", b"", os.urandom(NONCE_BYTES))
         handshake = Handshake(secrets, local_info, is_dialler=True)
         outgoing = handshake.begin()
         while not handshake.is_done:

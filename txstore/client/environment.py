@@ -71,7 +71,7 @@ class ClientEnvironment(ABC):
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Runs the work in the background, where cancelling the caller does not reach it."""
 
-    def has_moved(self) -> bool:
+    def owner_changed(self) -> bool:
         """Returns whether the client has moved to another loop or process and must abandon its sockets. Raises
         RuntimeError if its old loop is still open."""
         return False

@@ -31,9 +31,8 @@ from txstore.protocol.frames import MAX_CLIENT_BYTES, FrameError, encode_frame
 from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteRequest, FromClient, StatusRequest, ToClient
 
 PROBE_INTERVAL_S = 1.0
-BYTES_PER_PROBE_INTERVAL = (
-    5 << 20
-)  # a node may be silent for PROBE_INTERVAL_S longer for this much of a request, while it writes it
+# A node may be silent for PROBE_INTERVAL_S longer for this much of a request, while it writes it.
+BYTES_PER_PROBE_INTERVAL = 5 << 20
 COALESCE_S = 0.1
 MAX_VALUES = 4 << 20  # in one request, because a node decodes each of them on its event loop
 PROBE_NUMBER = 0  # the number of a probe; calls are numbered from 1

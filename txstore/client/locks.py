@@ -22,23 +22,12 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import NamedTuple, Self
 
+from txstore import errors
 from txstore.client import lock_table
 from txstore.client.environment import Backoff, Deadline, Wakeup
 from txstore.client.lock_table import Claim, ClaimRequest
 from txstore.client.pool import UserChannel
 from txstore.client.submission import Submission
-from txstore.errors import (
-    HAPPENED,
-    UNDEFINED_TABLE,
-    UNKNOWN,
-    BadRequest,
-    ExpectationFailed,
-    Forbidden,
-    LockLost,
-    LockNotAvailable,
-    StoreError,
-    Unavailable,
-)
 from txstore.protocol.requests import Reply, Request, Statement
 
 RESERVED_PREFIX = "txstore."
@@ -74,17 +63,15 @@ class LeaseClient:
         lock_table.check_text("holder", holder, may_be_empty=True)
         _check_ttl(ttl)
         if self._channel.user and name.startswith(RESERVED_PREFIX):
-            raise Forbidden(
-                f"the locks whose names begin with {RESERVED_PREFIX!r} are the store's own; nothing was asked"
-            )
+            message = f"the locks whose names begin with {RESERVED_PREFIX!r} are the store's own; nothing was asked"
+            raise errors.Forbidden(message)
         if not wait >= 0:
-            raise BadRequest(f"the time to wait for a lock cannot be {wait}; nothing was asked")
-        acquisition = _Acquisition(
-            self, ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._channel.user), ttl
-        )
+            raise errors.BadRequest(f"the time to wait for a lock cannot be {wait}; nothing was asked")
+        request = ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._channel.user)
+        acquisition = _Acquisition(self, request, ttl)
         try:
             return await acquisition.run(Deadline(self.env, wait))
-        except StoreError:
+        except errors.StoreError:
             await acquisition.withdraw()
             raise
         except BaseException:  # a caller that is cancelled can send nothing itself
@@ -95,15 +82,15 @@ class LeaseClient:
         _check_ttl(ttl)
         try:
             await self._submit_idempotent(lock_table.renew(lease, self._channel.user, ttl))
-        except StoreError as error:
-            raise LockLost.from_lease_check(error, lock_table.name_of(lease)) from None
+        except errors.StoreError as error:
+            raise errors.LockLost.from_lease_check(error, lock_table.name_of(lease)) from None
 
     async def release(self, lease: str) -> bool:
         """Returns False if it is certain that the lease had been deleted before."""
         try:
             reply, is_repeat = await self._submit_idempotent(lock_table.release(lease, self._channel.user))
-        except BadRequest as error:
-            if error.info.sqlstate != UNDEFINED_TABLE:
+        except errors.BadRequest as error:
+            if error.info.sqlstate != errors.UNDEFINED_TABLE:
                 raise
             return False
         return is_repeat or reply.results_lost or reply.results[0].row_count > 0
@@ -111,8 +98,8 @@ class LeaseClient:
     async def claims(self, name: str, limit: int) -> list[Claim]:
         try:
             reply = await self.submit(lock_table.listing(name, limit))
-        except BadRequest as error:
-            if error.info.sqlstate != UNDEFINED_TABLE:
+        except errors.BadRequest as error:
+            if error.info.sqlstate != errors.UNDEFINED_TABLE:
                 raise
             return []
         return [Claim.of(row) for row in reply.results[0].rows]
@@ -124,8 +111,8 @@ class LeaseClient:
         """Sends statements that may happen twice once more, if the outcome is unknown. Returns whether it did."""
         try:
             return await self.submit(statements), False
-        except StoreError as error:
-            if error.info.outcome != UNKNOWN:
+        except errors.StoreError as error:
+            if error.info.outcome != errors.UNKNOWN:
                 raise
         return await self.submit(statements), True
 
@@ -149,28 +136,28 @@ class _Acquisition:
                 if not self._ahead and (lease := await self._try_acquire()) is not None:
                     return lease
                 if deadline.left() <= 0:
-                    raise LockNotAvailable(f"another holds the lock {self._request.name!r}, or waits for it")
+                    raise errors.LockNotAvailable(f"another holds the lock {self._request.name!r}, or waits for it")
                 await self._wait(deadline)
-            except StoreError as error:
+            except errors.StoreError as error:
                 failures += 1
-                is_unknown = error.info.outcome == UNKNOWN
-                if error.info.sqlstate == UNDEFINED_TABLE:
+                is_unknown = error.info.outcome == errors.UNKNOWN
+                if error.info.sqlstate == errors.UNDEFINED_TABLE:
                     await self._create_table()
                 elif not (is_unknown or error.info.retryable):
                     raise
                 elif not await backoff.pause(deadline.left()) and not (is_unknown and failures == 1):
-                    raise Unavailable(f"the lock {self._request.name!r} was not taken: {error}") from error
+                    raise errors.Unavailable(f"the lock {self._request.name!r} was not taken: {error}") from error
 
     async def withdraw(self) -> None:
         if self._may_have_row:
-            with suppress(StoreError):
+            with suppress(errors.StoreError):
                 await self._leases.submit(lock_table.withdraw(self._request), WITHDRAW_TIMEOUT_S)
 
     async def _try_acquire(self) -> Lease | None:
         nonce, sent_at, had_row, self._may_have_row = secrets.token_hex(8), self._now(), self._may_have_row, True
         try:
             reply = await self._leases.submit(lock_table.grant(self._request, self._ticket, nonce, self._ttl))
-        except ExpectationFailed:
+        except errors.ExpectationFailed:
             self._may_have_row = had_row
             return None
         return Lease(lock_table.lease_id(self._request, nonce), reply.commit_ts, sent_at)
@@ -194,7 +181,7 @@ class _Acquisition:
 
 def _check_ttl(ttl: float) -> None:
     if not MIN_TTL_S <= ttl <= MAX_TTL_S:
-        raise BadRequest(f"ttl is from {MIN_TTL_S} to {MAX_TTL_S:.0f} seconds, not {ttl!r}; nothing was asked")
+        raise errors.BadRequest(f"ttl is from {MIN_TTL_S} to {MAX_TTL_S:.0f} seconds, not {ttl!r}; nothing was asked")
 
 
 @dataclass(frozen=True)
@@ -238,7 +225,7 @@ class AsyncLock:
         """Raises LockLost if the lock was lost within the block, unless the block has raised an error of its own."""
         try:
             await self.release()
-        except LockLost:
+        except errors.LockLost:
             if error is None:
                 raise
 
@@ -269,7 +256,7 @@ class AsyncLock:
         """Returns False if the lock is not free in time. Without arguments, it waits as `lock` was told to."""
         try:
             await self._take(waiting_time(blocking, self._options.wait if timeout is None else timeout))
-        except LockNotAvailable:
+        except errors.LockNotAvailable:
             return False
         return True
 
@@ -280,18 +267,19 @@ class AsyncLock:
             return
         held.is_released = True
         held.released.set()
-        with suppress(StoreError):
+        with suppress(errors.StoreError):
             was_lost |= not await self._leases(None).release(held.lease.id)
         if was_lost:
             held.is_lost = True
             message = f"the lock {self._options.name!r} was lost before its release. Fenced writes were safe"
-            raise LockLost(f"{message}, but other work may have overlapped with another holder's", outcome=HAPPENED)
+            reason = f"{message}, but other work may have overlapped with another holder's"
+            raise errors.LockLost(reason, outcome=errors.HAPPENED)
 
     async def _take(self, wait: float) -> None:
         options = self._options
         if self.is_held:
-            raise BadRequest(f"this object already holds the lock {options.name!r}; nothing was asked")
-        with suppress(LockLost):
+            raise errors.BadRequest(f"this object already holds the lock {options.name!r}; nothing was asked")
+        with suppress(errors.LockLost):
             await self.release()
         lease = await self._leases(None).take(options.name, options.ttl, options.shared, options.holder, wait)
         self._held = held = _HeldLease(lease, lease.sent_at + options.ttl, self._env.new_wakeup())
@@ -307,9 +295,9 @@ class AsyncLock:
             try:
                 await self._leases(min(max(held.until - sent_at, 0.01), 10.0)).renew(held.lease.id, ttl)
                 held.until = sent_at + ttl
-            except LockLost:
+            except errors.LockLost:
                 break
-            except StoreError as error:
+            except errors.StoreError as error:
                 log.info("the lock %r was not renewed: %s", self._options.name, error)
         if not held.is_released:
             held.is_lost = True
@@ -319,7 +307,7 @@ class AsyncLock:
 
     def _granted(self) -> _HeldLease:
         if self._held is None:
-            raise BadRequest(f"the lock {self._options.name!r} has not been acquired; nothing was asked")
+            raise errors.BadRequest(f"the lock {self._options.name!r} has not been acquired; nothing was asked")
         return self._held
 
 

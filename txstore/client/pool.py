@@ -190,7 +190,7 @@ class ConnectionPool:
         `make_request(number)` builds the message once a connection is ready. Raises NodeDown if there is none by
         `begin`, and the errors of `Exchange.run`.
         """
-        if self.env.has_moved():
+        if self.env.owner_changed():
             self.abandon_connections()
         slots = self._slots
         node = await slots.acquire(candidates.next(), begin)
@@ -202,7 +202,7 @@ class ConnectionPool:
 
     def close(self) -> None:
         """Closes the idle connections and refuses waiting calls. A busy connection closes when its call ends."""
-        if self.env.has_moved():
+        if self.env.owner_changed():
             self.abandon_connections()
         self._slots.close()
         for node in range(len(self._addresses)):

@@ -90,9 +90,8 @@ def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
         return
     for name, value in zip(names, values, strict=True):
         if type(value) not in VALUE_TYPES and not _becomes_value(value):
-            raise BadRequest(
-                f"parameter {name} has an unsupported type: no column holds a {_type_name(value)}", sqlstate="22P02"
-            )
+            message = f"parameter {name} has an unsupported type: no column holds a {_type_name(value)}"
+            raise BadRequest(message, sqlstate="22P02")
 
 
 def _becomes_value(value: object) -> bool:

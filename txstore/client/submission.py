@@ -27,15 +27,7 @@ from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
 from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds
-from txstore.errors import (
-    DID_NOT_HAPPEN,
-    LOCK_TIMED_OUT,
-    UNKNOWN,
-    KeyReused,
-    OutcomeUnknown,
-    StoreError,
-    Unavailable,
-)
+from txstore.errors import DID_NOT_HAPPEN, LOCK_TIMED_OUT, UNKNOWN, KeyReused, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
 from txstore.protocol.requests import COMMITTED, IN_PAGES, Reply, Request
@@ -58,9 +50,8 @@ class Submission:
         self._respond_by = self._deadline.earlier(reserve - min(reserve / 2, RESPONSE_MARGIN_S))
         self._attempts = 0
         self._priority = ""
-        self._unresolved: list[
-            str
-        ] = []  # ids of idempotent attempts whose answers were lost; "" if the id never arrived
+        # Ids of idempotent attempts whose answers were lost; "" if the id never arrived.
+        self._unresolved: list[str] = []
 
     async def run(self) -> Reply:
         """Returns the reply. Raises the last error when the time is up or a retry cannot help."""

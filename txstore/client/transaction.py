@@ -222,11 +222,9 @@ class AsyncTransaction:
         """Opens the transaction on some node. Nothing is locked yet."""
         if self.id:
             raise BadRequest(f"the transaction {self.id} has already begun")
+        seconds = self._deadline().left()
         response = await call_any_node(
-            self._channel,
-            lambda number, ms: BeginRequest(number, self._priority),
-            BeginResponse,
-            self._deadline().left(),
+            self._channel, lambda number, ms: BeginRequest(number, self._priority), BeginResponse, seconds
         )
         self.info, self.id = response.info, response.info.id
         self._txn_channel = TxnChannel(self._channel, self.id, is_numbered=True)

@@ -35,7 +35,7 @@ from txstore.protocol.credentials import CLIENT as CLIENT
 from txstore.protocol.credentials import NODE as NODE
 from txstore.protocol.credentials import OPERATOR as OPERATOR
 from txstore.protocol.credentials import Secrets, parse_secrets
-from txstore.protocol.frames import FORMAT, FrameError
+from txstore.protocol.frames import WIRE_VERSION, FrameError
 
 NONCE_BYTES = 32
 
@@ -177,9 +177,8 @@ class Handshake:
             raise AuthenticationFailed(self.wrong_role)
         message = _decode(body)
         if isinstance(message, HandshakeRefused):
-            raise (TooManyConnections if message.is_full else AuthenticationFailed)(
-                f"the other end refused: {message.reason}"
-            )
+            error_type = TooManyConnections if message.is_full else AuthenticationFailed
+            raise error_type(f"the other end refused: {message.reason}")
         if self.peer is None:
             return self._on_greeting(message, body)
         if not self._is_dialler and not self.secret:
@@ -195,7 +194,7 @@ class Handshake:
             raise FrameError("the nonce has the wrong length, or is a copy of ours")
         if self._is_dialler and greeting.role != NODE:
             raise FrameError("only nodes accept connections")
-        self.peer, self._peer_greeting = PeerInfo(FORMAT, greeting.role, 0, b"", b"", greeting.nonce), body
+        self.peer, self._peer_greeting = PeerInfo(WIRE_VERSION, greeting.role, 0, b"", b"", greeting.nonce), body
         if not self._is_dialler:
             return [self._own_greeting]
         return [_codec.encode(Proof([self._mac(secret, True) for _, secret in self._secrets]))]
@@ -230,8 +229,8 @@ class Handshake:
 
     def _read(self, body: bytes) -> _Identity:
         peer_format = _header_codec.decode(body).format
-        if peer_format != FORMAT:
-            raise AuthenticationFailed(f"the other end speaks format {peer_format}, this one {FORMAT}")
+        if peer_format != WIRE_VERSION:
+            raise AuthenticationFailed(f"the other end speaks format {peer_format}, this one {WIRE_VERSION}")
         identity = _identity_codec.decode(body)
         if identity.node < 1:
             raise FrameError(f"there is no node with the number {identity.node}")

@@ -46,9 +46,8 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
         while depth and at <= end and (edge := _COMMENT_EDGE.search(sql, at)):
             depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
         if at > end:
-            raise TooLarge(
-                f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
-            )
+            message = f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
+            raise TooLarge(message)
 
 
 def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:

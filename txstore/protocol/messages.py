@@ -12,24 +12,8 @@ from typing import Any
 import msgspec
 
 from txstore.errors import ErrorInfo
+from txstore.protocol import requests
 from txstore.protocol.feed import Changes
-from txstore.protocol.requests import (
-    CommitsPage,
-    Leadership,
-    NodeRemovals,
-    OpenTxnInfo,
-    Reply,
-    Request,
-    Result,
-    SchemaObject,
-    ShardInfo,
-    Statement,
-    TableInfo,
-    Trace,
-    TraceAnnotation,
-    TxnStatus,
-    TxnSummaryPage,
-)
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch, Workload
 
@@ -46,7 +30,7 @@ class ExecuteRequest(ClientMessage, array_like=True, tag=1):
     ErrorInfo.detail["age"]."""
 
     number: int
-    request: Request
+    request: requests.Request
     single_attempt: bool = False
     priority: str = ""
 
@@ -61,7 +45,7 @@ class ExecuteResponse(msgspec.Struct, array_like=True, tag=3):
     group."""
 
     number: int
-    reply: Reply
+    reply: requests.Reply
     gateway: int = 0
 
 
@@ -80,7 +64,7 @@ class BeginRequest(ClientMessage, array_like=True, tag=9):
 
 class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     number: int
-    info: OpenTxnInfo
+    info: requests.OpenTxnInfo
 
 
 RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO = range(5)
@@ -99,7 +83,7 @@ class TxnRequest(ClientMessage, array_like=True, tag=11):
     id: str
     verb: int
     seq: int = 0
-    statements: list[Statement] = []
+    statements: list[requests.Statement] = []
     name: str = ""
     timeout_ms: int = 10_000
 
@@ -108,7 +92,7 @@ class TxnResponse(msgspec.Struct, array_like=True, tag=12):
     """Holds one result per statement."""
 
     number: int
-    results: list[Result] = []
+    results: list[requests.Result] = []
 
 
 class TxnLookupRequest(ClientMessage, array_like=True, tag=5):
@@ -125,7 +109,7 @@ class TxnLookupRequest(ClientMessage, array_like=True, tag=5):
 
 class TxnLookupResponse(msgspec.Struct, array_like=True, tag=6):
     number: int
-    status: TxnStatus
+    status: requests.TxnStatus
 
 
 class StatusRequest(ClientMessage, array_like=True, tag=7):
@@ -172,7 +156,7 @@ class TransactionSearchRequest(TransactionsRequest, array_like=True, kw_only=Tru
 
 class TransactionsResponse(msgspec.Struct, array_like=True, tag=21):
     number: int
-    page: TxnSummaryPage
+    page: requests.TxnSummaryPage
 
 
 class TraceRequest(ClientMessage, array_like=True, tag=22):
@@ -184,7 +168,7 @@ class TraceRequest(ClientMessage, array_like=True, tag=22):
 
 class TraceResponse(msgspec.Struct, array_like=True, tag=23):
     number: int
-    trace: Trace
+    trace: requests.Trace
 
 
 class AnnotateRequest(ClientMessage, array_like=True, tag=24):
@@ -192,7 +176,7 @@ class AnnotateRequest(ClientMessage, array_like=True, tag=24):
     AnnotateResponse or ErrorResponse."""
 
     number: int
-    notes: list[TraceAnnotation]
+    annotations: list[requests.TraceAnnotation]
 
 
 class AnnotateResponse(msgspec.Struct, array_like=True, tag=25):
@@ -212,7 +196,7 @@ class CommitsRequest(ClientMessage, array_like=True, tag=60):
 
 class CommitsResponse(msgspec.Struct, array_like=True, tag=61):
     number: int
-    page: CommitsPage
+    page: requests.CommitsPage
 
 
 class TablesRequest(ClientMessage, array_like=True, tag=30):
@@ -228,7 +212,7 @@ class TablesRequest(ClientMessage, array_like=True, tag=30):
 
 class TablesResponse(msgspec.Struct, array_like=True, tag=31):
     number: int
-    tables: list[TableInfo]
+    tables: list[requests.TableInfo]
 
 
 class DefinitionsRequest(ClientMessage, array_like=True, tag=38):
@@ -241,7 +225,7 @@ class DefinitionsRequest(ClientMessage, array_like=True, tag=38):
 
 class DefinitionsResponse(msgspec.Struct, array_like=True, tag=39):
     number: int
-    definitions: list[SchemaObject]
+    definitions: list[requests.SchemaObject]
 
 
 class ChangesRequest(ClientMessage, array_like=True, tag=202):
@@ -270,7 +254,7 @@ class ShardsRequest(ClientMessage, array_like=True, tag=32):
 
 class ShardsResponse(msgspec.Struct, array_like=True, tag=33):
     number: int
-    shards: list[ShardInfo]
+    shards: list[requests.ShardInfo]
 
 
 class TransferLeaderRequest(ClientMessage, array_like=True, tag=34):
@@ -285,7 +269,7 @@ class TransferLeaderRequest(ClientMessage, array_like=True, tag=34):
 
 class TransferLeaderResponse(msgspec.Struct, array_like=True, tag=35):
     number: int
-    leadership: Leadership
+    leadership: requests.Leadership
 
 
 class ChangeNodesRequest(ClientMessage, array_like=True, tag=36):
@@ -296,13 +280,13 @@ class ChangeNodesRequest(ClientMessage, array_like=True, tag=36):
     action: str
     node: int
     successor: int = 0
-    fewer: bool = False
+    fewer_replicas: bool = False
     timeout_ms: int = 10_000
 
 
 class ChangeNodesResponse(msgspec.Struct, array_like=True, tag=37):
     number: int
-    nodes: NodeRemovals
+    nodes: requests.NodeRemovals
 
 
 class ActivityRequest(ClientMessage, array_like=True, tag=140):

@@ -1,7 +1,5 @@
 """Registers tokens, users, groups and the log of operations in the admin."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.contrib.auth.admin import GroupAdmin, UserAdmin
 from django.contrib.auth.models import Group, User

@@ -1,7 +1,5 @@
 """Defines the store's permissions, the log of operations, the worker's commands, SQL passwords, and services."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.db import models
 

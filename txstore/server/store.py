@@ -51,9 +51,8 @@ def operator_client() -> Cluster:
     """Returns a new operator's client, which the caller must close. Raises Unavailable without the credential."""
     data_dir = settings.DATA_DIR
     try:
-        return Cluster.connect(
-            ",".join(data_dir.node_addresses()), secret=data_dir.operator_secret_file, is_operator=True
-        )
+        addresses = ",".join(data_dir.node_addresses())
+        return Cluster.connect(addresses, secret=data_dir.operator_secret_file, is_operator=True)
     except (DataDirError, OSError, ValueError) as error:
         raise Unavailable(f"this program cannot connect as an operator, so nothing was done: {error}") from error
 

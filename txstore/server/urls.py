@@ -1,7 +1,5 @@
 """Lists every address of the web server. Unknown paths below /api/ get a 404 in problem+json."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.urls import include, path, re_path
 from django.views.generic import RedirectView
@@ -44,10 +42,7 @@ DOUBT_PAGES = [
     path("<str:id>/resolve/", in_doubt.resolve, name="doubt-resolve"),
 ]
 PASSWORD_PAGES = [path("login/", logins.login), path("password_change/", logins.change_password)]
-DOCS_PAGES = [
-    path("", docs.page, name="docs"),
-    path("<path:name>", docs.page, name="docs-page"),
-]
+DOCS_PAGES = [path("", docs.page, name="docs"), path("<path:name>", docs.page, name="docs-page")]
 urlpatterns = [
     path("", RedirectView.as_view(url="/admin/")),
     path("api/v1/transactions", transactions.TransactionsView.as_view()),

@@ -1,7 +1,5 @@
 """Exposes the WSGI application. It loads the Celery app too, because the admin lists and starts tasks."""
 
-from __future__ import annotations
-
 import os
 
 from django.core.wsgi import get_wsgi_application

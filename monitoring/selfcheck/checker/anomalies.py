@@ -1,7 +1,5 @@
 """Names the anomalies, and the isolation level that each one violates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from monitoring.selfcheck.checker.history import HistoryTxn

@@ -1,7 +1,5 @@
 """Infers the dependencies between the transactions of a history, and collects its anomalies."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator

@@ -13,8 +13,6 @@ then adds session order, and then real time. Each stage tries these kinds in ord
 *Invariant*: the same edges in the same order give the same results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple

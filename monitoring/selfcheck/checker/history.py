@@ -9,8 +9,6 @@ No value is written to the same key twice, so each read identifies its writers. 
 Keys of different kinds are independent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple

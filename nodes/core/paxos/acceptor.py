@@ -14,15 +14,7 @@ from collections.abc import Iterator
 from nodes.core.entry import Entry
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, ReplicaAdded
 from nodes.core.paxos.ballots import CHOSEN
-from nodes.core.paxos.messages import (
-    AcceptRecord,
-    ChosenRecord,
-    LearntRecord,
-    PromiseRecord,
-    Proposal,
-    Record,
-    Trimmed,
-)
+from nodes.core.paxos.messages import AcceptRecord, ChosenRecord, LearntRecord, PromiseRecord, Proposal, Record, Trimmed
 from nodes.core.paxos.outbox import PaxosOutbox
 from nodes.core.replicated_log import START, LogPosition
 

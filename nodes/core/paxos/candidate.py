@@ -32,8 +32,8 @@ class PreVoteRound:
         self._members = members
 
     def unanswered(self) -> list[tuple[int, Message]]:
-        ask = PreVoteRequest(self.attempt, self._chosen)
-        return [(node, ask) for node in self._members.voters if node not in self.granted]
+        prepares = PreVoteRequest(self.attempt, self._chosen)
+        return [(node, prepares) for node in self._members.voters if node not in self.granted]
 
     def is_granted(self) -> bool:
         return len(self.granted.intersection(self._members.voters)) >= self._members.quorum
@@ -50,7 +50,7 @@ class PrepareRound:
         self._next_slot = {me: 0}  # maps a node to the first slot of its next page, or to 0 after its last page
         self._found: dict[int, list[Proposal]] = {}
 
-    def ask(self, members: Members) -> list[tuple[int, Message]]:
+    def prepares(self, members: Members) -> list[tuple[int, Message]]:
         """Returns a Prepare for each voter that has not been asked yet."""
         new = [node for node in members.voters if node not in self._next_slot]
         self._next_slot.update(dict.fromkeys(new, self.from_slot))
@@ -60,7 +60,7 @@ class PrepareRound:
     def unanswered(self) -> list[tuple[int, Message]]:
         return [(node, Prepare(self.ballot, slot)) for node, slot in self._next_slot.items() if slot]
 
-    def take_page(self, sender: int, page: Promise) -> bool:
+    def add_promise(self, sender: int, page: Promise) -> bool:
         """Keeps the page and returns True if it is the next one expected from `sender`."""
         if page.from_slot != self._next_slot.get(sender) or 0 < page.next_slot <= page.from_slot:
             return False
@@ -68,7 +68,7 @@ class PrepareRound:
         self._next_slot[sender] = page.next_slot
         return True
 
-    def is_answered(self, members: Members) -> bool:
+    def has_quorum(self, members: Members) -> bool:
         """Returns whether a majority of these members has sent all its pages."""
         return sum(self._next_slot.get(node) == 0 for node in members.voters) >= members.quorum
 

@@ -23,7 +23,7 @@ class PeerProgress:
     """Holds what the leader knows about another member."""
 
     __slots__ = (
-        "_last_range", "accepted", "durable_slot", "heard_ticks", "inflight", "inflight_bytes", "known_slot",
+        "_last_range", "accepted", "durable_slot", "idle_ticks", "inflight", "inflight_bytes", "known_slot",
         "needs_snapshot", "next_slot", "ranges", "round", "stalled_ticks",
     )  # fmt: skip
 
@@ -34,7 +34,7 @@ class PeerProgress:
         self.inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each unanswered batch
         self.inflight_bytes = 0
         self.stalled_ticks = 0  # how long the leader has waited for an answer that advances `accepted`
-        self.heard_ticks = 0
+        self.idle_ticks = 0
         self.round = 0
         self.needs_snapshot = False  # the peer asked for entries that the leader has trimmed
         self.durable_slot = 0  # the peer holds all entries up to this slot
@@ -119,8 +119,8 @@ class Leader:
         """Returns the members in effect for the first slot that is not chosen."""
         return self._configurations[0]
 
-    def is_settled(self, own_known_slot: int) -> bool:
-        """Implements `ReplicatedLog.is_settled`."""
+    def is_config_stable(self, own_known_slot: int) -> bool:
+        """Implements `ReplicatedLog.is_config_stable`."""
         known_slot = self._majority_of(own_known_slot, [peer.known_slot for peer in self._voting])
         return len(self._configurations) == 1 and known_slot >= self.configuration.slot
 
@@ -129,7 +129,7 @@ class Leader:
         """Returns whether this node is no longer a voter."""
         return not self._is_voter
 
-    def change(self, slot: int, members: Members, chosen: int) -> None:
+    def reconfigure(self, slot: int, members: Members, chosen: int) -> None:
         """Registers a change that will be appended at `slot`. Raises ChangeRefused if it is unsafe or too early."""
         if len(self._configurations) > 1 or chosen < self._first_own_slot:
             raise ChangeRefused("the last membership change or the first entry of this ballot is not chosen yet")
@@ -152,16 +152,16 @@ class Leader:
 
     def is_caught_up(self, node: int, last_slot: int) -> bool:
         """Returns whether the peer was heard recently and lags by at most MAX_LAG_ENTRIES."""
-        return self.is_heard(node) and self.peers[node].durable_slot >= max(1, last_slot - MAX_LAG_ENTRIES)
+        return self.is_active(node) and self.peers[node].durable_slot >= max(1, last_slot - MAX_LAG_ENTRIES)
 
-    def is_heard(self, node: int) -> bool:
-        return node in self.peers and self.peers[node].heard_ticks <= self._timing.election_min
+    def is_active(self, node: int) -> bool:
+        return node in self.peers and self.peers[node].idle_ticks <= self._timing.election_min
 
     def successors(self) -> list[int]:
         """Returns the other voters, preferring those that were heard recently, and then the longest logs."""
 
         def rank(node: int) -> tuple[bool, int, int]:
-            return self.is_heard(node), self.peers[node].durable_slot, -node
+            return self.is_active(node), self.peers[node].durable_slot, -node
 
         voters = [node for node in self.configuration.members.voters if node != self._me]
         return sorted(voters, key=rank, reverse=True)
@@ -220,10 +220,10 @@ class Leader:
         """Returns False if no majority has answered within an election timeout, which ends this leadership."""
         self.heartbeat_due |= self._timing.is_heartbeat_tick(now)
         for peer in self.peers.values():
-            peer.heard_ticks += 1
+            peer.idle_ticks += 1
             if peer.has_unacknowledged():
                 peer.stalled_ticks += 1
                 if peer.stalled_ticks >= self._timing.retransmit:
                     peer.retransmit()
-        responsive = sum(peer.heard_ticks <= self._timing.election_min for peer in self._voting)
+        responsive = sum(peer.idle_ticks <= self._timing.election_min for peer in self._voting)
         return responsive + self._is_voter >= self._quorum

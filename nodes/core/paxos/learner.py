@@ -60,11 +60,11 @@ class Learner:
         self.delivered, self.epoch = last, epoch
         return entries
 
-    def install(self, applied: LogPosition, known: Configuration | None) -> None:
+    def install(self, applied: LogPosition, config: Configuration | None) -> None:
         """Continues after the applied slot of an installed store."""
         self.delivered, self.epoch = applied
-        if known is not None:
-            self.configuration = newer(self.configuration, known)
+        if config is not None:
+            self.configuration = newer(self.configuration, config)
 
     def configurations(self, above: list[Entry]) -> list[Configuration]:
         """Returns the members in effect after the chosen prefix, followed by each change that would take effect among

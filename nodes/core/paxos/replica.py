@@ -56,14 +56,14 @@ class PaxosReplica(ReplicatedLog):
     def __init__(
         self,
         me: int,
-        known: Configuration,
+        config: Configuration,
         records: list[Any],
         rng: random.Random,
         timing: Timing,
         preferred: bool,
         applied: LogPosition = START,
     ) -> None:
-        if not all(1 <= node <= MAX_NODE for node in (me, *known.members.all)):
+        if not all(1 <= node <= MAX_NODE for node in (me, *config.members.all)):
             raise ValueError("members are node numbers 1..255")
         self._me = me
         self._rng = rng
@@ -71,15 +71,15 @@ class PaxosReplica(ReplicatedLog):
         self._acceptor = Acceptor(records, timing.max_batch_bytes, applied)
         self._outbox = self._acceptor.outbox
         if (joined := self._acceptor.joined) is not None:
-            known = newer(known, joined.configuration)
-        self._learner = Learner(self._acceptor, timing.retransmit, applied, known)
+            config = newer(config, joined.configuration)
+        self._learner = Learner(self._acceptor, timing.retransmit, applied, config)
         self._role: PreVoteRound | PrepareRound | Leader | None = None
         self._leader: int | None = None
         self._reads: list[tuple[int, bool]] = []
         # This is the highest ballot seen; this node's next ballot must exceed it.
         self._highest_ballot = self._acceptor.promised
         self._now_ticks = 0
-        self._heard_ticks = NEVER  # the time since the last message from a leader
+        self._leader_idle_ticks = NEVER  # the time since the last message from a leader
         self._handed_over = False
         self._wait_ticks = rng.randint(1, 3) if preferred else self._timeout()
         self._resend_ticks = 0
@@ -104,7 +104,7 @@ class PaxosReplica(ReplicatedLog):
     # -- events
     def tick(self, clock_ms: int) -> None:
         self._now_ticks += 1
-        self._heard_ticks += 1
+        self._leader_idle_ticks += 1
         self._clocks_ms[self._me] = max(self._clocks_ms[self._me], clock_ms)
         if self._timing.is_heartbeat_tick(self._now_ticks):
             self._on_heartbeat_tick()
@@ -140,7 +140,7 @@ class PaxosReplica(ReplicatedLog):
         if peer != self._leader:
             return
         self._leader = None
-        self._heard_ticks = NEVER
+        self._leader_idle_ticks = NEVER
         self._wait_at_most(FAST_ELECTION_TICKS)
 
     # -- requests
@@ -154,12 +154,12 @@ class PaxosReplica(ReplicatedLog):
         self._acceptor.append(Entry(slot, epoch, data))
         return slot
 
-    def change(self, members: Members, epoch: int) -> int:
+    def reconfigure(self, members: Members, epoch: int) -> int:
         role = self._role
         if not isinstance(role, Leader) or role.ballot != epoch:
             raise NotLeader(self.leader)
         slot = self._acceptor.last_slot + 1
-        role.change(slot, members, self._acceptor.chosen)
+        role.reconfigure(slot, members, self._acceptor.chosen)
         return self.propose(encode_members(members), epoch)
 
     def confirm(self, token: int, is_read: bool = True) -> None:
@@ -173,7 +173,7 @@ class PaxosReplica(ReplicatedLog):
         if isinstance(role, Leader):
             self._hand_over(role, to)
 
-    def decline(self, sender: int) -> None:
+    def decline_transfer(self, sender: int) -> None:
         """Does nothing, because a Paxos leader keeps serving until its successor has taken over."""
 
     def compact(self, slot: int) -> None:
@@ -181,12 +181,12 @@ class PaxosReplica(ReplicatedLog):
         if slot >= self._acceptor.first_slot:
             self._acceptor.trim(slot)
 
-    def install(self, applied: LogPosition, epoch: int, known: Configuration | None = None) -> None:
+    def install(self, applied: LogPosition, epoch: int, config: Configuration | None = None) -> None:
         assert not self.leads, "a leader must not install a store"
         assert applied.slot > self._learner.delivered, "the store must be newer than the current one"
         assert applied.slot >= self._acceptor.first_slot - 1, "the store would leave a gap before the log"
         self._acceptor.install(applied)
-        self._learner.install(applied, known)
+        self._learner.install(applied, config)
 
     def drain(self) -> LogEffects:
         effects = LogEffects()
@@ -213,15 +213,15 @@ class PaxosReplica(ReplicatedLog):
         return self._role.configuration if isinstance(self._role, Leader) else self._learner.configuration
 
     @property
-    def is_settled(self) -> bool:
-        return isinstance(self._role, Leader) and self._role.is_settled(self._learner.delivered)
+    def is_config_stable(self) -> bool:
+        return isinstance(self._role, Leader) and self._role.is_config_stable(self._learner.delivered)
 
     @property
     def handed_over(self) -> bool:
         return self._handed_over
 
-    def is_heard(self, peer: int) -> bool:
-        return isinstance(self._role, Leader) and self._role.is_heard(peer)
+    def is_active(self, peer: int) -> bool:
+        return isinstance(self._role, Leader) and self._role.is_active(peer)
 
     def is_caught_up(self, peer: int) -> bool:
         return isinstance(self._role, Leader) and self._role.is_caught_up(peer, self._acceptor.last_slot)
@@ -301,7 +301,7 @@ class PaxosReplica(ReplicatedLog):
         self._wait_ticks = self._timeout()
 
     def _on_leader_contact(self, leader: int) -> None:
-        self._heard_ticks = 0
+        self._leader_idle_ticks = 0
         if self._role is not None:
             self._become_follower(leader)
         self._leader = leader
@@ -324,7 +324,7 @@ class PaxosReplica(ReplicatedLog):
         return self._learner.configuration.members
 
     def _may_campaign(self) -> bool:
-        """Voters may stand. So may a removed member that still runs, because others may lack entries it has trimmed."""
+        """Voters may campaign. So may a removed member that still runs, as others may lack entries it has trimmed."""
         return self._me in self._members.voters + self._members.former and not self._learner.lacks_store
 
     def _start_pre_vote(self) -> None:
@@ -338,7 +338,7 @@ class PaxosReplica(ReplicatedLog):
         self._prepare_if_granted(role)
 
     def _on_pre_vote_request(self, sender: int, message: PreVoteRequest) -> None:
-        misses_leader = self._heard_ticks >= self._timing.election_min or sender == self._leader
+        misses_leader = self._leader_idle_ticks >= self._timing.election_min or sender == self._leader
         is_behind = message.chosen < self._acceptor.first_slot - 1
         # A leader that starts a pre-vote has stepped down, so its followers may grant it.
         granted = misses_leader and not is_behind and not isinstance(self._role, Leader)
@@ -364,7 +364,7 @@ class PaxosReplica(ReplicatedLog):
         self._acceptor.promise(ballot)
         self._role = role = PrepareRound(ballot, self._acceptor.chosen + 1, self._me)
         self._resend_ticks = 0
-        self._outbox.sends_after_sync.extend(role.ask(self._members))
+        self._outbox.sends_after_sync.extend(role.prepares(self._members))
 
     def _on_prepare(self, sender: int, message: Prepare) -> None:
         if node_of(message.ballot) != sender:
@@ -386,7 +386,7 @@ class PaxosReplica(ReplicatedLog):
             return
         if message.trimmed >= role.from_slot:
             return  # the others may still form a majority, and the sender cannot lead if it has lost its store
-        if not role.take_page(sender, message):
+        if not role.add_promise(sender, message):
             return
         self._wait_ticks = self._timeout()
         if message.next_slot:
@@ -394,13 +394,13 @@ class PaxosReplica(ReplicatedLog):
         self._lead_if_prepared(role)
 
     def _lead_if_prepared(self, role: PrepareRound) -> None:
-        if self._outbox.durable_ballot != role.ballot or not role.is_answered(self._members):
+        if self._outbox.durable_ballot != role.ballot or not role.has_quorum(self._members):
             return
         assert self._acceptor.promised == role.ballot, "the candidate has promised another ballot"
         learnt, reproposed = role.recovered(self._acceptor.proposals(role.from_slot), self._acceptor.chosen)
         for configuration in self._learner.configurations(learnt + reproposed):
-            if not role.is_answered(configuration.members):
-                self._outbox.sends.extend(role.ask(configuration.members))  # the promise is durable
+            if not role.has_quorum(configuration.members):
+                self._outbox.sends.extend(role.prepares(configuration.members))  # the promise is durable
                 return
         self._become_leader(role, learnt, reproposed)
 
@@ -445,7 +445,7 @@ class PaxosReplica(ReplicatedLog):
         role = self._role
         peer = role.peers.get(sender) if isinstance(role, Leader) else None
         if isinstance(role, Leader) and role.ballot == message.ballot and peer is not None:
-            peer.heard_ticks = 0
+            peer.idle_ticks = 0
             peer.on_accepted(message.first, message.last)
             self._advance_chosen(role)
 
@@ -457,7 +457,7 @@ class PaxosReplica(ReplicatedLog):
     def _step_down_if_removed(self, role: Leader) -> None:
         """If an earlier leader's change has removed this one, it leads until that change is settled. It then hands
         over, because otherwise other removed nodes that do not know of their removal could win every election."""
-        if role.is_removed and role.is_settled(self._learner.delivered):
+        if role.is_removed and role.is_config_stable(self._learner.delivered):
             self._hand_over(role)
             self._become_follower(None)
 
@@ -498,7 +498,7 @@ class PaxosReplica(ReplicatedLog):
         peer = role.peers.get(sender) if isinstance(role, Leader) else None
         if not isinstance(role, Leader) or role.ballot != message.ballot or peer is None:
             return
-        peer.heard_ticks = 0
+        peer.idle_ticks = 0
         peer.round = max(peer.round, message.round)
         peer.on_stored(message.chosen)
         peer.known_slot = max(peer.known_slot, message.chosen)

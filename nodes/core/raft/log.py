@@ -37,10 +37,10 @@ class RaftLog:
     )  # fmt: skip
 
     def __init__(
-        self, base: LogPosition = START, highest_slot: int = 0, known: Configuration = EMPTY_CONFIGURATION
+        self, base: LogPosition = START, highest_slot: int = 0, config: Configuration = EMPTY_CONFIGURATION
     ) -> None:
-        """`highest_slot` covers the records of this replica's earlier logs. `known` holds the initial members."""
-        self._configurations = [known]  # membership entries follow in slot order
+        """`highest_slot` covers the records of this replica's earlier logs. `config` holds the initial members."""
+        self._configurations = [config]  # membership entries follow in slot order
         self.highest_slot = max(base.slot, highest_slot)
         self.first_slot = base.slot + 1
         self.base_epoch = base.epoch

@@ -64,14 +64,14 @@ class RaftReplica(ReplicatedLog):
     def __init__(
         self,
         me: int,
-        known: Configuration,
+        config: Configuration,
         records: list[Any],
         rng: random.Random,
         timing: Timing,
         preferred: bool,
         applied: LogPosition = START,
     ) -> None:
-        assert NO_VOTE not in known.members.all, "0 is not a valid node number"
+        assert NO_VOTE not in config.members.all, "0 is not a valid node number"
         self.me = me
         self.timing = timing
         self.log = RaftLog()
@@ -85,7 +85,7 @@ class RaftReplica(ReplicatedLog):
         self._handed_over = False
         self._rng = rng
         self._clocks: dict[int, int] = {}
-        self._recover(records, applied, known)
+        self._recover(records, applied, config)
         self.members = self.log.configuration.members
         self.is_voter, self._quorum = me in self.members.voters, self.members.quorum
         self.role: Role = Follower(self)
@@ -93,8 +93,8 @@ class RaftReplica(ReplicatedLog):
         if preferred:
             self.election_at = rng.randint(*_PREFERRED_TICKS)
 
-    def _recover(self, records: list[Any], applied: LogPosition, known: Configuration) -> None:
-        recovered = _read_journal(records, known)
+    def _recover(self, records: list[Any], applied: LogPosition, config: Configuration) -> None:
+        recovered = _read_journal(records, config)
         self.log, self._joined = recovered.log, recovered.joined
         self.term, self.vote = recovered.term, recovered.vote
         self.commit_index = max(applied.slot, self.log.base.slot)
@@ -207,17 +207,17 @@ class RaftReplica(ReplicatedLog):
         else:
             self.outbox.fail([token])
 
-    def change(self, members: Members, epoch: int) -> int:
+    def reconfigure(self, members: Members, epoch: int) -> int:
         role = self.role
         if epoch != self.term or not isinstance(role, Leader):
             raise NotLeader(self._leader)
-        return role.change(members)
+        return role.reconfigure(members)
 
     def transfer(self, to: int | None = None) -> None:
         if isinstance(self.role, Leader):
             self.role.transfer(to)
 
-    def decline(self, sender: int) -> None:
+    def decline_transfer(self, sender: int) -> None:
         self.outbox.reply(sender, TransferDeclined(self.term))
 
     def compact(self, slot: int) -> None:
@@ -227,7 +227,7 @@ class RaftReplica(ReplicatedLog):
             self.outbox.compacted = Compacted(*self.log.base)
             self.role.on_compacted()
 
-    def install(self, applied: LogPosition, epoch: int, known: Configuration | None = None) -> None:
+    def install(self, applied: LogPosition, epoch: int, config: Configuration | None = None) -> None:
         assert not self.leads, "a leader must not install a store"
         assert applied.slot >= self.log.base.slot, "the store would leave a gap before the log"
         assert applied.slot > self.delivered_slot, "the store must be newer than the current one"
@@ -241,8 +241,8 @@ class RaftReplica(ReplicatedLog):
             self.outbox.compacted = Compacted(*applied, emptied=self.log.last_slot == applied.slot)
         else:
             self._restart_log_after(applied)
-        if known is not None:
-            self.log.set_configuration(known)
+        if config is not None:
+            self.log.set_configuration(config)
         self.update_members()
         self.commit_index = max(self.commit_index, applied.slot)
         self.delivered_slot = applied.slot
@@ -296,15 +296,15 @@ class RaftReplica(ReplicatedLog):
         return self.log.configuration
 
     @property
-    def is_settled(self) -> bool:
+    def is_config_stable(self) -> bool:
         return self.leads and self.commit_index >= self.log.configuration.slot
 
     @property
     def handed_over(self) -> bool:
         return self._handed_over
 
-    def is_heard(self, peer: int) -> bool:
-        return isinstance(self.role, Leader) and self.role.is_heard(peer)
+    def is_active(self, peer: int) -> bool:
+        return isinstance(self.role, Leader) and self.role.is_active(peer)
 
     def is_caught_up(self, peer: int) -> bool:
         return isinstance(self.role, Leader) and self.role.is_caught_up(peer)
@@ -510,11 +510,7 @@ class Follower(Role):
 
     def __init__(self, replica: RaftReplica) -> None:
         super().__init__(replica)
-        self.handlers = {
-            Append: self.on_append,
-            Heartbeat: self.on_heartbeat,
-            TimeoutNow: self.on_timeout_now,
-        }
+        self.handlers = {Append: self.on_append, Heartbeat: self.on_heartbeat, TimeoutNow: self.on_timeout_now}
         self._matched_slot = _NONE  # The next drain acknowledges this slot.
         self._heard_round = self._answered_round = _NONE
         self._is_answer_due = False
@@ -551,7 +547,7 @@ class Follower(Role):
 
     def on_timeout_now(self, sender: int, message: TimeoutNow) -> None:
         if self.replica.lacks_store:
-            self.replica.decline(sender)
+            self.replica.decline_transfer(sender)
         elif self.replica.is_voter:
             self.replica.take_over()
 
@@ -744,10 +740,10 @@ class Leader(Role):
 
     def on_members(self) -> None:
         """Updates the peers after a membership change."""
-        replica, known = self.replica, self.peers
+        replica, old = self.replica, self.peers
         members = replica.members
         self.peers = {
-            peer: known.get(peer) or Progress(replica.log.last_slot + 1, replica.now)
+            peer: old.get(peer) or Progress(replica.log.last_slot + 1, replica.now)
             for peer in members.others(replica.me)
         }
         self._voting = [self.peers[peer] for peer in members.voters if peer != replica.me]
@@ -774,7 +770,7 @@ class Leader(Role):
         replica.log.append(Entry(slot, replica.term, data))
         return slot
 
-    def change(self, members: Members) -> int:
+    def reconfigure(self, members: Members) -> int:
         """Appends a membership change. Raises ChangeRefused if it is unsafe or the previous one is not chosen."""
         replica, log = self.replica, self.replica.log
         if self._transfer_to is not None:
@@ -801,7 +797,7 @@ class Leader(Role):
 
         def rank(peer: int) -> tuple[bool, int, int]:
             progress = self.peers[peer]
-            return self._is_heard(progress), progress.match_slot, -peer
+            return self._is_active(progress), progress.match_slot, -peer
 
         return max((peer for peer in self.peers if peer in self.replica.members.voters), key=rank, default=None)
 
@@ -815,7 +811,7 @@ class Leader(Role):
     # -- events
     def tick(self) -> None:
         now, timing = self.replica.now, self.replica.timing
-        heard = 1 + sum([self._is_heard(progress) for progress in self._voting])
+        heard = 1 + sum([self._is_active(progress) for progress in self._voting])
         if heard < self.replica.members.quorum:
             self.replica.become_follower(self.replica.term, None)
             return
@@ -938,7 +934,7 @@ class Leader(Role):
             # A probe is repeated until it is answered, so it must not carry an entry that takes longer to arrive.
             is_huge = progress.next_slot <= log.last_slot and log.size_at(progress.next_slot) > MAX_PROBE_BYTES
             return (
-                timing.max_batch_bytes if self._is_heard(progress) and not (progress.needs_snapshot or is_huge) else 0
+                timing.max_batch_bytes if self._is_active(progress) and not (progress.needs_snapshot or is_huge) else 0
             )
         if progress.next_slot > log.last_slot:
             return None
@@ -963,12 +959,12 @@ class Leader(Role):
     def is_caught_up(self, peer: int) -> bool:
         # A peer that has not answered yet is not caught up.
         enough = max(1, self.replica.log.last_slot - MAX_LAG_ENTRIES)
-        return self.is_heard(peer) and self.peers[peer].match_slot >= enough
+        return self.is_active(peer) and self.peers[peer].match_slot >= enough
 
-    def is_heard(self, peer: int) -> bool:
-        return peer in self.peers and self._is_heard(self.peers[peer])
+    def is_active(self, peer: int) -> bool:
+        return peer in self.peers and self._is_active(self.peers[peer])
 
-    def _is_heard(self, progress: Progress) -> bool:
+    def _is_active(self, progress: Progress) -> bool:
         return self.replica.now - progress.heard_at < self.replica.timing.election_min
 
     def _advance_commit(self) -> None:
@@ -1006,10 +1002,10 @@ class PersistentState:
     joined: ReplicaAdded | None = None
 
 
-def _read_journal(records: list[Any], known: Configuration) -> PersistentState:
-    """Replays the records on top of the store's members, `known`. Raises Corrupt if no replica could have written
+def _read_journal(records: list[Any], config: Configuration) -> PersistentState:
+    """Replays the records on top of the store's members, `config`. Raises Corrupt if no replica could have written
     them."""
-    state = PersistentState(RaftLog(_base_of(records), known=known))
+    state = PersistentState(RaftLog(_base_of(records), config=config))
     for record in records:
         if isinstance(record, LogSuffix):  # this is by far the most common record
             state.log.replay(record)

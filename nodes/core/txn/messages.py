@@ -34,9 +34,9 @@ from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 
-# `Execute.finish` takes these values. HOLD keeps the locks and images in the leader's memory for the next step. CONFIRM
+# `Execute.finish` takes these values. KEEP_OPEN keeps locks and images in memory for the next step. CONFIRM
 # ends, without an entry, a transaction that wrote on no shard.
-COMMIT, PREPARE, HOLD, CONFIRM = 1, 2, 3, 4
+COMMIT, PREPARE, KEEP_OPEN, CONFIRM = 1, 2, 3, 4
 
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
 NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TOO_LATE, BEHIND = range(1, 10)

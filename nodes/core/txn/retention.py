@@ -27,9 +27,8 @@ class RetentionClock:
         if not self._samples or ts > self._samples[-1][1]:
             self._samples.append((self._host.now, ts))
         constants = self._host.constants
-        del self._samples[
-            : max(0, self._samples_before(max(constants.outcomes_kept_ms, constants.history_kept_ms)) - 1)
-        ]
+        kept_ms = max(constants.outcomes_kept_ms, constants.history_kept_ms)
+        del self._samples[: max(0, self._samples_before(kept_ms) - 1)]
 
     def issued_before(self, age_ms: int) -> int:
         """Returns the largest value that was certainly issued at least `age_ms` ago, or 0 if none is known."""

@@ -64,9 +64,8 @@ class StatementStatistics:
         if now % PERIOD_TICKS == 0 and self._statements:
             self._number += 1
             statements = list(self._statements.values())
-            self._closed.append(
-                (now, StatisticsPeriod(self._node, self._number, statements, self._loads(), self._hot_keys()))
-            )
+            period = StatisticsPeriod(self._node, self._number, statements, self._loads(), self._hot_keys())
+            self._closed.append((now, period))
             self._statements, self._shards, self._keys = {}, {}, {}
             self._texts_of_user.clear()
 

@@ -41,7 +41,7 @@ class AttemptRegistry:
 
     def __init__(self, host: GatewayHost, catalog: Catalog, deadlines: Deadlines) -> None:
         self.running: dict[bytes, Attempt] = {}
-        self.in_steps: dict[bytes, TxnSession] = {}  # attempts that run their steps before the commit (multi_step.py)
+        self.sessions: dict[bytes, TxnSession] = {}  # attempts that run their steps before the commit (multi_step.py)
         self.outcomes: dict[bytes, tuple[str, str]] = {}  # state and reason, oldest first
         self.newest_ts = 0
         self._host = host
@@ -137,7 +137,7 @@ class AttemptRegistry:
     def tick(self) -> None:
         for attempt in list(self.running.values()):
             attempt.tick()
-        for session in list(self.in_steps.values()):
+        for session in list(self.sessions.values()):
             session.tick()
         begun_by = self._host.now - TIMESTAMP_AFTER_TICKS
         due = [each for each in self.running.values() if not has_timestamp(each.priority) and each.begun_at <= begun_by]

@@ -49,6 +49,7 @@ from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Lea
 
 RESEND_TICKS = 10
 
+StatusCallback = Callable[[TxnStatus | StoreError], None]
 RpcCallback = Callable[[Any, StoreError | None], None]
 
 OUTCOMES = {COMMITTED: HAPPENED, ABORTED: DID_NOT_HAPPEN}
@@ -72,14 +73,7 @@ class Rpc(ABC):
 
     response_type: ClassVar[type[Any]]
 
-    def __init__(
-        self,
-        host: GatewayHost,
-        group: str,
-        message: Any,
-        deadline: int,
-        callback: RpcCallback,
-    ) -> None:
+    def __init__(self, host: GatewayHost, group: str, message: Any, deadline: int, callback: RpcCallback) -> None:
         self.group = group
         self.is_over = False
         self._host = host
@@ -165,13 +159,7 @@ class TransferLeaderRpc(Rpc):
     response_type = MoveLeaderResponse
 
     def __init__(
-        self,
-        host: GatewayHost,
-        number: int,
-        group: str,
-        to: int,
-        deadline: int,
-        callback: RpcCallback,
+        self, host: GatewayHost, number: int, group: str, to: int, deadline: int, callback: RpcCallback
     ) -> None:
         self._to = to
         super().__init__(host, group, MoveLeaderRequest(number, host.node, to), deadline, callback)
@@ -251,13 +239,7 @@ class TxnStatusRpc(Rpc):
     response_type = TxnStatusResponse
 
     def __init__(
-        self,
-        host: GatewayHost,
-        number: int,
-        txn: bytes,
-        fence: bool,
-        deadline: int,
-        callback: RpcCallback,
+        self, host: GatewayHost, number: int, txn: bytes, fence: bool, deadline: int, callback: RpcCallback
     ) -> None:
         self._txn = txn
         message = TxnStatusRequest(number, txn, host.node, fence)
@@ -285,13 +267,7 @@ class GatewayStatusRpc(Rpc):
     response_type = GatewayStatusResponse
 
     def __init__(
-        self,
-        host: GatewayHost,
-        number: int,
-        txn: bytes,
-        fenced: bool,
-        deadline: int,
-        callback: RpcCallback,
+        self, host: GatewayHost, number: int, txn: bytes, fenced: bool, deadline: int, callback: RpcCallback
     ) -> None:
         self._origin = ids.node_of(txn)
         super().__init__(host, "", GatewayStatusRequest(number, host.node, txn, fenced), deadline, callback)
@@ -328,13 +304,7 @@ class RpcClient:
     # -- requests
 
     def txn_status(
-        self,
-        text: str,
-        fence: bool,
-        timeout_ms: int,
-        callback: Callable[[TxnStatus | StoreError], None],
-        since: int = 0,
-        user: int = SYSTEM_USER,
+        self, text: str, fence: bool, timeout_ms: int, callback: StatusCallback, since: int = 0, user: int = SYSTEM_USER
     ) -> None:
         """Finds the status of an id or of the user's key. For a key, `since` is a timestamp before its first use."""
         if ids.is_key(text):
@@ -361,15 +331,11 @@ class RpcClient:
         else:
             self._query_commit_group(txn, False, deadline, callback, partial(self._on_undecided, txn, callback))
 
-    def _on_undecided(self, txn: bytes, callback: Callable[[TxnStatus | StoreError], None], status: TxnStatus) -> None:
+    def _on_undecided(self, txn: bytes, callback: StatusCallback, status: TxnStatus) -> None:
         self._query_gateway(txn, False, GATEWAY_TICKS, lambda response, _: callback(_combine_status(status, response)))
 
     def _fence(
-        self,
-        txn: bytes,
-        gateway_status: GatewayStatusResponse,
-        deadline: int,
-        callback: Callable[[TxnStatus | StoreError], None],
+        self, txn: bytes, gateway_status: GatewayStatusResponse, deadline: int, callback: StatusCallback
     ) -> None:
         """Fences at the commit group, unless the originating gateway `gateway_status` that the transaction has
         committed."""
@@ -379,12 +345,7 @@ class RpcClient:
         )
 
     def _query_commit_group(
-        self,
-        txn: bytes,
-        fence: bool,
-        deadline: int,
-        callback: Callable[[TxnStatus | StoreError], None],
-        undecided: Callable[[TxnStatus], None],
+        self, txn: bytes, fence: bool, deadline: int, callback: StatusCallback, undecided: Callable[[TxnStatus], None]
     ) -> None:
         """Calls `undecided(status)` instead of `callback` if the commit group has no decision."""
 
@@ -402,13 +363,7 @@ class RpcClient:
         self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, callback)
 
     def _status_of_key(
-        self,
-        text: str,
-        user: int,
-        fence: bool,
-        since: int,
-        timeout_ms: int,
-        callback: Callable[[TxnStatus | StoreError], None],
+        self, text: str, user: int, fence: bool, since: int, timeout_ms: int, callback: StatusCallback
     ) -> None:
         try:
             key = key_of(text, user)

@@ -94,21 +94,21 @@ class LockingAccess:
     @contextmanager
     def atomic(self) -> Iterator[None]:
         """Undoes all steps of the block if it fails."""
-        self.save(_STATEMENT_SAVEPOINT)
+        self.savepoint(_STATEMENT_SAVEPOINT)
         try:
             yield
         except (StalePlan, StoreError):
-            self.back_to(_STATEMENT_SAVEPOINT)
+            self.rollback_to(_STATEMENT_SAVEPOINT)
             raise
         finally:
             self.session.savepoints.pop(_STATEMENT_SAVEPOINT, None)
 
-    def save(self, name: str) -> None:
-        self.session.save(name)
+    def savepoint(self, name: str) -> None:
+        self.session.savepoint(name)
         self._saved = {each: kept for each, kept in self._saved.items() if each in self.session.savepoints}
         self._saved[name] = self.deferred, self._modes
 
-    def back_to(self, name: str) -> None:
+    def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
         self.deferred, self._modes = self._saved[name]
@@ -131,5 +131,5 @@ class LockingAccess:
         return due
 
     def _is_deferred(self, check: ConstraintCheck) -> bool:
-        usual = self._modes.get("", check.timing == DEFERRED)
-        return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, usual)
+        default = self._modes.get("", check.timing == DEFERRED)
+        return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, default)

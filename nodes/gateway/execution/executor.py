@@ -126,11 +126,8 @@ class Executor:
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:
     """Returns whether the shards have refused an UPDATE or a DELETE that may succeed page by page."""
     has_write = any(bound.kind in ("update", "delete") and bound.fragments for bound in bounds)
-    return (
-        ("changes" in error.info.detail or error.info.sqlstate == OUT_OF_MEMORY)
-        and has_write
-        and not statements[0].in_pages
-    )
+    is_too_large = "changes" in error.info.detail or error.info.sqlstate == OUT_OF_MEMORY
+    return is_too_large and has_write and not statements[0].in_pages
 
 
 def in_pages(statements: list[Statement]) -> list[Statement]:

@@ -41,9 +41,8 @@ async def direct(reads: ShardReads, bound: BoundStatement) -> Result:
         f"  s{shard}: {_short(each.sql)}{counts.get(f's{shard}', '')}"
         for shard, each in sorted(bound.fragments.items())
     ]
-    return _result(
-        [title, *lines, *([f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else [])]
-    )
+    merge = [f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else []
+    return _result([title, *lines, *merge])
 
 
 def _condition_text(fragment: Fragment) -> str:

@@ -54,7 +54,7 @@ class GatherExecutor:
     ) -> None:
         self._gateway, self._reads, self._bound, self._call, self._past = gateway, reads, bound, call, past
         self._plan = call.plan
-        self._read_context = ReadContext(number, gateway.host.shards)
+        self._context = ReadContext(number, gateway.host.shards)
         self._checks: list[ConstraintCheck] = []
         self._needed = 0  # the rows that LIMIT and OFFSET take together
 
@@ -115,7 +115,7 @@ class GatherExecutor:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
         paged, earlier = self._plan.paged, b""
         table = self._plan.tables[self._plan.scans[paged].table].table
-        pages = TablePages(table, range(self._read_context.shards + 1), PAGE_ROWS)
+        pages = TablePages(table, range(self._context.shards + 1), PAGE_ROWS)
         while True:
             try:
                 scans = await self._gather(paged, pages.rows, pages)
@@ -137,7 +137,7 @@ class GatherExecutor:
         """Returns the rows of each scan. The scan `limited` gets only `limit` rows: the first ones, or a page."""
         plan, found = self._plan, dict[int, Fetched]()
         for scans in plan.rounds:
-            read_plans = []
+            plans = []
             for at in scans:
                 locate = self._locate(at, found)
                 if at == limited and pages is not None:
@@ -145,20 +145,18 @@ class GatherExecutor:
                     locate.stored = locate.stored if pages.is_first_try else IndexedTable(locate.stored.table)
                 elif at == limited and plan.first is not None:
                     locate.limit, locate.order, locate.is_whole = limit, plan.first.order, plan.first.is_whole
-                read_plans.append(await self._reads.compute(locate))
-            found.update(
-                zip(scans, await self._reads.fetch(read_plans, may_scan=not self._bound.fragments), strict=True)
-            )
+                plans.append(await self._reads.compute(locate))
+            found.update(zip(scans, await self._reads.fetch(plans, may_scan=not self._bound.fragments), strict=True))
         return found
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
         plan, scan = self._plan, self._plan.scans[at]
         numbers = [each.source[0] for each in scan.equal if each.source is not None and each.source[0] in found]
         sources = {each: (plan.tables[plan.scans[each].table].table, found[each].packed) for each in numbers}
-        read_context = ReadContext(
-            self._read_context.statement, self._read_context.shards, scan.writes, scan.wait, scan.wait == SKIP_LOCKED
+        context = ReadContext(
+            self._context.statement, self._context.shards, scan.writes, scan.wait, scan.wait == SKIP_LOCKED
         )
-        return PlanRead(read_context, plan.tables[scan.table], scan, self._call.values, plan.parameters, sources)
+        return PlanRead(context, plan.tables[scan.table], scan, self._call.values, plan.parameters, sources)
 
     async def _evaluate(
         self, scans: dict[int, Fetched], is_last: bool, explains: bool = False, earlier: bytes = b""
@@ -170,11 +168,11 @@ class GatherExecutor:
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
         scanned = [len(own) for own in rows]
         ranges = SequenceRanges(self._gateway.sequences, self._call, reads.deadline, is_dry_run=bound.is_explained)
-        await ranges.begin(reads if self._past else None, self._read_context)
+        await ranges.begin(reads if self._past else None, self._context)
         seed, as_json = self._gateway.statements.seed(), bound.from_json and is_last and not bound.is_explained
         while True:
             work = EvaluateGathered(
-                self._read_context,
+                self._context,
                 self._call,
                 bound.columns,
                 self._bounded(rows),
@@ -267,10 +265,8 @@ class PageExecutor(GatherExecutor):
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([RowBatch("", 1, packed, None)])
         if self._is_smallest:
-            parts = await self._reads.compute(RereadRows(self._read_context, self._table, [packed]))
-            (scans[stream.scan],) = await self._reads.fetch(
-                [ReadPlan(self._read_context, self._table, parts, "by key")]
-            )
+            parts = await self._reads.compute(RereadRows(self._context, self._table, [packed]))
+            (scans[stream.scan],) = await self._reads.fetch([ReadPlan(self._context, self._table, parts, "by key")])
         cursor = PageCursor(self._table.id, stream.order, last, self._rows, self._call.values[-1])
         end = END_OF_SHARD if self._shard else b""
         empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else end)
@@ -282,7 +278,7 @@ class PageExecutor(GatherExecutor):
 
     @property
     def _on_each_shard(self) -> int:
-        return self._rows if self._shard else max(1, self._rows // self._read_context.shards)
+        return self._rows if self._shard else max(1, self._rows // self._context.shards)
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
         locate = super()._locate(at, found)

@@ -26,7 +26,7 @@ TxnBody = Callable[[LockingAccess], Awaitable[None]]
 
 def last_steps(session: TxnSession) -> dict[str, FinalStep]:
     """Ends the session, and returns the step with which an Attempt commits it on each shard."""
-    return {shard: FinalStep(asked.number + 1, asked.keep, asked.incarnation) for shard, asked in session.end().items()}
+    return {shard: FinalStep(steps.number + 1, steps.keep, steps.incarnation) for shard, steps in session.end().items()}
 
 
 async def attempt_in_steps(
@@ -37,12 +37,12 @@ async def attempt_in_steps(
     record: AttemptRecord | None,
     deadline: int,
     work: TxnBody,
-    accept: Validator,
+    validate: Validator,
 ) -> Any:
     """Runs `work` and commits. Returns the end of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work`
     is an abort. Raises StalePlan after rolling back."""
-    attempts, worked = gateway.attempts, Future[Refused | StalePlan | None]()
-    session = attempts.in_steps[txn] = TxnSession(txn, priority, commit_group, gateway.host, on_lost=worked.resolve)
+    attempts, done = gateway.attempts, Future[Refused | StalePlan | None]()
+    session = attempts.sessions[txn] = TxnSession(txn, priority, commit_group, gateway.host, on_lost=done.resolve)
 
     async def run() -> Refused | StalePlan | None:
         try:
@@ -56,14 +56,14 @@ async def attempt_in_steps(
         return None
 
     steps = LockingAccess(session, record)
-    task = Task(run(), worked.resolve)
-    worked.cancellers.append(lambda: None)
+    task = Task(run(), done.resolve)
+    done.cancellers.append(lambda: None)
     failure: Refused | StalePlan | None
     try:
-        failure = await worked
+        failure = await done
     except StoreError as cancelled:
         failure = Refused(txn, commit_group, ENDED, error=cancelled.info)
-    del attempts.in_steps[txn]
+    del attempts.sessions[txn]
     if failure is not None:
         session.roll_back()
         task.cancel(Unavailable("the attempt has ended", sqlstate=CANCELLED))
@@ -72,7 +72,7 @@ async def attempt_in_steps(
         return Aborted(failure)
     last, ended = last_steps(session), Future[Any]()
     attempts.begin(
-        Attempt(txn, priority, {shard: [] for shard in last}, deadline, gateway.host, accept, ended.resolve, last)
+        Attempt(txn, priority, {shard: [] for shard in last}, deadline, gateway.host, validate, ended.resolve, last)
     )
     end = await ended
     del attempts.running[txn]
@@ -91,7 +91,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         txn = attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
         priority = priority or priorities.timestamp_priority(attempts.newest_ts, txn)
         end = await attempt_in_steps(
-            gateway, txn, priority, DEFAULT_COMMIT_GROUP, None, deadline, work, partial(_accept, attempts, txn)
+            gateway, txn, priority, DEFAULT_COMMIT_GROUP, None, deadline, work, partial(_validate, attempts, txn)
         )
         if isinstance(end, Committed):
             return
@@ -102,5 +102,5 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
             raise attempts.failure(end)[0]
 
 
-def _accept(attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]) -> None:
+def _validate(attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]) -> None:
     callback(attempts.refuse_outdated(txn))

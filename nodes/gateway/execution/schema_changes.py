@@ -47,7 +47,7 @@ class SchemaChanger:
         host = gateway.host
         self._gateway, self._statements, self._user, self._deadline = gateway, gateway.statements, user, deadline
         self._is_trusted = all(each.is_internal for each in statements)
-        self._read_context = ReadContext(0, host.shards)
+        self._context = ReadContext(0, host.shards)
         until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
         builder = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
         texts = [each.sql for each in statements]
@@ -127,9 +127,8 @@ class SchemaChanger:
             return True
         planned = dict(self._request.last_values)
         for each in change.limited:
-            self._request.last_values[each.id] = (
-                await stored_state(each, self._reads(steps), self._read_context)
-            ).last_value
+            state = await stored_state(each, self._reads(steps), self._context)
+            self._request.last_values[each.id] = state.last_value
         return planned != self._request.last_values
 
     async def _stage(self, commit: CatalogCommit) -> None:
@@ -164,12 +163,11 @@ class SchemaChanger:
     async def _backfill(self, backfill: TablePass, steps: LockingAccess) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
         counters = [self._request.counters.get(each.name, initial(each)) for each in backfill.sequences]
-        pages = TablePages(backfill.source, range(1, self._read_context.shards + 1), PAGE_ROWS)
+        pages = TablePages(backfill.source, range(1, self._context.shards + 1), PAGE_ROWS)
         while pages.after:
             access = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else steps
-            read_plan = reads.find(
-                self._read_context, IndexedTable(backfill.source), RowFilter(limit=pages.rows, after=pages.after)
-            )
+            row_filter = RowFilter(limit=pages.rows, after=pages.after)
+            read_plan = reads.find(self._context, IndexedTable(backfill.source), row_filter)
             try:
                 (page,) = await self._reads(access).fetch([read_plan])
                 counters = await self._backfill_page(backfill, page, counters, steps) if page.packed else counters
@@ -196,8 +194,8 @@ class SchemaChanger:
 
     async def _index(self, backfill: TablePass, page: Fetched, steps: LockingAccess) -> None:
         """Reads the rows of a page again, with a lock on each, and writes their entries."""
-        parts = await self._reads(steps).compute(RereadRows(self._read_context, backfill.source, page.packed))
-        (current,) = await self._reads(steps).fetch([ReadPlan(self._read_context, backfill.source, parts, "by key")])
+        parts = await self._reads(steps).compute(RereadRows(self._context, backfill.source, page.packed))
+        (current,) = await self._reads(steps).fetch([ReadPlan(self._context, backfill.source, parts, "by key")])
         if current.packed:
             await self._reads(steps).write((await self._convert(backfill, current, [])).steps)
 
@@ -246,10 +244,8 @@ class StagedEntrySweeper:
 
 
 async def _drop_staged(gateway: Services, builder: str) -> None:
-    request, deadline = (
-        DdlRequest([], gateway.host.shards, 0, builder),
-        gateway.host.now + CLEAN_UP_TICKS,
-    )
+    request = DdlRequest([], gateway.host.shards, 0, builder)
+    deadline = gateway.host.now + CLEAN_UP_TICKS
     while True:
         await gateway.statements.refresh_catalog(deadline)
         change: DdlPlan = await gateway.statements.compute(PlanDdl(request), 0, deadline)

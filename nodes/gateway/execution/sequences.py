@@ -123,12 +123,8 @@ class SequenceAllocator:
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
             txn, ended = attempts.new_txn_id(shard, 0), Future[Any]()
-            priority = min(
-                [
-                    priorities.provisional_priority(txn),
-                    *(inherited for ids, inherited in self._inherited if sequence.id in ids),
-                ]
-            )
+            inherited_priorities = (inherited for ids, inherited in self._inherited if sequence.id in ids)
+            priority = min([priorities.provisional_priority(txn), *inherited_priorities])
             attempt = Attempt(
                 txn,
                 priority,
@@ -150,16 +146,13 @@ class SequenceAllocator:
             if isinstance(end, Aborted) and end.refusal.error is not None and end.refusal.cause == FAILED:
                 raise StoreError.of(end.refusal.error)
             await attempts.fetch_timestamp(deadline)
-        raise Unavailable(
-            f"no value of {sequence.name} by the deadline: {host.explain_timeout(shard)}; nothing happened"
-        )
+        message = f"no value of {sequence.name} by the deadline: {host.explain_timeout(shard)}; nothing happened"
+        raise Unavailable(message)
 
 
-async def stored_state(sequence: TableDef, reads: ShardReads, read_context: ReadContext) -> SequenceState:
+async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadContext) -> SequenceState:
     """Reads the row within the caller's transaction: at its snapshot, or under a lock."""
-    (found,) = await reads.fetch(
-        [ReadPlan(read_context, sequence, by_keys(read_context, sequence, [(sequence.id,)]), "by key")]
-    )
+    (found,) = await reads.fetch([ReadPlan(context, sequence, by_keys(context, sequence, [(sequence.id,)]), "by key")])
     stored = unpack(sequence, found.packed)
     return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
 
@@ -207,24 +200,24 @@ class SequenceRanges:
         self._counts = [0] * len(counters)
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
 
-    async def begin(self, snapshot: ShardReads | None, read_context: ReadContext) -> None:
+    async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
         """A statement that was planned in the catalog of its `snapshot` passes that."""
         for at, (sequence, count) in enumerate(self._plan.sequences):
             if count == 0:
-                self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, read_context)
+                self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
             elif count > 0 and not self._is_dry:
                 await self._take(at, count)
             else:
                 self.starts[at] = self._seen.get(sequence.id, self.starts[at])
 
-    async def _read(self, sequence: TableDef, snapshot: ShardReads | None, read_context: ReadContext) -> SequenceState:
+    async def _read(self, sequence: TableDef, snapshot: ShardReads | None, context: ReadContext) -> SequenceState:
         """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""
         try:
             return await self._source.take(sequence, 0, self._deadline, self._lock_timeout_ms)
         except StalePlan:
             if snapshot is None:
                 raise
-        return await stored_state(sequence, snapshot, read_context)
+        return await stored_state(sequence, snapshot, context)
 
     async def extend_if_exhausted(self, ends: list[SequenceState | None]) -> bool:
         """Takes more values if the evaluation, which has left these states, needed them."""

@@ -128,72 +128,60 @@ class ShardReads:
         for step in steps:
             await self._run(_decode_parts(step))
 
-    async def fetch(self, read_plans: Sequence[ReadPlan], may_scan: bool = True) -> list[Fetched]:
+    async def fetch(self, plans: Sequence[ReadPlan], may_scan: bool = True) -> list[Fetched]:
         """Returns the rows of each read plan. If an index is of no use, it scans the table or raises IndexUnusable."""
         try:
-            found = await self._read(read_plans)
-            later = {at: await self._after_index(each, found[at]) for at, each in enumerate(read_plans) if each.index}
+            found = await self._read(plans)
+            later = {at: await self._after_index(each, found[at]) for at, each in enumerate(plans) if each.index}
         except SnapshotTooOld:  # an index may be younger than the snapshot
-            if all(each.fallback is None for each in read_plans):
+            if all(each.fallback is None for each in plans):
                 raise
-            found, later = (
-                [Fetched([])] * len(read_plans),
-                {at: each.fallback or each for at, each in enumerate(read_plans)},
-            )
-        if not may_scan and any(read_plan is read_plans[at].fallback for at, read_plan in later.items()):
+            found = [Fetched([])] * len(plans)
+            later = {at: each.fallback or each for at, each in enumerate(plans)}
+        if not may_scan and any(plan is plans[at].fallback for at, plan in later.items()):
             raise IndexUnusable
-        for (at, read_plan), fetched in zip(later.items(), await self._read(list(later.values())), strict=True):
+        for (at, plan), fetched in zip(later.items(), await self._read(list(later.values())), strict=True):
             found[at] = (
-                fetched
-                if read_plan is read_plans[at].fallback
-                else Fetched(fetched.batches, fetched.is_cut or found[at].is_cut)
+                fetched if plan is plans[at].fallback else Fetched(fetched.batches, fetched.is_cut or found[at].is_cut)
             )
         return found
 
-    async def _after_index(self, read_plan: ReadPlan, entries: Fetched) -> ReadPlan:
+    async def _after_index(self, plan: ReadPlan, entries: Fetched) -> ReadPlan:
         """Returns the read plan of the rows to which the entries point."""
-        assert read_plan.index is not None, "the reading has read an index"
-        if entries.is_cut and read_plan.limit > reads.MAX_ENTRIES and read_plan.fallback is not None:
-            return read_plan.fallback
-        parts = await self.compute(
-            IndexLookup(read_plan.read_context, read_plan.table, read_plan.index, entries.packed, read_plan.only)
-        )
-        return ReadPlan(read_plan.read_context, read_plan.table, parts, "by key")
+        assert plan.index is not None, "the reading has read an index"
+        if entries.is_cut and plan.limit > reads.MAX_ENTRIES and plan.fallback is not None:
+            return plan.fallback
+        parts = await self.compute(IndexLookup(plan.context, plan.table, plan.index, entries.packed, plan.only))
+        return ReadPlan(plan.context, plan.table, parts, "by key")
 
-    async def _read(self, read_plans: Sequence[ReadPlan]) -> list[Fetched]:
+    async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
         """Reads in one round."""
         together: FragmentsByShard = {}
-        for read_plan in read_plans:
-            for shard, fragments in read_plan.parts.items():
+        for plan in plans:
+            for shard, fragments in plan.parts.items():
                 together.setdefault(shard, []).extend(fragments)
         begun = self.statements.clock_us()
         try:
             answers = {shard: iter(each) for shard, each in (await self._run(together) if together else {}).items()}
         except TooLarge as error:
-            raise (
-                too_many_rows([each.table for each in read_plans]) if error.info.sqlstate == "54000" else error
-            ) from None
+            raise (too_many_rows([each.table for each in plans]) if error.info.sqlstate == "54000" else error) from None
         found = []
-        for read_plan in read_plans:
-            answered = [(shard, next(answers[shard])) for shard, own in read_plan.parts.items() for _ in own]
+        for plan in plans:
+            answered = [(shard, next(answers[shard])) for shard, own in plan.parts.items() for _ in own]
             batches = [RowBatch(shard, *row[:3]) for shard, answer in answered for row in answer.rows]
             if self.log is not None:
-                self.log.append((read_plan, batches, self.statements.clock_us() - begun))
-            found.append(await self._cut(read_plan, batches))
+                self.log.append((plan, batches, self.statements.clock_us() - begun))
+            found.append(await self._cut(plan, batches))
         return found
 
-    async def _cut(self, read_plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
+    async def _cut(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
-        counts = [len(batches)] if read_plan.read_context.peeks else [batch.found for batch in batches]
-        fetched = Fetched(batches, any(0 < read_plan.limit <= count for count in counts))
-        if not read_plan.order or not (fetched.is_cut or 0 < read_plan.limit < sum(batch.found for batch in batches)):
+        counts = [len(batches)] if plan.context.peeks else [batch.found for batch in batches]
+        fetched = Fetched(batches, any(0 < plan.limit <= count for count in counts))
+        if not plan.order or not (fetched.is_cut or 0 < plan.limit < sum(batch.found for batch in batches)):
             return fetched
-        cut = TakeTopN(
-            read_plan.index or read_plan.table, fetched.packed, read_plan.order, read_plan.is_whole, read_plan.limit
-        )
-        return Fetched(
-            [RowBatch("", read_plan.limit, await self.compute(cut), None)], is_cut=True, uncut=fetched.packed
-        )
+        cut = TakeTopN(plan.index or plan.table, fetched.packed, plan.order, plan.is_whole, plan.limit)
+        return Fetched([RowBatch("", plan.limit, await self.compute(cut), None)], is_cut=True, uncut=fetched.packed)
 
     async def check(self, checks: Sequence[ConstraintCheck]) -> None:
         """Raises ConstraintViolation unless all checks hold."""
@@ -203,7 +191,7 @@ class ShardReads:
             while left and size < CHECKED_BYTES:
                 size += len(left[-1].keys)
                 asked += [step] if (step := await self.compute(left.pop())) is not None else []
-            for (check, _), fetched in zip(asked, await self.fetch([read_plan for _, read_plan in asked]), strict=True):
+            for (check, _), fetched in zip(asked, await self.fetch([plan for _, plan in asked]), strict=True):
                 left.append(msgspec.structs.replace(check, found=fetched.packed))
 
 

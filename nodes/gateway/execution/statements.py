@@ -52,12 +52,7 @@ class StatementProcessor:
     """Deadlines are ticks. The coroutines raise the StoreError that the client should get."""
 
     def __init__(
-        self,
-        host: GatewayHost,
-        catalog: Catalog,
-        rpc: RpcClient,
-        attempts: AttemptRegistry,
-        deadlines: Deadlines,
+        self, host: GatewayHost, catalog: Catalog, rpc: RpcClient, attempts: AttemptRegistry, deadlines: Deadlines
     ) -> None:
         self.plans = PlanCache()
         self.statistics = StatementStatistics(host.node, host.boot, catalog.table_of)

@@ -9,24 +9,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.sql import sequences
+from nodes.sql import schema, sequences
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
-from nodes.sql.schema import (
-    DOMAIN,
-    FOREIGN_KEY,
-    IMMEDIATE,
-    INDEX,
-    SEQUENCE,
-    TABLE,
-    TYPE,
-    VIEW,
-    CheckDef,
-    SequenceDef,
-    TableDef,
-    TableOrigin,
-)
 from nodes.sql.sequences import SequenceState
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
@@ -63,7 +49,7 @@ class SchemaDiff:
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
-        self._mapped = {id: self._table(id) for id in self.of_kind(TABLE)}
+        self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
         self.new = {id: self._entry(id, each) for id, each in self.after.items()}
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
@@ -77,7 +63,7 @@ class SchemaDiff:
         """Returns the id that an object had before. A change of a type makes indexes and foreign keys again. An index
         that becomes deferrable counts as new, because its entries have another form."""
         each = self.after[id]
-        if id in self.before and each.keys and self.before[id].timing == IMMEDIATE != each.timing:
+        if id in self.before and each.keys and self.before[id].timing == schema.IMMEDIATE != each.timing:
             return None
         if id in self.before or not each.tables:
             return id if id in self.before else None
@@ -88,7 +74,7 @@ class SchemaDiff:
         old, new = ({each.number: each for each in objects[id].columns} for objects in (self.before, self.after))
         return old, new
 
-    def changed(self) -> dict[str, TableDef]:
+    def changed(self) -> dict[str, schema.TableDef]:
         """Returns the entries that differ, and the tables whose plans rely on an index or a foreign key that does."""
         before, after = self.before, self.after
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
@@ -99,7 +85,7 @@ class SchemaDiff:
         ids |= {id for id, each in after.items() if moved.intersection(map(str, each.tables))}
         return {id: entry for id, entry in self.new.items() if id in ids or (not entry.id and self.owner(id) in ids)}
 
-    def dropped(self) -> list[TableDef]:
+    def dropped(self) -> list[schema.TableDef]:
         kept = {entry.id for entry in self.new.values()}
         return [entry for entry in self.old.values() if entry.id not in kept]
 
@@ -107,7 +93,9 @@ class SchemaDiff:
 
     def _table(self, id: str) -> MappedTable:
         old = self.old.get(id)
-        primary = next((self.after[each] for each in self.of_kind(INDEX, id) if self.after[each].is_primary), None)
+        primary = next(
+            (self.after[each] for each in self.of_kind(schema.INDEX, id) if self.after[each].is_primary), None
+        )
         key = introspection.storable_key(primary, self.names)
         earlier = None if old is None else MappedTable(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
         is_moved = earlier is not None and self._moves_rows(id, earlier, key)
@@ -120,21 +108,21 @@ class SchemaDiff:
             if not is_moved:
                 table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
             elif self.truncates:
-                table = replace(table, origin=TableOrigin(old.id))
+                table = replace(table, origin=schema.TableOrigin(old.id))
             else:
                 table = replace(table, origin=self._origin(id, mapped))
                 self.copied.append(id)
         return MappedTable(table, mapped.positions)
 
-    def _origin(self, id: str, copy: MappedTable) -> TableOrigin:
+    def _origin(self, id: str, copy: MappedTable) -> schema.TableOrigin:
         """Assumes that values of the same form stay as they are. The pass finds out whether they do."""
         old, columns = self.old[id], [-1] * len(copy.table.columns)
         for number, place in zip(self.columns(id)[0], old.visible, strict=True):
             if (at := copy.positions.get(number)) is not None:
                 if types.family(old.columns[place].type) != types.family(copy.table.columns[at].type):
-                    return TableOrigin(old.id)
+                    return schema.TableOrigin(old.id)
                 columns[at] = place
-        return TableOrigin(old.id, tuple(columns))
+        return schema.TableOrigin(old.id, tuple(columns))
 
     def _moves_rows(self, id: str, earlier: MappedTable, key: list[int]) -> bool:
         """Returns whether the stored rows no longer fit, or the table is emptied."""
@@ -152,7 +140,7 @@ class SchemaDiff:
         unknown = {each.name for at, each in self.after.items() if each != self.before.get(at)}
         return any(
             old != new or not unknown.isdisjoint(each.needed[1:]) or introspection.admits_duplicates(each, self.names)
-            for each in [self.after[at] for at in self.of_kind(INDEX, id) if not self.earlier(at)]
+            for each in [self.after[at] for at in self.of_kind(schema.INDEX, id) if not self.earlier(at)]
             if each.keys or each.using
         )
 
@@ -171,7 +159,7 @@ class SchemaDiff:
                 raise BadRequest(message, sqlstate="42P16")
         return tuple([positions[name] for name in listed]) or table.primary_key[:1]
 
-    def _older_checks(self, id: str, table: TableDef, is_moved: bool) -> list[CheckDef]:
+    def _older_checks(self, id: str, table: schema.TableDef, is_moved: bool) -> list[schema.CheckDef]:
         """Returns the CHECKs from version 0.2.0 that PostgreSQL does not know (legacy.py)."""
         known, (old, new) = {each.name for each in self.before[id].checks}, self.columns(id)
         older = [check for check in table.checks if check.name not in known]
@@ -186,28 +174,28 @@ class SchemaDiff:
 
     # -- other entries
 
-    def _entry(self, id: str, described: PgObject) -> TableDef:
+    def _entry(self, id: str, described: PgObject) -> schema.TableDef:
         old, is_kept = self.old.get(self.earlier(id) or ""), True
-        if described.kind == TABLE:
+        if described.kind == schema.TABLE:
             return self._mapped[id].table
-        if described.kind == INDEX:
+        if described.kind == schema.INDEX:
             mapped = self._mapped[self.owner(id)]
             is_own_key = described.is_primary and not mapped.table.has_hidden_key
             is_kept = mapped.table.id != 0
             entry = introspection.index(
                 described, mapped, not is_own_key, self.names, old if is_kept else None, self._is_restore
             )
-        elif described.kind == FOREIGN_KEY:
+        elif described.kind == schema.FOREIGN_KEY:
             child, parent = (self._mapped[str(table)] for table in described.tables)
             entry = introspection.foreign_key(described, child, parent, self.names)
-        elif described.kind == SEQUENCE:
+        elif described.kind == schema.SEQUENCE:
             is_kept = described.restart is None
             entry = self._sequence(described, old if is_kept else None)
         else:
             entry = introspection.entry(described)
         return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and is_kept else entry
 
-    def _sequence(self, described: PgObject, old: TableDef | None) -> TableDef:
+    def _sequence(self, described: PgObject, old: schema.TableDef | None) -> schema.TableDef:
         """It continues with the row of `old`."""
         start, increment, min_value, max_value, cache = described.counter
         if abs(increment) > MAX_INCREMENT or cache > MAX_CACHED:
@@ -217,7 +205,7 @@ class SchemaDiff:
         new = SequenceState(start if described.restart is None else described.restart, False)
         state = sequences.initial(old) if old else self._counters.get(described.name, new)
         entry = introspection.entry(
-            described, SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
+            described, schema.SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
         )
         return replace(entry, columns=old.columns if old else sequences.COLUMNS)
 
@@ -251,14 +239,16 @@ def _unsupported(each: PgObject | None) -> list[str]:
 
 def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
     """An object may keep the features with which it was `accepted` before."""
-    relations = {each.name for each in objects.values() if each.kind in (TABLE, VIEW)}
+    relations = {each.name for each in objects.values() if each.kind in (schema.TABLE, schema.VIEW)}
     for id, each in objects.items():
         for feature in _unsupported(each):
             if feature not in _unsupported(accepted.get(id)):
                 raise NotSupported(feature)
         if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
-        if each.kind in (TABLE, TYPE, DOMAIN) and relations.intersection(each.needed):  # stored values could not follow
+        if each.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN) and relations.intersection(
+            each.needed
+        ):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     if len({each.name for each in objects.values()}) < len(objects):
         raise BadRequest("two objects would have the same name, because one has a dot in it", sqlstate="42P07")

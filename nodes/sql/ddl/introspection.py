@@ -14,24 +14,12 @@ from msgspec.structs import replace
 from nodes.sql import keys, schema, tree
 from nodes.sql.gather import indexes
 from nodes.sql.pushdown.expressions import NOT_CONSTANT, OidResolver, Scope, TypedExpr, Untranslatable, conjuncts
-from nodes.sql.schema import (
-    BIGINT,
-    BYTEA,
-    IMMEDIATE,
-    TEXT,
-    CheckDef,
-    ColumnDef,
-    ForeignKeyDef,
-    IndexDef,
-    IndexKey,
-    TableDef,
-)
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import TimeSettings
 
 MAX_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
-PLACEHOLDER_COLUMNS = (ColumnDef("one", BIGINT, True), ColumnDef("next", BIGINT, True))
+PLACEHOLDER_COLUMNS = (schema.ColumnDef("one", schema.BIGINT, True), schema.ColumnDef("next", schema.BIGINT, True))
 """Entries without rows have these columns, and never use them. A sequence of version 0.3.0 has one such row."""
 
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
@@ -92,7 +80,7 @@ class PgObject(msgspec.Struct):
     tables: list[int] = []
     needs: list[int] = []
     needed: list[str] = []
-    timing: int = IMMEDIATE
+    timing: int = schema.IMMEDIATE
     # tables; a rewrite gives a table another `file`
     file: int = 0
     columns: list[PgColumn] = []
@@ -119,7 +107,7 @@ class PgObject(msgspec.Struct):
 class MappedTable(msgspec.Struct):
     """Holds a table's entry, and the position of each column by PostgreSQL's number."""
 
-    table: TableDef
+    table: schema.TableDef
     positions: dict[int, int]
 
     def scope(self, names: OidResolver, parameters: int = -1) -> Scope:
@@ -134,8 +122,8 @@ def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
     return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
 
 
-def entry(described: PgObject, detail: Any = None) -> TableDef:
-    return TableDef(
+def entry(described: PgObject, detail: Any = None) -> schema.TableDef:
+    return schema.TableDef(
         0, described.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), described.kind, described.short_name,
         described.sql_name, described.script, tuple(described.needed), detail,
     )  # fmt: skip
@@ -146,7 +134,7 @@ def entry(described: PgObject, detail: Any = None) -> TableDef:
 
 def storable_key(primary: PgObject | None, names: TypeNames) -> list[int]:
     """Returns the numbers of the columns by which the engine keeps the rows, or [] if they need a hidden key."""
-    if primary is None or primary.timing != IMMEDIATE:
+    if primary is None or primary.timing != schema.IMMEDIATE:
         return []
     is_storable = all(names.type(str(key.type)) in keys.TYPES for key in primary.keys)
     return [key.number for key in primary.keys] if is_storable else []
@@ -157,7 +145,7 @@ def table(described: PgObject, key: list[int], earlier: MappedTable | None, name
     columns = [] if earlier is None else [_dropped(each) for each in earlier.table.columns]
     positions = {}
     if earlier is None and not key:
-        columns.append(ColumnDef("_row", BYTEA, not_null=True, is_hidden=True))
+        columns.append(schema.ColumnDef("_row", schema.BYTEA, not_null=True, is_hidden=True))
     for each in described.columns:
         old = (
             None
@@ -177,20 +165,22 @@ def table(described: PgObject, key: list[int], earlier: MappedTable | None, name
     mapped = MappedTable(
         replace(entry(described), columns=tuple(columns), primary_key=primary_key, script=script), positions
     )
-    checks = [CheckDef(each.name, _check(mapped, each.tree, names)) for each in described.checks]
+    checks = [schema.CheckDef(each.name, _check(mapped, each.tree, names)) for each in described.checks]
     return MappedTable(replace(mapped.table, checks=tuple(checks)), positions)
 
 
-def _dropped(column: ColumnDef) -> ColumnDef:
+def _dropped(column: schema.ColumnDef) -> schema.ColumnDef:
     """Old versions of rows keep their values, so a dropped column stays in the engine."""
     if column.is_hidden:
         return column
-    return ColumnDef(
+    return schema.ColumnDef(
         column.name, column.type, before=(column.missing_value,), stored_as=column.stored_as, is_hidden=True
     )
 
 
-def _column(column: PgColumn, old: ColumnDef | None, others: list[ColumnDef], names: TypeNames) -> ColumnDef:
+def _column(
+    column: PgColumn, old: schema.ColumnDef | None, others: list[schema.ColumnDef], names: TypeNames
+) -> schema.ColumnDef:
     type = names.type(str(column.type))
     if old is not None:
         physical, before = old.physical, old.missing_value
@@ -202,7 +192,7 @@ def _column(column: PgColumn, old: ColumnDef | None, others: list[ColumnDef], na
     default = _translated(Scope(names, None, 0), column.tree) if not column.is_generated else None
     is_constant = default is not None and default.constant is not NOT_CONSTANT
     is_now = default is not None and default.parameter == 0 and type == schema.TIMESTAMPTZ
-    return ColumnDef(
+    return schema.ColumnDef(
         column.name,
         type,
         column.not_null,
@@ -238,19 +228,22 @@ def _parsed(printed: str | None) -> Any:
 
 
 def index(
-    described: PgObject, mapped: MappedTable, is_stored: bool, names: TypeNames, kept: TableDef | None, is_restore: bool
-) -> TableDef:
+    described: PgObject,
+    mapped: MappedTable,
+    is_stored: bool,
+    names: TypeNames,
+    kept: schema.TableDef | None,
+    is_restore: bool,
+) -> schema.TableDef:
     """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree. The
     rows of a `kept` index keep their form."""
     if not is_stored or not described.keys:
-        return entry(described, IndexDef(timing=described.timing, is_primary=described.is_primary))
+        return entry(described, schema.IndexDef(timing=described.timing, is_primary=described.is_primary))
     if kept and not kept.is_stored_index:  # see legacy.py
         return replace(entry(described, kept.detail), columns=kept.columns, primary_key=kept.primary_key)
-    scope, expressions, condition = (
-        mapped.scope(names),
-        _parsed(described.tree) or [],
-        _parsed(described.condition_tree),
-    )
+    scope = mapped.scope(names)
+    expressions = _parsed(described.tree) or []
+    condition = _parsed(described.condition_tree)
     numbers = [int(each["varattno"]) for each in tree.walk([expressions, condition]) if each[""] == "VAR"]
     numbers += [key.number for key in described.keys if key.number]
     columns = sorted(mapped.positions.values() if 0 in numbers else {mapped.positions[number] for number in numbers})
@@ -262,73 +255,71 @@ def index(
     found = [_key(key, item, names) for key, item in zip(described.keys, items, strict=True)]
     for at, old in enumerate(indexes.detail_of(kept).keys if kept else ()):
         found[at] = _kept_key(described.keys[at], old, found[at])
-    if is_restore and described.timing != IMMEDIATE:  # the version that accepted such keys has compared their texts
+    if (
+        is_restore and described.timing != schema.IMMEDIATE
+    ):  # the version that accepted such keys has compared their texts
         found = [new if _are_exact([new]) else _as_text(key) for key, new in zip(described.keys, found, strict=True)]
     is_exact = _are_exact(found)
-    if not is_exact and described.timing != IMMEDIATE:
+    if not is_exact and described.timing != schema.IMMEDIATE:
         raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
     parts = [_translated(scope, each) for each in conjuncts(condition)]
-    detail = IndexDef(
+    detail = schema.IndexDef(
         tuple(found), tuple(columns), described.is_unique, described.nulls_are_equal, is_exact, described.timing,
         described.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), described.is_primary,
     )  # fmt: skip
     key = tuple(range(len(found) + 1))
-    return replace(
-        entry(described, detail),
-        columns=indexes.columns_of(detail, mapped.table),
-        primary_key=key,
-        key_name=described.short_name,
-    )
+    stored = indexes.columns_of(detail, mapped.table)
+    return replace(entry(described, detail), columns=stored, primary_key=key, key_name=described.short_name)
 
 
 def admits_duplicates(described: PgObject, names: TypeNames) -> bool:
     """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
     is_exact = _are_exact([_key(key, None, names) for key in described.keys])
-    return described.is_unique and (described.timing != IMMEDIATE or not is_exact)
+    return described.is_unique and (described.timing != schema.IMMEDIATE or not is_exact)
 
 
-def _are_exact(found: list[IndexKey]) -> bool:
+def _are_exact(found: list[schema.IndexKey]) -> bool:
     return not any(key.expression.startswith(("hash_record", "0 ")) for key in found)
 
 
-def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> IndexKey:
+def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.IndexKey:
     """Equal values must get equal keys. That is their text if possible, and otherwise PostgreSQL's hash."""
     type = names.type(str(key.type))
     if type in types.NATIVE.values():
         is_usable = item is not None and not item.may_fail
-        type = BIGINT if type == schema.INT and not key.number else type  # legacy.py relies on this
-        return IndexKey(
+        type = schema.BIGINT if type == schema.INT and not key.number else type  # legacy.py relies on this
+        return schema.IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
         )
     if type == foreign_keys.CHARACTER or names.is_enum(str(key.type)):  # the cast drops the padding
         compared = foreign_keys.compared(item.sql, type, type) if item and key.number else ""  # for foreign keys
-        return IndexKey(f"({key.sql})::text", TEXT, compared)
+        return schema.IndexKey(f"({key.sql})::text", schema.TEXT, compared)
     element = type.rstrip("[]")  # an array of a domain over an array has several pairs
     if element in (*_HASHED, schema.NUMERIC, *types.FLOATS):
         return _hashed(key)
     if element == "TSQUERY":  # it has no hash function, and its equality ignores weights and prefix marks
         return _hashed(replace(key, sql=f"translate(({key.sql})::text, ':*ABCD', '')"))
     if not types.is_built_in(type):
-        return IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", BIGINT)
+        return schema.IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", schema.BIGINT)
     return _as_text(key)
 
 
-def _as_text(key: PgIndexKey) -> IndexKey:
-    return IndexKey(f"({key.sql})::text", TEXT)
+def _as_text(key: PgIndexKey) -> schema.IndexKey:
+    return schema.IndexKey(f"({key.sql})::text", schema.TEXT)
 
 
-def _kept_key(key: PgIndexKey, old: IndexKey, new: IndexKey) -> IndexKey:
+def _kept_key(key: PgIndexKey, old: schema.IndexKey, new: schema.IndexKey) -> schema.IndexKey:
     """Older versions have hashed a CHAR, and have kept the text of a TSQUERY."""
     if types.family(old.type) == types.family(new.type):
         return new
-    return _hashed(key) if old.type == BIGINT else _as_text(key)
+    return _hashed(key) if old.type == schema.BIGINT else _as_text(key)
 
 
-def _hashed(key: PgIndexKey) -> IndexKey:
-    return IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {_UNLESS_NULL.format(key.sql)}", BIGINT)
+def _hashed(key: PgIndexKey) -> schema.IndexKey:
+    return schema.IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {_UNLESS_NULL.format(key.sql)}", schema.BIGINT)
 
 
-def foreign_key(described: PgObject, child: MappedTable, parent: MappedTable, names: TypeNames) -> TableDef:
+def foreign_key(described: PgObject, child: MappedTable, parent: MappedTable, names: TypeNames) -> schema.TableDef:
     columns = tuple([child.positions[number] for number in described.numbers])
     parents = tuple([parent.positions[number] for number in described.parent_numbers])
     for one, other in zip(columns, parents, strict=True):
@@ -338,5 +329,7 @@ def foreign_key(described: PgObject, child: MappedTable, parent: MappedTable, na
                 f"a foreign key from {types.display_name(own)} to {types.display_name(theirs)}: give both the same type"
             )
     compared_as = tuple([foreign_keys.expand_type(parent.table.columns[at].type, names.field_types) for at in parents])
-    detail = ForeignKeyDef(columns, parents, described.is_match_full, described.acts, described.timing, compared_as)
+    detail = schema.ForeignKeyDef(
+        columns, parents, described.is_match_full, described.acts, described.timing, compared_as
+    )
     return entry(described, detail)

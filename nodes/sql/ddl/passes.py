@@ -132,9 +132,8 @@ class PassPlanner:
                 is_widened = kinds <= set(types.INTEGERS) and not new[number].is_generated
                 is_exact = is_widened or not _is_converted(old[number], new[number])
                 if not is_exact or any(map(_USING.search, diff.statements)):
-                    raise NotSupported(
-                        f'converting a column that the foreign key "{key.short_name}" refers to: drop it first'
-                    )
+                    message = f'converting a column that the foreign key "{key.short_name}" refers to: drop it first'
+                    raise NotSupported(message)
 
     def _check(self, id: str, child: TableDef) -> ConstraintCheck:
         """The parents are looked up in their table as it is before the change."""
@@ -147,14 +146,8 @@ class PassPlanner:
             raise NotSupported("a foreign key from an existing table to a new column: use separate requests")
         detail = msgspec.structs.replace(key.detail, parent_columns=tuple([positions[number] for number in numbers]))
         stored = IndexedTable(without_ddl(old), [without_ddl(index) for index in self._entries.indexes(old)])
-        return ConstraintCheck(
-            ReadContext(0, self._shards),
-            msgspec.structs.replace(key, detail=detail),
-            IndexedTable(child),
-            stored,
-            b"",
-            NEW_KEY,
-        )
+        new_key = msgspec.structs.replace(key, detail=detail)
+        return ConstraintCheck(ReadContext(0, self._shards), new_key, IndexedTable(child), stored, b"", NEW_KEY)
 
 
 def _is_converted(old: PgColumn, new: PgColumn) -> bool:

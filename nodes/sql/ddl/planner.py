@@ -73,11 +73,8 @@ def commit_of(shards: int, catalog: Catalog, put: Sequence[TableDef], dropped: S
     locks = [Lock(id, b"", "X") for id in sorted({*change.dropped, *(entry.id for entry in stamped)})]
     everywhere = Fragment(0, "", [], [(each.id, each.version) for each in known], locks, writes=True, ddl=change)
     first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=catalog.version)
-    return CatalogCommit(
-        [first, *map(_delete_catalog_row, _tables(known)), *map(_insert_catalog_row, _tables(stamped))],
-        everywhere,
-        shards,
-    )
+    fragments = [first, *map(_delete_catalog_row, _tables(known)), *map(_insert_catalog_row, _tables(stamped))]
+    return CatalogCommit(fragments, everywhere, shards)
 
 
 def _tables(entries: Sequence[TableDef]) -> list[TableDef]:

@@ -35,12 +35,12 @@ class TableDelta:
 Deltas = dict[int, TableDelta]  # by the id of the table or index
 
 
-def steps(read_context: ReadContext, changes: Sequence[TableDelta]) -> list[FragmentsByShard]:
+def steps(context: ReadContext, changes: Sequence[TableDelta]) -> list[FragmentsByShard]:
     """Returns the steps that write the changes. Each one is small enough for a shard."""
     by_shard: dict[str, list[list[Fragment]]] = {}
     loads: dict[str, tuple[int, int]] = {}
-    pieces = [_pieces(read_context, each.table, each.removed, is_added=False) for each in changes]
-    pieces += [_pieces(read_context, each.table, each.added, is_added=True) for each in changes]
+    pieces = [_pieces(context, each.table, each.removed, is_added=False) for each in changes]
+    pieces += [_pieces(context, each.table, each.added, is_added=True) for each in changes]
     for shard, fragment, count, size in (piece for each in pieces for piece in each):
         own, (rows_so_far, size_so_far) = by_shard.setdefault(shard, [[]]), loads.get(shard, (0, 0))
         if own[-1] and (rows_so_far + count > STEP_ROWS or size_so_far + size > STEP_BYTES):
@@ -53,76 +53,70 @@ def steps(read_context: ReadContext, changes: Sequence[TableDelta]) -> list[Frag
 
 
 def _pieces(
-    read_context: ReadContext, table: TableDef, rows: list[Row], is_added: bool
+    context: ReadContext, table: TableDef, rows: list[Row], is_added: bool
 ) -> Iterator[tuple[str, Fragment, int, int]]:
     """Yields fragments with their shard, their number of rows, and their bytes."""
     locator, above = KeyLocator(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
     max_rows = max(1, min(FRAGMENT_ROWS, FRAGMENT_VALUES // len(table.columns)))
     waiting: dict[int, tuple[list[Row], dict[bytes, Lock], list[int]]] = {}
     for row in rows:
-        path, shard = locator.locate(key_of(table, row), read_context.shards)
+        path, shard = locator.locate(key_of(table, row), context.shards)
         own, locks, sizes = waiting.get(shard) or waiting.setdefault(shard, ([], {}, []))
         own.append(row)
         locks.update([(lock.key, lock) for lock in locator.locks(above, path, "IX", "X")])
         sizes.append(sum([len(value) for value in row if type(value) in (str, bytes)]))
         if len(own) >= max_rows or sizes[-1] * max_rows > STEP_BYTES:
             del waiting[shard]
-            yield f"s{shard}", _fragment(read_context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
+            yield f"s{shard}", _fragment(context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
     for shard, (own, locks, sizes) in waiting.items():
-        yield f"s{shard}", _fragment(read_context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
+        yield f"s{shard}", _fragment(context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
 
 
-def _fragment(
-    read_context: ReadContext, table: TableDef, rows: list[Row], locks: list[Lock], is_added: bool
-) -> Fragment:
+def _fragment(context: ReadContext, table: TableDef, rows: list[Row], locks: list[Lock], is_added: bool) -> Fragment:
     tables = [(table.id, table.version)]
     if is_added:
         sql = insert_head(table) + placeholders(len(table.columns), len(rows), 0)
         return Fragment(
-            read_context.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True
+            context.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True
         )
     # While a unique index is being built, the entry with these keys may belong to another row.
     columns = range(len(table.columns)) if table.builder else table.primary_key
     head = f"DELETE FROM {table.physical}"
     sql = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in columns], len(rows), 0)}"
     values = [row[at] for row in rows for at in columns]
-    return Fragment(
-        read_context.statement, sql, values, tables, locks, True, point=True, condition=(len(head), len(sql))
-    )
+    return Fragment(context.statement, sql, values, tables, locks, True, point=True, condition=(len(head), len(sql)))
 
 
-def dependent_reads(read_context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:
+def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:
     """Returns the reads of all rows that might have changed the outcome, had PostgreSQL seen them: rows with which
     a new one conflicts, and the children of parents that are gone."""
-    read_context = ReadContext(read_context.statement, read_context.shards, writes=True)
-    found = [each for at in plan.written for each in conflict_reads(read_context, plan, plan.tables[at], changes)]
+    context = ReadContext(context.statement, context.shards, writes=True)
+    found = [each for at in plan.written for each in conflict_reads(context, plan, plan.tables[at], changes)]
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         children, parents = sides_of(key, child, parent)
         if key.acts and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
-            found.append(children.find(read_context, keys))
+            found.append(children.find(context, keys))
     return [read_plan for read_plan in found if read_plan.parts]
 
 
-def conflict_reads(
-    read_context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas
-) -> Iterator[ReadPlan]:
+def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
     """The engine refuses a duplicate by itself, unless the statement resolves conflicts or the keys are hashes."""
-    table, read_context = stored.table, ReadContext(read_context.statement, read_context.shards, writes=True)
+    table, context = stored.table, ReadContext(context.statement, context.shards, writes=True)
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
-        yield ReadPlan(read_context, table, reads.by_keys(read_context, table, keys), "by key")
+        yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
         if (plan.resolves_conflicts or not detail.is_exact) and not index.builder:
-            yield with_same_keys(read_context, table, changes[index.id])
+            yield with_same_keys(context, table, changes[index.id])
 
 
-def with_same_keys(read_context: ReadContext, table: TableDef, entries: TableDelta) -> ReadPlan:
+def with_same_keys(context: ReadContext, table: TableDef, entries: TableDelta) -> ReadPlan:
     """Returns the read of the rows that have the unique keys of an index's new entries."""
     index = entries.table
     return ReadPlan(
-        read_context, table, reads.by_keys(read_context, index, _unique_keys(entries)), f"by index {index.name}", index
+        context, table, reads.by_keys(context, index, _unique_keys(entries)), f"by index {index.name}", index
     )
 
 
@@ -149,22 +143,20 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
     return [key for key in keys if None not in key]
 
 
-def checks(read_context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
+def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
     """Returns the checks that the changes need once they are written. Raises ConstraintViolation for MATCH FULL."""
     found = []
     for stored in (plan.tables[at] for at in plan.written):
         for index in stored.indexes:
             if indexes.detail_of(index).timing != IMMEDIATE and not index.builder:
-                found += ConstraintCheck(read_context, index, stored, stored, b"").with_keys(
-                    _unique_keys(changes[index.id])
-                )
+                found += ConstraintCheck(context, index, stored, stored, b"").with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         if (children := changes.get(child.table.id)) is not None:
-            found += new_children(ConstraintCheck(read_context, reference.key, child, parent, b""), children)
+            found += new_children(ConstraintCheck(context, reference.key, child, parent, b""), children)
         if (parents := changes.get(parent.table.id)) is not None:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
-            found += ConstraintCheck(read_context, reference.key, child, parent, b"", REMOVED_PARENTS).with_keys(lost)
+            found += ConstraintCheck(context, reference.key, child, parent, b"", REMOVED_PARENTS).with_keys(lost)
     return found
 
 

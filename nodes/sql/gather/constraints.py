@@ -35,9 +35,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     None at the end. It raises ConstraintViolation. `keys` is encoded, because the event loop only passes it on.
     """
 
-    answer: ClassVar[Any]
+    result_type: ClassVar[Any]
 
-    read_context: ReadContext
+    context: ReadContext
     constraint: TableDef
     child: IndexedTable
     parent: IndexedTable
@@ -62,16 +62,14 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             return self._check_unique(keys)
         child, parent = sides_of(detail, self.child, self.parent)
         if self.step == 0:
-            return self._next(keys, parent.find(self.read_context, keys, only=detail.parent_columns))
+            return self._next(keys, parent.find(self.context, keys, only=detail.parent_columns))
         if self.step == 1:
             present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.found)}
             missing = [key for key in keys if key not in present]
             if missing and self.reason == NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
             limit = int(len(detail.columns) == 1)  # one child is enough
-            return (
-                self._next(missing, child.find(self.read_context, missing, limit, detail.columns)) if missing else None
-            )
+            return self._next(missing, child.find(self.context, missing, limit, detail.columns)) if missing else None
         for row in rows.unpack(self.child.table, self.found):
             if child.key_in(row) in keys:
                 raise self.violation([row[at] for at in detail.columns])
@@ -83,9 +81,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
         index = self.constraint
         if self.step == 0:
-            return self._next(
-                keys, ReadPlan(self.read_context, index, reads.by_keys(self.read_context, index, keys), "by key")
-            )
+            return self._next(keys, ReadPlan(self.context, index, reads.by_keys(self.context, index, keys), "by key"))
         width = len(indexes.detail_of(index).keys)
         if max(Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.found)).values(), default=0) > 1:
             message = f'duplicate key value violates unique constraint "{index.short_name}"'
@@ -103,15 +99,11 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         message = f'on table "{table.short_name or table.name}"'
         message += f' violates foreign key constraint "{self.constraint.short_name}"'
         if self.reason == REMOVED_PARENTS:
-            message, more = (
-                f'update or delete {message} on table "{child.short_name}"',
-                f'is still referenced from table "{child.short_name}"',
-            )
+            message = f'update or delete {message} on table "{child.short_name}"'
+            more = f'is still referenced from table "{child.short_name}"'
         else:
-            message, more = (
-                f"insert or update {message}",
-                f'is not present in table "{parent.short_name or parent.name}"',
-            )
+            message = f"insert or update {message}"
+            more = f'is not present in table "{parent.short_name or parent.name}"'
         return ConstraintViolation(
             message, sqlstate="23503", detail={**self._detail(child), "more": f"{named} {more}."}
         )
@@ -125,7 +117,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         return [msgspec.structs.replace(self, keys=msgspec.msgpack.encode(chunk)) for chunk in chunks]
 
 
-ConstraintCheck.answer = tuple[ConstraintCheck, ReadPlan] | None
+ConstraintCheck.result_type = tuple[ConstraintCheck, ReadPlan] | None
 
 
 def merged(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:
@@ -152,10 +144,10 @@ class ForeignKeySide(NamedTuple):
         own = self.stored.table.columns
         return tuple([foreign_keys.key(own[at].type, parent, row[at]) for at, parent in self.columns])
 
-    def find(self, read_context: ReadContext, keys: Tuples, limit: int = 0, only: tuple[int, ...] = ()) -> ReadPlan:
+    def find(self, context: ReadContext, keys: Tuples, limit: int = 0, only: tuple[int, ...] = ()) -> ReadPlan:
         own = self.stored.table.columns
         compared = [foreign_keys.compared(own[at].sql, own[at].type, parent) for at, parent in self.columns]
-        return reads.find(read_context, self.stored, RowFilter([(compared, keys)], limit=limit, only=only))
+        return reads.find(context, self.stored, RowFilter([(compared, keys)], limit=limit, only=only))
 
 
 def sides_of(key: ForeignKeyDef, child: IndexedTable, parent: IndexedTable) -> tuple[ForeignKeySide, ForeignKeySide]:

@@ -78,7 +78,7 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
     """Returns the packed rows that certainly come next after `last`, and the values of the final one ([] if no rows
     follow it). A piece with `limit` rows may lack later ones, so the page ends with the first such piece to run out."""
 
-    answer: ClassVar[Any] = tuple[bytes, list[Any]]
+    result_type: ClassVar[Any] = tuple[bytes, list[Any]]
 
     table: TableDef
     pieces: PackedRows

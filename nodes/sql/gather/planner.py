@@ -64,9 +64,8 @@ class GatherPlanner:
     def _number(self, table: TableDef) -> int:
         if table.name not in self._numbers:
             self._numbers[table.name] = len(self.plan.tables)
-            self.plan.tables.append(
-                IndexedTable(without_ddl(table), [without_ddl(index) for index in self._entries.indexes(table)])
-            )
+            indexes = [without_ddl(index) for index in self._entries.indexes(table)]
+            self.plan.tables.append(IndexedTable(without_ddl(table), indexes))
         return self._numbers[table.name]
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
@@ -79,9 +78,8 @@ class GatherPlanner:
     def _written(self, id: str) -> TableDef:
         table = self._entry_of(id)
         if table is None or table.id == CATALOG_TABLE:
-            raise BadRequest(
-                f"permission denied for table {table.name if table else 'of the system'}", sqlstate="42501"
-            )
+            message = f"permission denied for table {table.name if table else 'of the system'}"
+            raise BadRequest(message, sqlstate="42501")
         return table
 
     def _add_writes(self, ids: list[str]) -> None:
@@ -177,9 +175,8 @@ def _certain_values(top: Node, names: OidResolver) -> list[str]:
         return []
     rows = source.get("values_lists") or [[]]
     found = []
-    for node in [each["expr"] for each in source["targetlist"] or ()] * len(rows) + [
-        each for row in rows for each in row
-    ]:
+    targets = [each["expr"] for each in source["targetlist"] or ()]
+    for node in targets * len(rows) + [each for row in rows for each in row]:
         while node[""] == "FUNCEXPR" and node["funcformat"] != "0" and node["args"]:  # a cast
             node = node["args"][0]
         if node[""] == "NEXTVALUEEXPR" or (node[""] == "FUNCEXPR" and names.function(node["funcid"]) == "nextval"):

@@ -50,7 +50,7 @@ class ReadPlan(msgspec.Struct, array_like=True):
     many. If `limit` is not 0, each shard returns only its first ones in `order`. `access_path` names the way for
     EXPLAIN."""
 
-    read_context: ReadContext
+    context: ReadContext
     table: TableDef
     parts: FragmentsByShard
     access_path: str
@@ -108,42 +108,30 @@ class RowFilter:
         left, found = set(compared), []
         for own, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
             if positions := [at for at, name in enumerate(own) if name in left]:
-                found.append(
-                    (
-                        [own[at] for at in positions],
-                        list(dict.fromkeys(tuple([t[at] for at in positions]) for t in tuples)),
-                    )
-                )
+                distinct = list(dict.fromkeys(tuple([t[at] for at in positions]) for t in tuples))
+                found.append(([own[at] for at in positions], distinct))
                 left -= set(own)
         return found
 
 
-def find(read_context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> ReadPlan:
+def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> ReadPlan:
     """Returns the cheapest way to read the wanted rows."""
     table = stored.table
     if not all(tuples for _, tuples in row_filter.equal):
-        return ReadPlan(read_context, table, {}, "nothing can match")
+        return ReadPlan(context, table, {}, "nothing can match")
     keys = row_filter.keys([table.columns[at].sql for at in table.primary_key])
     if row_filter.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
         keys = [()]  # a page is one fragment on each shard
-    parts, access_path = read(read_context, table, keys, row_filter), "by key" if keys[0] else "scan"
+    parts, access_path = read(context, table, keys, row_filter), "by key" if keys[0] else "scan"
     order = list(row_filter.order) if row_filter.last is None else []  # a page keeps more than the first `limit` rows
-    direct = ReadPlan(read_context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_whole)
-    if read_context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
+    direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_whole)
+    if context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
     entries, own = _entries(index, table, row_filter)
-    parts, access_path = read(read_context, index, entries, own), f"by index {index.name}"
+    parts, access_path = read(context, index, entries, own), f"by index {index.name}"
+    sort = list(own.order)
     return ReadPlan(
-        read_context,
-        table,
-        parts,
-        access_path,
-        index,
-        direct,
-        own.limit,
-        list(own.order),
-        row_filter.is_whole,
-        row_filter.only,
+        context, table, parts, access_path, index, direct, own.limit, sort, row_filter.is_whole, row_filter.only
     )
 
 
@@ -189,13 +177,8 @@ def _entries(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[T
     is_ordered = rest[: len(row_filter.order)] == [each.column for each in row_filter.order] and all(
         each.is_descending == each.nulls_first or table.columns[each.column].not_null for each in row_filter.order
     )
-    if (
-        row_filter.limit
-        and is_ordered
-        and row_filter.after is None
-        and row_filter.last is None
-        and row_filter.limit <= MAX_ENTRIES
-    ):
+    is_unbounded = row_filter.after is None and row_filter.last is None
+    if row_filter.limit and is_ordered and is_unbounded and row_filter.limit <= MAX_ENTRIES:
         order = [
             SortKey(depth + at, each.is_descending, each.is_descending) for at, each in enumerate(row_filter.order)
         ]
@@ -203,33 +186,33 @@ def _entries(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[T
     return entries, RowFilter([], conjuncts, params, limit=MAX_ENTRIES + 1)
 
 
-def read(read_context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
+def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
     """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length."""
     depth = len(keys[0])
     locator = KeyLocator(table, table.primary_key[:depth], depth)
     is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
-    everywhere = [0] if table.id == CATALOG_TABLE else list(range(1, read_context.shards + 1))
+    everywhere = [0] if table.id == CATALOG_TABLE else list(range(1, context.shards + 1))
     by_shard: dict[int, Tuples] = {}
     for key in keys:
-        for shard in [locator.locate(key, read_context.shards)[1]] if is_routed and everywhere != [0] else everywhere:
+        for shard in [locator.locate(key, context.shards)[1]] if is_routed and everywhere != [0] else everywhere:
             by_shard.setdefault(shard, []).append(key)
     parts: FragmentsByShard = {}
     for shard, own in by_shard.items():
-        name, locks, step = f"s{shard}", _locks(read_context, table, locator, own), MAX_VALUES // max(depth, 1)
+        name, locks, step = f"s{shard}", _locks(context, table, locator, own), MAX_VALUES // max(depth, 1)
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
             chunks = [own[at : at + step] for at in range(0, len(own), step)]
-            parts[name] = [_fragment(read_context, table, each, row_filter, after, locks) for each in chunks]
+            parts[name] = [_fragment(context, table, each, row_filter, after, locks) for each in chunks]
     return parts
 
 
-def _locks(read_context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
-    intention, whole = ("IX", "SIX") if read_context.writes else ("IS", "S")
-    if read_context.wait == SKIP_LOCKED:
+def _locks(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
+    intention, whole = ("IX", "SIX") if context.writes else ("IS", "S")
+    if context.wait == SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
     if not keys[0] or len(keys) > MAX_LOCKED_KEYS:
         return [Lock(table.id, b"", whole)]
-    mode = "X" if read_context.writes and len(keys[0]) == len(table.primary_key) else whole
+    mode = "X" if context.writes and len(keys[0]) == len(table.primary_key) else whole
     above = Lock(table.id, b"", intention)
     return list(
         {lock.key: lock for key in keys for lock in locator.locks(above, locator.path(key), intention, mode)}.values()
@@ -237,32 +220,27 @@ def _locks(read_context: ReadContext, table: TableDef, locator: KeyLocator, keys
 
 
 def _fragment(
-    read_context: ReadContext,
-    table: TableDef,
-    keys: Tuples,
-    row_filter: RowFilter,
-    after: list[Value],
-    locks: list[Lock],
+    context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter, after: list[Value], locks: list[Lock]
 ) -> Fragment:
     names = [table.columns[at].sql for at in table.primary_key]
     condition, params = _condition(table, keys, row_filter, after)
     order = ", ".join([_sort_key(table, each) for each in row_filter.order] if row_filter.after is None else names)
-    tail, mode = f" ORDER BY {order}" if order else "", "X" if read_context.writes else "S"
-    row_locks = None if read_context.wait == WAIT else RowLocks(mode, read_context.wait, 0)
-    if read_context.wait == SKIP_LOCKED:
+    tail, mode = f" ORDER BY {order}" if order else "", "X" if context.writes else "S"
+    row_locks = None if context.wait == WAIT else RowLocks(mode, context.wait, 0)
+    if context.wait == SKIP_LOCKED:
         head = f"SELECT 1, CAST(json_array({rows.pack_row_sql(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
         tail += f" LIMIT ?{len(params) + 1} OFFSET ?{len(params) + 2}"
         params += [row_filter.limit or -1, 0]
-        row_locks = RowLocks(mode, SKIP_LOCKED, len(names), row_filter.limit or -1, read_context.peeks)
+        row_locks = RowLocks(mode, SKIP_LOCKED, len(names), row_filter.limit or -1, context.peeks)
     else:
-        pack_sql = rows.pack_sql(table, row_filter.only, row_filter.max_bytes(read_context.shards))
+        pack_sql = rows.pack_sql(table, row_filter.only, row_filter.max_bytes(context.shards))
         last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
         packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
         head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
         tail += f" LIMIT {row_filter.limit}))" if row_filter.limit else "))"
     start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= MAX_KEYS_ON_LOOP
     return Fragment(
-        read_context.statement,
+        context.statement,
         f"{head}{table.physical}{condition}{tail}",
         params,
         [(table.id, table.version)],
@@ -320,11 +298,9 @@ def one_of(compared: Sequence[str], count: int, before: int) -> str:
     values_sql = placeholders(len(compared), count, before)
     if count == 1:
         return f"({', '.join(compared)}) = {values_sql}"
-    return (
-        f"{compared[0]} IN ({values_sql})"
-        if len(compared) == 1
-        else f"({', '.join(compared)}) IN (VALUES {values_sql})"
-    )
+    if len(compared) == 1:
+        return f"{compared[0]} IN ({values_sql})"
+    return f"({', '.join(compared)}) IN (VALUES {values_sql})"
 
 
 def compared_of(table: TableDef, position: int) -> str:
@@ -337,6 +313,6 @@ def _sort_key(table: TableDef, order: SortKey) -> str:
     return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
 
 
-def by_keys(read_context: ReadContext, table: TableDef, keys: Tuples, only: tuple[int, ...] = ()) -> FragmentsByShard:
+def by_keys(context: ReadContext, table: TableDef, keys: Tuples, only: tuple[int, ...] = ()) -> FragmentsByShard:
     """Returns fragments for the rows with these keys or key prefixes."""
-    return read(read_context, table, keys, RowFilter(only=only)) if keys else {}
+    return read(context, table, keys, RowFilter(only=only)) if keys else {}

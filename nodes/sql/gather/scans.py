@@ -18,16 +18,7 @@ from dataclasses import dataclass, field
 
 from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
-from nodes.sql.pushdown.expressions import (
-    BYTEWISE,
-    NOT_CONSTANT,
-    OidResolver,
-    Scope,
-    TypedExpr,
-    Untranslatable,
-    conjuncts,
-    shard_sql,
-)
+from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import FOR_UPDATE, WAITS
 from nodes.sql.schema import SKIP_LOCKED, TableDef
 from nodes.sql.tree import Node
@@ -64,7 +55,7 @@ class ScanCollector:
     rows."""
 
     statement: Node
-    names: OidResolver
+    names: expressions.OidResolver
     parameters: int
     table_of: Callable[[str], tuple[int, TableDef] | None]
     scans: list[Scan] = field(default_factory=list)
@@ -142,14 +133,14 @@ class ScanCollector:
         self.scans.append(scan)
         self._tables.append(found[1])
         self._places.append(int(at))
-        scope = Scope(self.names, found[1], self.parameters, at)
-        for part in conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
-            with suppress(Untranslatable):
+        scope = expressions.Scope(self.names, found[1], self.parameters, at)
+        for part in expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
+            with suppress(expressions.Untranslatable):
                 self._add_parameter(scan, scope, part, known)
-            with suppress(Untranslatable):
+            with suppress(expressions.Untranslatable):
                 self._add_filter(scan, scope, part)
 
-    def _add_parameter(self, scan: Scan, scope: Scope, part: Node, known: dict[str, ColumnSource]) -> None:
+    def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, known: dict[str, ColumnSource]) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
         if not self._is_equality(part):
             return
@@ -158,52 +149,49 @@ class ScanCollector:
             if given[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and other is part["args"][1]:
                 item = scope.translate(one)
                 if given["paramkind"] == "0" and item.uses_row and not item.may_fail:
-                    scan.equal.append(
-                        EqualityFilter(item.compared, item.type, item.column, array=int(given["paramid"]) - 1)
-                    )
+                    parameter = int(given["paramid"]) - 1
+                    scan.equal.append(EqualityFilter(item.compared, item.type, item.column, array=parameter))
                 elif given["paramkind"] == "1":
                     self._link(scan, item, known.get(given["paramid"]))
             elif given[""] == "PARAM" and given["paramkind"] == "1" and part[""] == "OPEXPR":
                 self._link(scan, scope.translate(one), known.get(given["paramid"]))
 
-    def _add_filter(self, scan: Scan, scope: Scope, part: Node) -> None:
+    def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
         """A condition that can fail stays with PostgreSQL, which may never evaluate it."""
         item = scope.translate(part)
         if (equality := scope.equality(part)) and not equality[0].may_fail:
             one, values = equality
-            constants = [value.constant for value in values if value.constant is not NOT_CONSTANT]
-            computed = ", ".join([value.sql for value in values if value.constant is NOT_CONSTANT])
-            scan.equal.append(
-                EqualityFilter(one.compared, one.type, one.column, constants, shard_sql(computed) if computed else None)
-            )
+            constants = [value.constant for value in values if value.constant is not expressions.NOT_CONSTANT]
+            computed = ", ".join([value.sql for value in values if value.constant is expressions.NOT_CONSTANT])
+            sql = expressions.shard_sql(computed) if computed else None
+            scan.equal.append(EqualityFilter(one.compared, one.type, one.column, constants, sql))
         if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _COMMUTED:
             left, right = map(scope.translate, part["args"])
             if left.uses_row != right.uses_row:
                 one, bound, operator = (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
-                scan.ranges.append(RangeFilter(one.compared, operator, shard_sql(bound.compared)))
+                scan.ranges.append(RangeFilter(one.compared, operator, expressions.shard_sql(bound.compared)))
         if not item.may_fail or _fails_for_all_rows(scope, part):
             scan.conjuncts.append(item.sql)
 
     # -- rule 2
 
     def _add_join(self, node: Node) -> None:
-        for part in conjuncts(
-            [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
-        ):
+        clauses = [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
+        for part in expressions.conjuncts(clauses):
             for one, other in (
                 (part["args"], part["args"][::-1]) if part[""] == "OPEXPR" and self._is_equality(part) else ()
             ):
                 side, target = _bare(one).get("varno"), self._origin(node, one)
                 is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _bare(other).get("varno")
                 if is_discarded and target is not None and target.may_restrict:
-                    item = Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
+                    item = expressions.Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
                     self._link(self.scans[target.scan], item, self._origin(node, other))
 
     def _is_equality(self, part: Node) -> bool:
         is_comparison = part[""] == "OPEXPR" or (part[""] == "SCALARARRAYOPEXPR" and part["useOr"] == "true")
         return is_comparison and self.names.operator(part["opno"]) == "="
 
-    def _link(self, scan: Scan, item: TypedExpr, source: ColumnSource | None) -> None:
+    def _link(self, scan: Scan, item: expressions.TypedExpr, source: ColumnSource | None) -> None:
         if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
             return
         if types.family(self._tables[source.scan].columns[source.column].type) == types.family(item.type):
@@ -248,12 +236,12 @@ class ScanCollector:
         if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == "1":
             return None
         try:
-            scope = Scope(self.names, None, self.parameters)
+            scope = expressions.Scope(self.names, None, self.parameters)
             bounds = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
-        except Untranslatable:
+        except expressions.Untranslatable:
             return None
         scans, order, is_whole = self._ordered_scans(top["lefttree"], top)
-        return TopN(scans[0], order, is_whole, shard_sql(", ".join(bounds))) if scans else None
+        return TopN(scans[0], order, is_whole, expressions.shard_sql(", ".join(bounds))) if scans else None
 
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages. The choice must be the same for each page, so it depends on
@@ -291,7 +279,7 @@ class ScanCollector:
             origin = self._origin(sort, sort["targetlist"][int(place) - 1]["expr"])
             if origin is not None and scan not in (-1, origin.scan):
                 origin = self._as_column_of(scan, origin)
-            if origin is None or scan not in (-1, origin.scan) or collation not in BYTEWISE:
+            if origin is None or scan not in (-1, origin.scan) or collation not in expressions.BYTEWISE:
                 break
             sign, column = self.names.operator(operator), self._tables[origin.scan].columns[origin.column]
             if sign not in ("<", ">") or column.type not in types.NATIVE.values():
@@ -331,7 +319,7 @@ def _is_relabelled(coercion: Node) -> bool:
     return bool(_bare(coercion["elemexpr"])[""] == "CASETESTEXPR")
 
 
-def _fails_for_all_rows(scope: Scope, part: Node) -> bool:
+def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
     """Returns whether only the operands that do not depend on the row can fail, or a pattern of LIKE."""
     items = [scope.translate(each) for each in part["args"]] if part[""] == "OPEXPR" else []
     return bool(items) and not any(item.may_fail and item.uses_row for item in items)

@@ -29,9 +29,9 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     The next six fields are as in `RowFilter`. With a `shard`, it reads only there, and uses no index, because the
     entries of an index are on other shards than their rows."""
 
-    answer: ClassVar[Any] = ReadPlan
+    result_type: ClassVar[Any] = ReadPlan
 
-    read_context: ReadContext
+    context: ReadContext
     stored: IndexedTable
     scan: Scan
     values: list[Any]
@@ -63,8 +63,8 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         )
         row_filter.last, row_filter.only = self.last, self.only
         if not self.shard:
-            return reads.find(self.read_context, self.stored, row_filter)
-        read_plan = reads.find(self.read_context, IndexedTable(self.stored.table), row_filter)
+            return reads.find(self.context, self.stored, row_filter)
+        read_plan = reads.find(self.context, IndexedTable(self.stored.table), row_filter)
         read_plan.parts = {shard: fragments for shard, fragments in read_plan.parts.items() if shard == self.shard}
         return read_plan
 
@@ -76,11 +76,9 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         if equal.array >= 0:
             given = self.values[equal.array]
             is_flat = isinstance(given, list) and not any(isinstance(each, list) for each in given)
-            return (
-                given
-                if is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type)
-                else None
-            )
+            if is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type):
+                return given
+            return None
         if equal.computed is not None and equal.computed.current.count(",") > MAX_LOCKED_KEYS:
             return None
         return equal.constants + (self._compute(equal.computed) if equal.computed is not None else [])
@@ -92,7 +90,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
 class ComputeValues(msgspec.Struct, array_like=True, tag="compute"):
     """Evaluates expressions over the parameters of a statement."""
 
-    answer: ClassVar[Any] = list[Any]
+    result_type: ClassVar[Any] = list[Any]
 
     texts: ShardSql
     values: list[Any]
@@ -109,9 +107,9 @@ class ComputeValues(msgspec.Struct, array_like=True, tag="compute"):
 class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
     """Returns the fragments that read the rows to which some entries of an index point."""
 
-    answer: ClassVar[Any] = FragmentsByShard
+    result_type: ClassVar[Any] = FragmentsByShard
 
-    read_context: ReadContext
+    context: ReadContext
     table: TableDef
     index: TableDef
     entries: PackedRows
@@ -123,15 +121,15 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
     def run(self, _: object = None) -> FragmentsByShard:
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
-        return reads.by_keys(self.read_context, self.table, keys, self.only)
+        return reads.by_keys(self.context, self.table, keys, self.only)
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
     """Returns the fragments that read these rows again by their keys."""
 
-    answer: ClassVar[Any] = FragmentsByShard
+    result_type: ClassVar[Any] = FragmentsByShard
 
-    read_context: ReadContext
+    context: ReadContext
     table: TableDef
     packed: PackedRows
 
@@ -141,9 +139,7 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
 
     def run(self, _: object = None) -> FragmentsByShard:
         return reads.by_keys(
-            self.read_context,
-            self.table,
-            [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)],
+            self.context, self.table, [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
         )
 
 
@@ -151,7 +147,7 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
     """Keeps only the rows that certainly come first, when each shard has sent its first `limit` rows. Unless the order
     `is_whole`, the rows that equal the last one are dropped too, because others like them may be missing."""
 
-    answer: ClassVar[Any] = bytes
+    result_type: ClassVar[Any] = bytes
 
     table: TableDef
     packed: PackedRows

@@ -219,10 +219,8 @@ class Scope:
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
     def _call(self, name: str, result: str, arguments: list[Node]) -> TypedExpr | None:
-        items, type = (
-            [_fixed_interval(each) or self.translate(each) for each in arguments],
-            types.NATIVE.get(int(result), ""),
-        )
+        items = [_fixed_interval(each) or self.translate(each) for each in arguments]
+        type = types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
         template = operators.template(name, [item.type for item in items], constants, type, self.times)
         _refuse_folding(items)
@@ -249,9 +247,8 @@ class Scope:
         return [constant(type, value) for value in values]
 
     def _in(self, node: Node) -> TypedExpr | None:
-        keyword = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get(
-            (self.names.operator(node["opno"]), node["useOr"])
-        )
+        operator = self.names.operator(node["opno"])
+        keyword = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get((operator, node["useOr"]))
         left, items = self.translate(node["args"][0]), self._list(node["args"][1])
         if keyword is None or any(types.family(item.type) != types.family(left.type) for item in items):
             return None
@@ -290,11 +287,9 @@ class Scope:
     def _coalesce(self, node: Node) -> TypedExpr | None:
         items, type = [self.translate(each) for each in node["args"]], types.NATIVE.get(int(node["coalescetype"]))
         is_usable = len(items) < MAX_DEPTH
-        return (
-            derived(type, f"coalesce({', '.join([i.sql for i in items])}, NULL)", *items)
-            if type and is_usable
-            else None
-        )
+        if type and is_usable:
+            return derived(type, f"coalesce({', '.join([i.sql for i in items])}, NULL)", *items)
+        return None
 
     def _nullif(self, node: Node) -> TypedExpr:
         left, right = map(self.translate, node["args"])
@@ -307,11 +302,9 @@ def _fixed_interval(node: Node) -> TypedExpr | None:
     if node.get("consttype") != _INTERVAL or "datum" not in node:
         return None
     micros, days, months = struct.unpack("<qii", node["datum"])
-    return (
-        None
-        if months or abs(days) + abs(micros) / datetimes.DAY > 1e6
-        else TypedExpr(operators.FIXED_INTERVAL, literal(micros + days * datetimes.DAY), constant=(days, micros))
-    )
+    if months or abs(days) + abs(micros) / datetimes.DAY > 1e6:
+        return None
+    return TypedExpr(operators.FIXED_INTERVAL, literal(micros + days * datetimes.DAY), constant=(days, micros))
 
 
 _RULES: dict[str, Callable[[Scope, Node], TypedExpr | None]] = {

@@ -138,11 +138,8 @@ def aggregate(name: str, type: str) -> tuple[str, list[str], str] | None:
     if name == "sum":
         return whole, partials, merged
     divide = "pg_double_divide" if type == DOUBLE else "pg_average"
-    return (
-        f"{divide}({whole}, count({{0}}))",
-        [*partials, "count({0})"],
-        f"{divide}({merged}, sum({{{len(partials)}}}))",
-    )
+    average = f"{divide}({whole}, count({{0}}))"
+    return (average, [*partials, "count({0})"], f"{divide}({merged}, sum({{{len(partials)}}}))")
 
 
 def _sum(type: str, is_averaged: bool) -> tuple[str, list[str], str]:

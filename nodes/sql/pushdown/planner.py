@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
+from nodes.sql import schema
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
 from nodes.sql.plan import InsertPlan, KeyRoute, SearchPlan, ShardSql
@@ -31,19 +32,6 @@ from nodes.sql.pushdown.expressions import (
     joined,
     last_parameter,
     shard_sql,
-)
-from nodes.sql.schema import (
-    BOOLEAN,
-    DOMAIN,
-    NOWAIT,
-    SKIP_LOCKED,
-    TABLE,
-    TIMESTAMPTZ,
-    WAIT,
-    ForeignKeyDef,
-    IndexDef,
-    RowLocks,
-    TableDef,
 )
 from nodes.sql.tree import Node
 from nodes.sql.values import types
@@ -98,7 +86,7 @@ def where(scope: Scope, node: Node | None) -> tuple[str, Equalities]:
 
 
 def route(
-    table: TableDef,
+    table: schema.TableDef,
     equalities: Equalities,
     pool: ConstantPool,
     writes: bool,
@@ -137,7 +125,7 @@ def _are_few(named: Sequence[int], equalities: Equalities) -> bool:
 # -- SELECT
 
 GATHERED = "gathered"
-WAITS = {"0": WAIT, "1": SKIP_LOCKED, "2": NOWAIT}  # PostgreSQL's LockWaitPolicy
+WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}  # PostgreSQL's LockWaitPolicy
 FOR_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
 
 
@@ -241,7 +229,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         whole.snapshot = whole.current
         return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
-    is_exclusive, skips = bool(locking and locking.mode == "X"), bool(locking and locking.wait == SKIP_LOCKED)
+    is_exclusive, skips = bool(locking and locking.mode == "X"), bool(locking and locking.wait == schema.SKIP_LOCKED)
     is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
     if skips and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
@@ -249,7 +237,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skips or (is_exclusive and key_route.depth < len(table.primary_key))):
         keys = [table.columns[at].sql for at in table.primary_key]
-        locking = RowLocks(locking.mode, locking.wait, len(keys))
+        locking = schema.RowLocks(locking.mode, locking.wait, len(keys))
     whole = _over(table, select.listed(*keys), tail, condition)
     plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
     if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
@@ -260,7 +248,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
 
 
 def _merge_rows(
-    plan: SearchPlan, table: TableDef, select: _Select, condition: str, limits: str, keys: list[str]
+    plan: SearchPlan, table: schema.TableDef, select: _Select, condition: str, limits: str, keys: list[str]
 ) -> None:
     head = select.listed(*[key for key, _ in select.order], *keys)
     tail = condition + select.groups() + (select.sorts() + limits if limits else "")
@@ -270,7 +258,7 @@ def _merge_rows(
     plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{by}{limits}")
 
 
-def _merge_groups(plan: SearchPlan, table: TableDef, merged: _Select, condition: str, limits: str) -> None:
+def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: _Select, condition: str, limits: str) -> None:
     partials = merged.partials or ["count(*)"]
     distinct = [f"coalesce({each}, NULL)" for each in merged.distinct]
     head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials])
@@ -284,7 +272,7 @@ def _names(letter: str, count: int) -> tuple[str, ...]:
     return tuple([f"{letter}{at}" for at in range(count)])
 
 
-def _over(table: TableDef, head: str, tail: str, condition: str) -> ShardSql:
+def _over(table: schema.TableDef, head: str, tail: str, condition: str) -> ShardSql:
     start, values = f"{head} FROM {table.physical}", last_parameter(head + tail)
     place = (len(start), len(start) + len(condition)) if condition else (0, 0)
     return ShardSql(start + tail, f"{head} FROM {snapshot_of(table, values + 1)}{tail}", place, values)
@@ -296,9 +284,9 @@ def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | 
     return (limit, offset) if any(clauses) else None
 
 
-def _locking(query: Node) -> RowLocks | None:
+def _locking(query: Node) -> schema.RowLocks | None:
     for mark in query["rowMarks"] or ():
-        return RowLocks("X" if int(mark["strength"]) >= FOR_UPDATE else "S", WAITS[mark["waitPolicy"]], 0)
+        return schema.RowLocks("X" if int(mark["strength"]) >= FOR_UPDATE else "S", WAITS[mark["waitPolicy"]], 0)
     return None
 
 
@@ -314,7 +302,7 @@ _CLAUSES = ("cteList", "onConflict", "groupingSets", "setOperations", "withCheck
 
 
 def plan_pushdown(
-    query: Node, table: TableDef | None, entries: Catalog, names: OidResolver, parameters: int
+    query: Node, table: schema.TableDef | None, entries: Catalog, names: OidResolver, parameters: int
 ) -> SearchPlan | InsertPlan:
     """`table` is the first entry of the query's range table. Raises Untranslatable if the shards cannot run it."""
     kind, sources = KINDS[query["commandType"]], query["rtable"] or []
@@ -322,7 +310,7 @@ def plan_pushdown(
     is_plain = not any(query[flag] == "true" for flag in _FLAGS) and not any(query[name] for name in _CLAUSES)
     if not is_plain or others or query["limitOption"] == "1":
         raise Untranslatable
-    if sources and (table is None or table.kind != TABLE or sources[0]["tablesample"]):
+    if sources and (table is None or table.kind != schema.TABLE or sources[0]["tablesample"]):
         raise Untranslatable
     scope = Scope(names, table, parameters)
     if kind == "select":
@@ -334,51 +322,51 @@ def plan_pushdown(
         raise Untranslatable
     if kind == "insert":
         # A domain also validates the NULL of an omitted column, which the tree does not show.
-        if table.has_hidden_key or any(each.kind == DOMAIN for each in entries.needs(table)):
+        if table.has_hidden_key or any(each.kind == schema.DOMAIN for each in entries.needs(table)):
             raise Untranslatable
         _refuse_dependents(entries, table, table.visible, as_parent=False)
         return _insert(scope, query, table, shard_sql(returning))
     return _change(scope, query, table, entries, returning)
 
 
-def _is_checked_by_postgres(table: TableDef, zone: str) -> bool:
+def _is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
     """The engine evaluates checks in UTC, and an older entry may have one that depends on the zone."""
-    zoned = [column.sql for column in table.columns if zone and column.type == TIMESTAMPTZ]
+    zoned = [column.sql for column in table.columns if zone and column.type == schema.TIMESTAMPTZ]
     if any(name in check.expression for name in zoned for check in table.checks):
         return True
     return any(column.is_generated for column in table.columns) or not all(check.expression for check in table.checks)
 
 
-def may_exceed_page(table: TableDef) -> bool:
+def may_exceed_page(table: schema.TableDef) -> bool:
     """PostgreSQL moves long values out of a row, but what remains of very many columns may not fit on its page."""
     kinds = [table.columns[at].type for at in table.visible]
-    narrow, native = (*types.STORED_AS_INTEGERS, *types.FLOATS, BOOLEAN), types.NATIVE.values()
+    narrow, native = (*types.STORED_AS_INTEGERS, *types.FLOATS, schema.BOOLEAN), types.NATIVE.values()
     return sum([8 if each in narrow else 24 if each in native else 64 for each in kinds]) > PAGE_BYTES
 
 
 def _refuse_dependents(
-    entries: Catalog, table: TableDef, changed: list[int], as_child: bool = True, as_parent: bool = True
+    entries: Catalog, table: schema.TableDef, changed: list[int], as_child: bool = True, as_parent: bool = True
 ) -> None:
     """Raises Untranslatable if an index or a foreign key depends on one of the changed columns."""
     for entry in [*entries.indexes(table), *entries.foreign_keys(table)]:
         detail = entry.detail
-        if isinstance(detail, IndexDef) and (
+        if isinstance(detail, schema.IndexDef) and (
             set(detail.columns) & set(changed) or set(table.primary_key) & set(changed)
         ):
             raise Untranslatable
-        if isinstance(detail, ForeignKeyDef):
+        if isinstance(detail, schema.ForeignKeyDef):
             sides = zip(entry.needs, (detail.columns, detail.parent_columns), (as_child, as_parent), strict=True)
             if any(counts and name == table.name and set(columns) & set(changed) for name, columns, counts in sides):
                 raise Untranslatable
 
 
-def _may_make_long_key(table: TableDef, changes: dict[int, TypedExpr]) -> bool:
+def _may_make_long_key(table: schema.TableDef, changes: dict[int, TypedExpr]) -> bool:
     values = [changes[at].constant if at in changes else None for at in table.unbounded_key]
     size = sum([4 * len(each) if isinstance(each, str | bytes) else MAX_KEY_BYTES for each in values])
     return size >= MAX_KEY_BYTES and not changes.keys().isdisjoint(table.unbounded_key)
 
 
-def _change(scope: Scope, query: Node, table: TableDef, entries: Catalog, returning: str) -> SearchPlan:
+def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog, returning: str) -> SearchPlan:
     condition, equalities = where(scope, query["jointree"]["quals"])
     changes = _targets(scope, query, table)
     if KINDS[query["commandType"]] == "delete":
@@ -397,13 +385,13 @@ def _change(scope: Scope, query: Node, table: TableDef, entries: Catalog, return
     return SearchPlan(table, key_route, pool.constants, whole, whole)
 
 
-def _targets(scope: Scope, query: Node, table: TableDef) -> dict[int, TypedExpr]:
+def _targets(scope: Scope, query: Node, table: schema.TableDef) -> dict[int, TypedExpr]:
     """Returns the new value of each column. PostgreSQL has added the defaults and the casts."""
     visible = table.visible
     return {visible[int(each["resno"]) - 1]: scope.translate(each["expr"]) for each in query["targetList"] or ()}
 
 
-def _insert(scope: Scope, query: Node, table: TableDef, returning: ShardSql) -> InsertPlan:
+def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardSql) -> InsertPlan:
     """The gateway computes complete rows, because it needs their keys to choose the shards."""
     pool, computed = ConstantPool(scope.parameters), list[str]()
     places: dict[tuple[str, str], int] = {}

@@ -161,7 +161,7 @@ class SqliteConnection:
     def run(
         self, sql: str, params: Any, writable: Sequence[tuple[int, int]], *, reprepare: bool = False
     ) -> list[list[Any]]:
-        """Runs a user's statement. Raises one of FAULTS if it fails, TooLarge for an oversized result, and
+        """Runs a user's statement. Raises STATEMENT_ERRORS if it fails, TooLarge for an oversized result, and
         BudgetExceeded if it exceeds `budget`. `reprepare` bypasses the statement cache, because a cached statement
         keeps reading the tables that its names referred to when it was prepared."""
         self.sandbox.close(writable)

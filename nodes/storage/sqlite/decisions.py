@@ -28,7 +28,7 @@ INSERT INTO marks VALUES (1, 0, 0);
 
 
 class SqliteDecisions(SqliteStore):
-    """Implements `Decisions` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None."""
+    """Implements `DecisionStore` (nodes/core/engine.py) with one SQLite file, or in memory if `path` is None."""
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         super().__init__(path, _TABLES, clock)

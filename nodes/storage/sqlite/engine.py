@@ -107,7 +107,7 @@ class SqliteEngine(SqliteStore):
     def commit(self) -> None:
         super().commit()
         self._committed = self._watermarks
-        self._tables.keep()
+        self._tables.commit()
 
     def rollback(self) -> None:
         super().rollback()
@@ -117,7 +117,7 @@ class SqliteEngine(SqliteStore):
     def install(self, images: Sequence[Image], commit_ts: int) -> None:
         assert self._applying, "images are installed between begin and commit"
         try:
-            self._tables.expect(images)
+            self._tables.before_install(images)
             install(self._main, self._tables.layouts, images, commit_ts)
         except ReplicaStopped as refused:
             self._failed = str(refused)
@@ -229,28 +229,26 @@ class SqliteEngine(SqliteStore):
             yield f"DELETE FROM {table} WHERE txn IN ({chosen})", oldest_kept.to_bytes(8, "big")
 
     # -- evaluate
-    def evaluate(
-        self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
-    ) -> Evaluation:
+    def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
         """Raises ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent."""
         assert not self._applying, "nothing is evaluated between begin and commit"
         main, changes = self._main, self._changes
         statement, rows = -1, []
         try:
-            self._materialize(fragments, earlier)
+            self._materialize(fragments, staged)
             if not main.db.in_transaction:
                 main.execute("BEGIN")
                 list(main.execute(READS_SCHEMA))
                 self._touched = 0
             main.execute("SAVEPOINT evaluation")
-            if earlier:
-                stage(main, self._tables.layouts, earlier)
+            if staged:
+                stage(main, self._tables.layouts, staged)
             main.budget.begin(budget_ms)
             main.db.preupdate_hook(self._on_change)
             for fragment in fragments:
                 statement = fragment.statement
                 rows.append(self._run(fragment))
-            return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, earlier))
+            return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, staged))
         except STORAGE_ERRORS as error:
             self.rollback()  # the savepoint may no longer exist
             raise failure(error, self.path) from error
@@ -258,20 +256,20 @@ class SqliteEngine(SqliteStore):
             return Evaluation([], [], describe(error, self._tables.by_name, statement))
         finally:
             main.db.preupdate_hook(None)
-            self._touched += len(changes) + len(earlier)
+            self._touched += len(changes) + len(staged)
             changes.clear()
             main.budget.end()
             main.sandbox.open()
             self._end_evaluation()
 
-    def _materialize(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> None:
+    def _materialize(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> None:
         """Creates the SQLite tables that an evaluation needs. This applies no entry, so it commits on its own."""
-        if missing := self._tables.unmaterialized(fragments, earlier):
+        if missing := self._tables.unmaterialized(fragments, staged):
             self._roll_back()
             self._main.execute("BEGIN IMMEDIATE")
             self._tables.materialize(missing)
             self._main.execute("COMMIT")
-            self._tables.keep()
+            self._tables.commit()
 
     def _end_evaluation(self) -> None:
         """Undoes the evaluation. Some errors have already rolled back the whole local transaction."""
@@ -284,7 +282,7 @@ class SqliteEngine(SqliteStore):
         self._changes.append((change.table_name, change.old, change.new))
 
     def _run(self, fragment: Fragment) -> ShardRows:
-        """Runs one fragment of an evaluation. Raises one of FAULTS if the statement fails."""
+        """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
             for table in as_change(fragment.ddl).put:
                 connection_with_empty(Layout(table))  # raises if SQLite refuses the definition
@@ -336,10 +334,10 @@ def read_at(
     connection: SqliteConnection,
     fragment: Fragment,
     ts: int,
-    has: Callable[[int], bool] = lambda table: False,
+    exists: Callable[[int], bool] = lambda table: False,
     budget_ms: float = 0,
 ) -> ShardRows:
-    """Reads a snapshot in its own local transaction, and lets FAULTS and BROKEN errors through. `has` says whether a
+    """Reads a snapshot in its own local transaction, and does not translate SQLite's errors. `exists` says whether a
     table is certainly materialized in the file. The budget covers only the user's statement."""
     try:
         connection.execute("BEGIN")
@@ -351,10 +349,10 @@ def read_at(
             message = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
             raise SnapshotTooOld(message, statement=fragment.statement)
         params = [*fragment.params, *[spills.read_timestamp(connection, table, ts) for table, _ in fragment.tables]]
-        is_here = all(has(table) for table, _ in fragment.tables)
-        holder = connection if is_here else connection_for(fragment, connection)
-        with holder.budget.limited_to(budget_ms):
-            rows = holder.run(fragment.snapshot_sql, params, NO_TABLES)
+        all_exist = all(exists(table) for table, _ in fragment.tables)
+        source = connection if all_exist else connection_for(fragment, connection)
+        with source.budget.limited_to(budget_ms):
+            rows = source.run(fragment.snapshot_sql, params, NO_TABLES)
         return ShardRows(rows, len(rows))
     finally:
         if connection.db.in_transaction:
@@ -377,8 +375,7 @@ def _changes_at(
 def check_counts(fragment: Fragment, count: int, changes: Sequence[PreUpdate]) -> None:
     """Raises TooLarge for too many changes, or ExpectationFailed if `count` differs from `expect_rows`."""
     if len(changes) > MAX_IMAGES:
-        raise TooLarge(
-            f"the statements change over {MAX_IMAGES} rows on one shard: split them", detail={"changes": len(changes)}
-        )
+        message = f"the statements change over {MAX_IMAGES} rows on one shard: split them"
+        raise TooLarge(message, detail={"changes": len(changes)})
     if 0 <= fragment.expect_rows != count:
         raise ExpectationFailed.of_rows(fragment.expect_rows, count)

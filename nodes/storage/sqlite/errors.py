@@ -1,6 +1,6 @@
 """Translates SQLite's errors into PostgreSQL's messages and SQLSTATEs.
 
-A statement's mistake becomes an ErrorInfo. A failure of the file or the machine (BROKEN) stops the replica, unless it
+A statement's mistake becomes an ErrorInfo. A failure of the file or the machine stops the replica, unless it
 is temporary (`StoreBlocked`). The layouts translate physical constraint names back into the user's names.
 """
 

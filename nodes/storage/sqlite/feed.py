@@ -38,9 +38,8 @@ class ChangeScanner:
         timestamp of the next one, or 0. Raises BudgetExceeded."""
         found: list[list[Any]] = []
         total, budget = 0, self._connection.budget
-        for earlier, commit_ts, key in (
-            self._all(ts) if self._since.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
-        ):
+        versions = self._all(ts) if self._since.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
+        for earlier, commit_ts, key in versions:
             is_first = not found or commit_ts == found[0][0]
             if len(found) == self._since.limit or total >= (PAGE_BYTES if is_first else self._since.max_bytes):
                 return found, commit_ts

@@ -35,16 +35,16 @@ PreUpdate = tuple[str, Row | None, Row | None]
 
 
 def net_images(
-    changes: Sequence[PreUpdate], layouts: Mapping[str, Layout], tables: Mapping[int, Layout], earlier: Sequence[Image]
+    changes: Sequence[PreUpdate], layouts: Mapping[str, Layout], tables: Mapping[int, Layout], staged: Sequence[Image]
 ) -> list[Image]:
-    """Returns the net images of `earlier` followed by `changes`. `layouts` is keyed by name, and `tables` by id."""
+    """Returns the net images of `staged` followed by `changes`. `layouts` is keyed by name, and `tables` by id."""
     if not changes:
-        return list(earlier)
-    if len(changes) == 1 and not earlier:
+        return list(staged)
+    if len(changes) == 1 and not staged:
         name, old, new = changes[0]
         return [_image(layouts[name], old, new)]
     images: list[Image] = [
-        Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in earlier
+        Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in staged
     ]
     live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
     gone: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key

@@ -138,7 +138,7 @@ class SqliteTables:
         else:
             self._pruned_at[table] = pruned
 
-    def keep(self) -> None:
+    def commit(self) -> None:
         """Keeps the cached changes after a commit."""
         self._committed_version = self.version
         self._before.clear()
@@ -184,10 +184,10 @@ class SqliteTables:
         known = self._tables.get(table)
         return known is not None and known.is_materialized and table not in self._before
 
-    def unmaterialized(self, fragments: Sequence[Fragment], earlier: Sequence[Image]) -> dict[int, None]:
+    def unmaterialized(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> dict[int, None]:
         """Returns the tables that are not materialized, although the fragments use them or a worker process has
-        evaluated `earlier` images for them. DDL only uses the catalog table."""
-        written = dict.fromkeys([image.table for image in earlier])
+        evaluated `staged` images for them. DDL only uses the catalog table."""
+        written = dict.fromkeys([image.table for image in staged])
         found = {table: None for table in written if table in self._tables and not self._tables[table].is_materialized}
         for fragment in fragments:
             for table, _ in fragment.tables:
@@ -207,7 +207,7 @@ class SqliteTables:
             self._connection.execute("UPDATE engine_tables SET laid_out = 1 WHERE id = ?", (table,))
             self._change(table, known._replace(is_materialized=True))
 
-    def expect(self, images: Sequence[Image]) -> None:
+    def before_install(self, images: Sequence[Image]) -> None:
         """Prepares to install images: materializes their tables, and marks those that get history for pruning."""
         for image in images:
             if image.old_key is not None:
@@ -235,9 +235,8 @@ class SqliteTables:
     def _live(self, ddl: Ddl, table: int) -> _Table:
         known = self._tables.get(table)
         if known is None or known.dropped:
-            raise ReplicaStopped(
-                f"{type(ddl).__name__}: table {table} is {'not there' if known is None else 'dropped'}"
-            )
+            message = f"{type(ddl).__name__}: table {table} is {'not there' if known is None else 'dropped'}"
+            raise ReplicaStopped(message)
         return known
 
     def _put(self, table: TableDef, known: _Table | None, at: int) -> None:
@@ -293,9 +292,8 @@ class SqliteTables:
             self._set_pruned_at(table, None)
             return 0
         layout = self._tables[table].layout
-        removed = self._delete(
-            layout.prune, layout.pruned_sizes, read_timestamp(self._connection, table, horizon), limit
-        )
+        read_ts = read_timestamp(self._connection, table, horizon)
+        removed = self._delete(layout.prune, layout.pruned_sizes, read_ts, limit)
         if removed < limit:
             self._set_pruned_at(table, horizon)
             if not list(self._connection.execute(f"SELECT 1 FROM {layout.table.physical}__history LIMIT 1")):

@@ -69,9 +69,8 @@ class StoreView:
         """Decodes only the definitions that are new since the last call."""
         execute, known = self._connection.execute, self._entries
         newest = "SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id) FROM engine_tables"
-        self._entries = {
-            key: known.get(key) or self._definition(key[0]) for key in list(execute(f"{newest} WHERE dropped = 0"))
-        }
+        keys = list(execute(f"{newest} WHERE dropped = 0"))
+        self._entries = {key: known.get(key) or self._definition(key[0]) for key in keys}
         return list(self._entries.values())
 
     def _definition(self, table: int) -> TableDef:
@@ -111,18 +110,16 @@ class StoreView:
 
     # -- evaluate
 
-    def evaluate(
-        self, fragments: Sequence[Fragment], earlier: Sequence[Image] = (), budget_ms: float = 0
-    ) -> Evaluation:
+    def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
         rows: list[ShardRows] = []
         fragment = fragments[0]
         self._connection.execute("BEGIN")
         try:
-            self._stage(earlier)
+            self._stage(staged)
             for fragment in fragments:
                 rows.append(self._run(fragment))
             by_name = {layout.table.physical: layout for layout in self._fetched.values()}
-            images = net_images(self._changes, by_name, self._fetched, earlier)
+            images = net_images(self._changes, by_name, self._fetched, staged)
             set_old_bytes(images, self._changes, by_name)
             return Evaluation(rows, images)
         except apsw.NoMemError:
@@ -221,14 +218,14 @@ class StoreView:
         """Returns whether the store has SQLite tables for this table (tables.py)."""
         return bool(list(self._connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table,))))
 
-    def _stage(self, earlier: Sequence[Image]) -> None:
+    def _stage(self, staged: Sequence[Image]) -> None:
         """Restores the rows that an earlier evaluation of the same transaction wrote."""
-        for table in dict.fromkeys(image.table for image in earlier):
+        for table in dict.fromkeys(image.table for image in staged):
             self._make(self._newest_layout(table))
-        for image in earlier:
+        for image in staged:
             if image.old_key is not None:
                 self._mark_fetched(self._fetched[image.table].table, image.old_key)
-        stage(self._connection, self._fetched, earlier)
+        stage(self._connection, self._fetched, staged)
 
     def _mark_fetched(self, table: TableDef, key: Sequence[Any]) -> None:
         placeholders = ", ".join("?" * len(key))

@@ -183,9 +183,9 @@ def test_a_removed_leader_asks_a_voter_to_take_over() -> None:
     Each turn restarted the only voter's election timeout."""
     cluster = LogCluster(PaxosReplica, nodes=(1, 2))
     cluster.elect()
-    cluster[1].change(without(cluster[1].configuration.members, 2), cluster[1].epoch)
+    cluster[1].reconfigure(without(cluster[1].configuration.members, 2), cluster[1].epoch)
     cluster.pump(1)
-    cluster.run_until(lambda: cluster[1].is_settled)
+    cluster.run_until(lambda: cluster[1].is_config_stable)
     cluster.run(3)
     cluster.preferred = None
     cluster.restart(1)

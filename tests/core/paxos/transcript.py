@@ -4,12 +4,12 @@
     > disk n1 AcceptRecord ballot=1.1 entries=1@1.1=v1      makes a record durable before the start
     > start [n1 ...]                               builds these replicas, or all, from their disks
     > elect n1 [with n2 ...]                       ends n1's timeout, and delivers among the named nodes only
-    > ask n1                                       ends n1's timeout, and delivers nothing
+    > campaign n1                                  ends n1's timeout, and delivers nothing
     > propose n1 v1 [v2 ...] | confirm n1 7 | tick n1 [5] | transfer n1 n2 | lost n2 n1
     > deliver [n1->n2] [Type]                      delivers all matching messages in order, including new ones
     > one / last / again / drop [n1->n2] [Type]    delivers the first / the newest / a duplicate, or drops all
     > inject n1->n2 Accept ballot=3.1 chosen=0 entries=1@3.1=v1       delivers a handmade message
-    > hold n1 | sync n1 | crash n1 | show n1       stalls the disk | syncs it | loses unsynced state | prints the state
+    > stall n1 | sync n1 | crash n1 | show n1      stalls the disk | syncs it | loses unsynced state | prints the state
     > store n1 | compact n1 4 | copy n1->n3        syncs the store | compacts the log | installs n1's store on n3
 
 A ballot is number.node, an entry slot@epoch=data, a proposal ballot>entry. `->` is sent at once, `=>` after the sync.
@@ -128,7 +128,7 @@ class Transcript:
         self.cluster.crash(number(node))
         self.cluster.members[number(node)].is_disk_stalled = False
 
-    def do_hold(self, node: str) -> None:
+    def do_stall(self, node: str) -> None:
         self.cluster.stall_disk(number(node))
 
     def do_sync(self, node: str) -> None:
@@ -173,7 +173,7 @@ class Transcript:
         for _ in range(int(count)):
             self.cluster.tick(number(node))
 
-    def do_ask(self, node: str) -> None:
+    def do_campaign(self, node: str) -> None:
         before = len(self.lines)
         for _ in range(Timing().election_max):
             if len(self.lines) > before:
@@ -181,7 +181,7 @@ class Transcript:
             self.do_tick(node)
 
     def do_elect(self, node: str, *others: str) -> None:
-        self.do_ask(node)
+        self.do_campaign(node)
         among = {number(each) for each in (node, *others) if each != "with"}
         while waiting := [each for each in self.cluster.queue if {each.sender, each.to} <= among]:
             self.cluster.deliver(self.cluster.queue.index(waiting[0]))

@@ -9,7 +9,7 @@ from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import decode_coordinator_entry, decode_shard_entry
-from nodes.core.txn.messages import COMMIT, HOLD, PREPARE, Execute
+from nodes.core.txn.messages import COMMIT, KEEP_OPEN, PREPARE, Execute
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.core.work import Work, WorkCallback
 from nodes.sql import keys
@@ -282,7 +282,7 @@ def step_of(
     *fragments: Fragment,
     keep: int = -1,
     incarnation: int = INCARNATION,
-    finish: int = HOLD,
+    finish: int = KEEP_OPEN,
     saved: tuple[int, ...] = (),
 ) -> Execute:
     """Returns a step of an interactive transaction. By default it keeps the previous step."""

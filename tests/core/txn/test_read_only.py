@@ -279,7 +279,7 @@ def test_the_attempt_can_be_withdrawn_until_all_shards_have_confirmed() -> None:
 def test_an_undone_write_still_counts_as_a_write(steps_of: list[Fragment], wrote: bool) -> None:
     sender = Gateway()
     session = TxnSession(TXN, b"priority", "c1", sender, lambda refusal: None)
-    session.save("a")
+    session.savepoint("a")
     for number, fragment in enumerate(steps_of, start=1):
         session.run({"s1": [fragment]}, sender.now + 10_000 // TICK_MS, lambda rows, held: None)
         session.on_step_response(1, StepResponse(TXN, "s1", number, 5, []))

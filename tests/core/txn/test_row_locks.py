@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from nodes.core.txn.entries import PrepareTxn
-from nodes.core.txn.messages import HOLD, PREPARE, Execute, Finished, Outcome, Refused, StepResponse, Voted, Wound
+from nodes.core.txn.messages import KEEP_OPEN, PREPARE, Execute, Finished, Outcome, Refused, StepResponse, Voted, Wound
 from nodes.core.txn.participant.row_locks import PREPARED_WAIT_TICKS, SPARE_ROWS
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks
 from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
@@ -38,7 +38,7 @@ def ask(
     keep = number - 1 if keep < 0 else keep
     incarnation = 0 if number == 1 else shard.machine.leadership.participant.active[txn].incarnation  # type: ignore[union-attr]
     shard.receive(
-        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, HOLD, list(fragments), 10_000, number, keep, incarnation)
+        Execute(txn, ids.priority_of(txn), GATEWAY_NODE, KEEP_OPEN, list(fragments), 10_000, number, keep, incarnation)
     )
     return answer_of(shard)
 

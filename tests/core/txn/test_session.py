@@ -10,7 +10,7 @@ from nodes.core.txn.gateway.attempt import RESEND_TICKS
 from nodes.core.txn.gateway.session import DONE, OPEN, RUNNING, Rows, TxnSession
 from nodes.core.txn.messages import (
     ENDED,
-    HOLD,
+    KEEP_OPEN,
     NOT_LEADER,
     WOUNDED,
     Execute,
@@ -46,7 +46,7 @@ class Gateway(FakeSender):
         found = [
             (shard, each.number, each.keep, each.incarnation) for shard, each in self.sent if isinstance(each, Execute)
         ]
-        assert all(each.finish == HOLD for _, each in self.sent if isinstance(each, Execute))
+        assert all(each.finish == KEEP_OPEN for _, each in self.sent if isinstance(each, Execute))
         self.sent = [each for each in self.sent if not isinstance(each[1], Execute)]
         return found
 
@@ -93,7 +93,7 @@ def test_a_savepoint_records_the_kept_step_of_each_shard(gateway: Gateway) -> No
     gateway.run("s1")
     gateway.hold("s1", 1)
     gateway.session.keep()
-    gateway.session.save("a")
+    gateway.session.savepoint("a")
     gateway.run("s1", "s2")
     gateway.hold("s1", 2)
     gateway.hold("s2", 1)
@@ -196,6 +196,6 @@ def test_each_step_lists_the_steps_of_the_savepoints() -> None:
         gateway.hold("s1", number)
         gateway.session.keep()
         if name:
-            gateway.session.save(name)
+            gateway.session.savepoint(name)
     gateway.run("s1")
     assert [each.saved for _, each in gateway.sent if isinstance(each, Execute)] == [(), (1,), (1,), (1, 3)]

@@ -103,8 +103,8 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
             expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
         if name == "transaction" and width == 390:
             assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT)) == {0}
-        window.review(name, widths=[width])
-    assert (window.errors, window.foreign) == ([], [])
+        window.check_layout(name, widths=[width])
+    assert (window.errors, window.external_urls) == ([], [])
     window.context.close()
 
 
@@ -124,14 +124,14 @@ def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(window: 
     window.open("/admin/in-doubt/")
     late = window.page.locator(".tx-card", has_text="Databases that have not committed")
     expect(late.locator("h3")).to_contain_text(["billing waits for", "billing waits for"])
-    window.review("in-doubt-databases")
+    window.check_layout("in-doubt-databases")
     late.get_by_role("link").first.click()
     window.page.locator("a.tx-line", has_text="committed").click()
     databases = window.page.locator(".tx-card", has_text="Committed (UTC)")
     expect(databases.locator("tbody tr", has_text="billing")).to_contain_text("not known yet")
     expect(databases.locator("tbody tr", has_text="default")).not_to_contain_text("not known yet")
-    window.review("transaction-databases")
-    assert (window.errors, window.foreign) == ([], [])
+    window.check_layout("transaction-databases")
+    assert (window.errors, window.external_urls) == ([], [])
     client.execute("DROP TABLE txstore_decisions")
 
 
@@ -175,7 +175,7 @@ def test_the_cluster_page_and_the_list_refresh_without_a_reload(window: Window) 
     shown = newest.inner_text()
     expect(newest).not_to_have_text(shown)
     assert window.page.evaluate("window.stayed")
-    assert (window.errors, window.foreign) == ([], [])
+    assert (window.errors, window.external_urls) == ([], [])
 
 
 def test_the_open_page_reports_a_killed_node_and_then_its_return(window: Window, cluster: LocalCluster) -> None:
@@ -191,7 +191,7 @@ def test_the_open_page_reports_a_killed_node_and_then_its_return(window: Window,
     expect(window.page.get_by_text(f"n2 started (boot {boot + 1})")).to_be_visible()
     cluster.wait_ready()
     assert window.page.evaluate("window.stayed")
-    assert (window.errors, window.foreign) == ([], [])
+    assert (window.errors, window.external_urls) == ([], [])
 
 
 @pytest.mark.long

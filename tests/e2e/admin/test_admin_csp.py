@@ -64,7 +64,7 @@ def test_no_page_breaks_its_policy_or_has_a_script_error(window: Window, local_c
             assert "script-src 'self'" in response.headers["content-security-policy"].split("; "), path
             window.open(path)
             window.page.wait_for_load_state("networkidle" if path == "/api/docs/" else "load")
-            assert (window.errors, window.foreign) == ([], []), path
+            assert (window.errors, window.external_urls) == ([], []), path
             seen.append(path)
     for path in ("/api/docs/", "/docs/errors", f"/admin/transactions/{id}/", "/admin/monitoring/selfcheck/1/change/"):
         assert path in seen

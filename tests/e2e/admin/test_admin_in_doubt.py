@@ -95,7 +95,7 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
             one = int(status.state == COMMITTED)
             balances = [client.query("SELECT balance FROM held WHERE id = $1", [row])[0] for row in rows]
             assert balances == [[110 + one], [100 + one]]
-            assert (window.errors, window.foreign) == ([], [])
+            assert (window.errors, window.external_urls) == ([], [])
             window.context.close()
     finally:
         web.stop()
@@ -112,12 +112,12 @@ def _look(window: Window, found: TxnSummary) -> None:
     expect(card).to_contain_text("X on 1 key of held")
     (waits,) = {id for doubt in found.doubts for id in doubt.waiting}
     expect(card.locator(f"a[title='{waits}']")).to_be_visible()
-    window.review("in-doubt")
+    window.check_layout("in-doubt")
     window.open(f"/admin/transactions/{found.id}/")
     expect(page.get_by_role("link", name="what is in doubt")).to_be_visible()
     expect(page.locator(".tx-steps li", has_text="times, until").first).to_contain_text("asks")
     assert page.locator(".tx-steps li").count() < 60
-    window.review("in-doubt-one")
+    window.check_layout("in-doubt-one")
 
 
 def _ask_to_resolve(window: Window, found: TxnSummary) -> None:
@@ -125,13 +125,13 @@ def _ask_to_resolve(window: Window, found: TxnSummary) -> None:
     window.open(PAGE)
     page.get_by_role("link", name=f"Resolve {found.id}").click()
     expect(page.get_by_text("c1 decides abort. The transaction can then never commit")).to_be_visible()
-    window.review("resolve")
+    window.check_layout("resolve")
 
 
 def _confirm(window: Window, found: TxnSummary, message: str, outcome: str) -> None:
     page = window.page
     page.get_by_role("button", name="Resolve it").click()
     expect(page.get_by_text(re.compile(message))).to_be_visible()
-    window.review(f"resolve-{outcome}")
+    window.check_layout(f"resolve-{outcome}")
     window.open("/admin/txstore/operation/")
     expect(page.locator("tr", has_text=f"resolve {found.id}").first).to_contain_text(outcome)

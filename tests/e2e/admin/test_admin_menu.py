@@ -51,7 +51,7 @@ def window(web: WebServer, browser: Browser, request: pytest.FixtureRequest) -> 
     with closing(opened.context):
         opened.log_in(web.password)
         yield opened
-        assert (opened.errors, opened.foreign) == ([], [])
+        assert (opened.errors, opened.external_urls) == ([], [])
 
 
 def menu(page: Page) -> list[str]:

@@ -57,6 +57,6 @@ def test_the_log_in_works_and_its_cookies_are_secure(
         cookies = {each["name"]: each for each in window.context.cookies()}
         assert "sessionid" in cookies
         assert [name for name, each in cookies.items() if not each["secure"]] == []
-        assert (window.errors, window.foreign) == ([], [])
+        assert (window.errors, window.external_urls) == ([], [])
         forged = {"Origin": "https://attacker.example", "X-CSRFToken": cookies["csrftoken"]["value"]}
         assert window.context.request.post("/admin/logout/", headers=forged).status == 403

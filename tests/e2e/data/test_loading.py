@@ -20,7 +20,7 @@ import pytest
 
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.rest import ApiClient, check_problem, http_client
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
@@ -308,7 +308,7 @@ def test_rest_refuses_files_that_would_hurt_others(
         check_problem(response, status, "too_large" if status == 413 else "bad_request")
     check_problem(api.request("POST", f"/api/v1/rows/{name}", b"{}"), 415, "unsupported_media_type")
     check_problem(api.request("GET", "/api/v1/rows/nowhere"), 404, "not_found")
-    assert (texts(client, name), faults(local_cluster.directory)) == ([], [])
+    assert (texts(client, name), log_errors(local_cluster.directory)) == ([], [])
 
 
 def test_rest_pages_a_large_result_and_keeps_the_permissions(client: Cluster, api: ApiClient, web: WebServer) -> None:

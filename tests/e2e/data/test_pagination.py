@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from tests.support.cluster import LocalCluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from txstore.client import Cluster, aio
 from txstore.errors import BadRequest, NotFound, NotSupported, TooLarge
 
@@ -160,7 +160,7 @@ def test_a_cursor_of_another_query_or_a_forged_one_is_refused(client: Cluster, l
         with pytest.raises(BadRequest) as refused:
             client.page(sql, params, wrong)
         assert refused.value.info.sqlstate == "24000"
-    assert faults(local_cluster.directory) == []
+    assert log_errors(local_cluster.directory) == []
 
 
 def test_a_page_cannot_write(client: Cluster) -> None:

@@ -18,7 +18,7 @@ import psycopg
 import pytest
 
 from tests.support.cluster import ROOT, LocalCluster
-from tests.support.external_databases import PASSWORD, DatabaseTestbed, add, form, send, started
+from tests.support.external_databases import PASSWORD, DatabaseTestbed, add, admin_form, send, start_server
 from tests.support.rest import PATH, ApiClient, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
@@ -62,7 +62,7 @@ def test_money_moves_between_two_databases_and_a_table_of_the_store(testbed: Dat
     assert [result["rows"] for result in response.body["results"]] == [[[90]], [[104]], [[106]]]
     assert alice.txn_status(response.body["id"]).body["state"] == "committed"
     assert (testbed.balance("billing", 1), own_balance(alice, 1), testbed.balance("shipping", 1)) == (90, 104, 106)
-    assert testbed.prepared() == 0
+    assert testbed.count_prepared() == 0
 
 
 # -- all or nothing
@@ -93,7 +93,7 @@ def test_a_refusal_by_one_participant_aborts_all(
     problem = check_problem(response, 400 if code == "bad_request" else 409, code, sqlstate)
     assert (problem.get("statement"), problem.get("database")) == (place, database)
     assert (testbed.balance("billing", 2), own_balance(alice, 2), testbed.balance("shipping", 2)) == (100, 100, 100)
-    assert testbed.prepared() == 0
+    assert testbed.count_prepared() == 0
 
 
 @pytest.mark.long
@@ -149,7 +149,7 @@ def test_only_one_of_several_concurrent_requests_with_the_same_key_happens(
         assert sorted(each.body.get("repeated", False) for each in response) == [False, True, True, True]
         assert len({each.body["id"] for each in response}) == 1
         assert testbed.balance("billing", 5) == before - 1
-    assert testbed.prepared() == 0
+    assert testbed.count_prepared() == 0
 
 
 def test_under_a_fenced_key_nothing_happens(testbed: DatabaseTestbed, alice: ApiClient) -> None:
@@ -272,15 +272,15 @@ def test_a_statement_ends_when_its_caller_hangs_up(testbed: DatabaseTestbed, ali
 
 def test_no_answer_no_page_and_no_log_has_the_password(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     """This also holds when the server rejects the password or is unreachable."""
-    list_of_all = testbed.pages.get("/admin/databases/database/")
+    list_of_all = testbed.admin.get("/admin/databases/database/")
     path = re.search(r"/admin/databases/database/\d+/change/", list_of_all)
     assert path
     change = {
-        **form("billing", testbed.servers["billing"], [testbed.ids["alice"], testbed.ids["rita"]]),
+        **admin_form("billing", testbed.servers["billing"], [testbed.ids["alice"], testbed.ids["rita"]]),
         "password": "",
     }
-    pages = [list_of_all, testbed.pages.get(path[0]), testbed.pages.post(path[0], change | {"port": "x"})]
-    pages += [testbed.pages.post(path[0], change), testbed.pages.get(path[0].replace("change", "history"))]
+    pages = [list_of_all, testbed.admin.get(path[0]), testbed.admin.post(path[0], change | {"port": "x"})]
+    pages += [testbed.admin.post(path[0], change), testbed.admin.get(path[0].replace("change", "history"))]
     assert "Changed" not in pages[2]
     assert send(alice, add(0, 12, "billing")).status == 200, "an empty field keeps the password"
     testbed.register("refused", testbed.servers["billing"], password="wrong " + PASSWORD)
@@ -326,15 +326,15 @@ def test_an_abandoned_prepared_transaction_is_resolved(
         left.execute("UPDATE accounts SET balance = 0 WHERE id = 14")
         left.execute(f"PREPARE TRANSACTION 'txstore:{cluster}:{uuid4()}:{uuid4()}:0'")
         left.commit()
-    assert testbed.prepared() == 1
-    eventually(lambda: testbed.prepared() == 0)
+    assert testbed.count_prepared() == 1
+    eventually(lambda: testbed.count_prepared() == 0)
     assert testbed.balance("billing", 14) == 100
 
 
 def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:
-    bare = started()
+    bare = start_server()
     try:
         testbed.register("small", bare)
         assert send(alice, add(1, 15, "small")).status == 200, "alone it needs none"
@@ -350,14 +350,14 @@ def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(
 def test_a_changed_registration_applies_at_once(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     testbed.register("moving", testbed.servers["billing"])
     assert send(alice, add(1, 16, "moving")).status == 200
-    (number,) = re.findall(r"/database/(\d+)/change/[^>]*>moving<", testbed.pages.get("/admin/databases/database/"))
-    there = form("moving", testbed.servers["shipping"], [testbed.ids["alice"]])
-    refused = testbed.pages.post(f"/admin/databases/database/{number}/change/", there | {"password": ""})
+    (number,) = re.findall(r"/database/(\d+)/change/[^>]*>moving<", testbed.admin.get("/admin/databases/database/"))
+    there = admin_form("moving", testbed.servers["shipping"], [testbed.ids["alice"]])
+    refused = testbed.admin.post(f"/admin/databases/database/{number}/change/", there | {"password": ""})
     assert "Another server gets the password" in refused
-    testbed.pages.post(f"/admin/databases/database/{number}/change/", there)
+    testbed.admin.post(f"/admin/databases/database/{number}/change/", there)
     assert send(alice, add(1, 16, "moving")).status == 200
     assert (testbed.balance("billing", 16), testbed.balance("shipping", 16)) == (101, 101)
-    testbed.pages.post(f"/admin/databases/database/{number}/delete/", {"post": "yes"})
+    testbed.admin.post(f"/admin/databases/database/{number}/delete/", {"post": "yes"})
     check_problem(send(alice, add(1, 16, "moving")), 400, "bad_request", "3D000")
     time.sleep(5)  # so that the web server has forgotten it
     testbed.register("moving", testbed.servers["billing"])
@@ -387,7 +387,7 @@ call_command("check", databases=["default"])
 
 @pytest.mark.long
 def test_the_health_check_and_djangos_system_check_agree(testbed: DatabaseTestbed, web: WebServer) -> None:
-    bare = started()
+    bare = start_server()
     try:
         testbed.register("bare", bare)
         output = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()

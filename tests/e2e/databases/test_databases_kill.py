@@ -72,7 +72,7 @@ def test_a_killed_web_server_leaves_no_half_transfer_and_repeats_none(testbed: D
             testbed.web.start()
         is_over = True
         moved = [each.result() for each in working]
-    eventually(lambda: testbed.prepared() == 0)
+    eventually(lambda: testbed.count_prepared() == 0)
     assert sum(moved) > 0
     for account, amount in enumerate(moved, 1):
         assert testbed.balance("billing", account) == BALANCE - amount

@@ -24,15 +24,15 @@ def points(subject: str, rates: dict[int, list[float]]) -> list[dict[str, object
     ]
 
 
-def beside(subject: str, peer: str, rates: list[tuple[float, float]]) -> list[dict[str, Any]]:
-    return [{"subject": subject, "peer": peer, "clients": (64, 8), "per_second": rate} for rate in rates]
+def beside(subject: str, baseline: str, rates: list[tuple[float, float]]) -> list[dict[str, Any]]:
+    return [{"subject": subject, "peer": baseline, "clients": (64, 8), "per_second": rate} for rate in rates]
 
 
 def test_each_side_runs_at_the_number_of_clients_where_its_median_is_best() -> None:
-    measured = points(report.PEER, {8: [90, 100, 500], 16: [80, 80, 80]})
+    measured = points(report.PG_2PC, {8: [90, 100, 500], 16: [80, 80, 80]})
     measured += points("txstore-1", {16: [120, 120, 120], 64: [10, 200, 210]})
     rates = report.medians(measured)
-    assert (report.best(rates[report.PEER]), report.best(rates["txstore-1"])) == ((8, 100), (64, 200))
+    assert (report.best(rates[report.PG_2PC]), report.best(rates["txstore-1"])) == ((8, 100), (64, 200))
     assert "2.00" in report.table(measured, rates)
 
 
@@ -44,7 +44,7 @@ def test_the_ratio_compares_the_means_and_has_a_standard_error() -> None:
 
 
 def test_each_limit_is_checked_and_a_miss_is_reported() -> None:
-    assert {(target.subject, target.peer): target.threshold for target in report.RATIO_TARGETS} == {
+    assert {(target.subject, target.baseline): target.threshold for target in report.RATIO_TARGETS} == {
         ("txstore-1", "postgres-2pc"): 2.0,
         ("txstore-3", "postgres-2pc"): 1.0,
         ("rest-txstore", "rest-2pc"): 1.0,
@@ -57,7 +57,7 @@ def test_each_limit_is_checked_and_a_miss_is_reported() -> None:
     }
     for target in report.RATIO_TARGETS:
         for rate, met in ((100 * target.threshold, True), (100 * target.threshold - 0.1, False)):
-            (verdict,) = report.verdicts(beside(target.subject, target.peer, [(rate, 100.0)] * 3), [])
+            (verdict,) = report.verdicts(beside(target.subject, target.baseline, [(rate, 100.0)] * 3), [])
             assert verdict["met"] == met, target
             assert f"{rate:.0f}/s with 64 clients over 100/s with 8" in verdict["words"]
 
@@ -67,7 +67,7 @@ def test_the_cpu_time_of_the_resting_side_is_deducted() -> None:
 
 
 def test_a_figure_is_evaluated_by_its_worst_round() -> None:
-    targets = {(target.subject, target.figure): target.threshold for target in report.LIMIT_TARGETS}
+    targets = {(target.subject, target.metric): target.threshold for target in report.LIMIT_TARGETS}
     assert targets == {
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
         ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("queries", "new_text_ms"): 2, ("queries", "join_ms"): 5,
@@ -117,12 +117,12 @@ def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
 
 @pytest.mark.alone
 def test_a_subject_is_evaluated_beside_its_peer(tmp_path: Path) -> None:
-    kept, output = run_little(tmp_path / "bench.json", "--pairs", "2", "--only", "contended-1", report.HOT_PEER)
-    assert [(pair["subject"], pair["peer"]) for pair in kept["pairs"]] == [("contended-1", report.HOT_PEER)] * 2
+    kept, output = run_little(tmp_path / "bench.json", "--pairs", "2", "--only", "contended-1", report.PG_HOT)
+    assert [(pair["subject"], pair["peer"]) for pair in kept["pairs"]] == [("contended-1", report.PG_HOT)] * 2
     assert all(side["transfers"] and not side["failures"] for pair in kept["pairs"] for side in pair["windows"])
     (verdict,) = kept["verdicts"]
     assert verdict["value"] == round(report.ratio([tuple(pair["per_second"]) for pair in kept["pairs"]])[0], 3)
-    assert f"beside {report.HOT_PEER}" in output
+    assert f"beside {report.PG_HOT}" in output
 
 
 def test_a_file_system_in_memory_is_refused() -> None:

@@ -26,7 +26,7 @@ from tests.support import bank
 from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster, serving
 from tests.support.external_databases import add, send
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.rest import ApiClient
 from tests.support.transfers import TransferLoad, verify
 from tests.support.up import Up, ports
@@ -79,7 +79,7 @@ def test_up_keeps_rows_keys_and_tokens_after_a_crash(tmp_path: Path) -> None:
         admin.log_in(data_dir.admin_password())
         eventually(lambda: admin.get("/admin/cluster/").count(f"<dd>{VERSION}</dd>") == 3)
         assert f"Version {VERSION}" in admin.get("/admin/cluster/")
-    assert faults(data_dir.path) == []
+    assert log_errors(data_dir.path) == []
 
 
 def check_reports(cluster: LocalCluster, node: int) -> None:
@@ -126,7 +126,7 @@ def test_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
             transfer_load.stop()
         verify(client, transfer_load)
         print(f"{len(transfer_load.happened)} transfers, {len(transfer_load.unknown)} with an unknown outcome")
-        assert faults(cluster.directory) == []
+        assert log_errors(cluster.directory) == []
         for node in cluster.numbers:
             assert "not a message" not in (cluster.data_dir(node) / "log").read_text()
 
@@ -149,7 +149,7 @@ def test_the_recorded_data_opens_in_place(tmp_path: Path) -> None:
             assert violated_sqlstate(client, f"INSERT INTO goods (kind, code, price) VALUES ({values})") == sqlstate
         client.execute("ALTER TABLE goods ADD weight INT")
         assert client.execute("INSERT INTO goods (weight) VALUES (1) RETURNING id > 3, stock").rows == [[True, 7]]
-        assert faults(cluster.directory) == []
+        assert log_errors(cluster.directory) == []
 
 
 def test_a_legacy_table_keeps_a_check_that_postgresql_does_not_know(tmp_path: Path) -> None:

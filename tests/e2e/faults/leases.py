@@ -49,7 +49,7 @@ while True:
 SENT = re.compile(r"^\[(.*?): INFO.*Sending due task Check: node.answers", re.M)
 
 
-def _started(nodes: LocalCluster, *arguments: str, **options: object) -> subprocess.Popen[bytes]:
+def _spawn(nodes: LocalCluster, *arguments: str, **options: object) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "TXSTORE_HOME": str(nodes.directory)}
     return subprocess.Popen([*die_with_parent(), sys.executable, *arguments], cwd=ROOT, env=environment, **options)
 
@@ -59,7 +59,7 @@ def pause_holders(nodes: LocalCluster, rounds: int) -> None:
     rng = Random(0)
     with nodes.client() as cluster:
         cluster.execute("CREATE TABLE fenced_writes (token BIGINT, n INT, PRIMARY KEY (token, n))", timeout=TIMEOUT_S)
-        holder, counts, last = _started(nodes, "-c", HOLDER), [], 0
+        holder, counts, last = _spawn(nodes, "-c", HOLDER), [], 0
         try:
             for number in range(rounds):
                 _wait_for_write(cluster, last)
@@ -93,7 +93,7 @@ def kill_beats(nodes: LocalCluster, rounds: int) -> list[float]:
     def start() -> subprocess.Popen[bytes]:
         with log.open("ab") as file:
             beat = ("-m", "celery", "--app", "txstore.celery", "beat", "--pidfile=", "--loglevel=INFO")
-            return _started(nodes, *beat, stdout=file, stderr=file)
+            return _spawn(nodes, *beat, stdout=file, stderr=file)
 
     def wait_for(message: str | re.Pattern[str], count: int) -> None:
         eventually(lambda: len(re.findall(message, log.read_text())) >= count)

@@ -179,5 +179,5 @@ def look_at_the_pages(window: Window, running: Containers) -> None:
             assert window.overflow() == 0
     for link in page.locator(".tx-form a").all():
         assert page.request.get(link.get_attribute("href")).status == 200
-    assert (window.errors, window.foreign) == ([], [])
+    assert (window.errors, window.external_urls) == ([], [])
     window.context.close()

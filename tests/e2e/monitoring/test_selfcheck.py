@@ -37,14 +37,14 @@ for model in (HealthEvent, CheckState):
 anomaly, = check(history("l x [], a y 1", "l y [], a x 1", "l x [1], l y [1]")).anomalies
 good = WorkloadResult("list-append", "ok", "no anomaly", 40)
 bad = WorkloadResult("list-append", "fail", "G2-item", 3, 0, 0, [str(anomaly)])
-unmade = WorkloadResult("bank", "unknown", "was not carried out: no node answers: 127.0.0.1:7101: refused")
-for findings in [good], [bad], [good, unmade], [bad]:
+not_run = WorkloadResult("bank", "unknown", "was not carried out: no node answers: 127.0.0.1:7101: refused")
+for findings in [good], [bad], [good, not_run], [bad]:
     save(findings, timezone.now(), 10000, f"sample {uuid4()}")
 print(SelfCheck.objects.filter(state="fail").first().pk)
 """
 
 
-def refused(data_dir: Path, *options: str) -> tuple[int, str]:
+def run_failing(data_dir: Path, *options: str) -> tuple[int, str]:
     """Returns (exit status, standard error) of a run that should fail."""
     command = [sys.executable, str(ROOT / "manage.py"), "selfcheck", *options]
     environment = {"TXSTORE_HOME": str(data_dir), "PATH": "/usr/bin:/bin"}
@@ -92,7 +92,7 @@ def test_invalid_options_are_refused_before_anything_is_done(local_cluster: Loca
         (["--seconds", "0"], "seconds must be above 0"),
         (["--clients", "99"], "from 1 to 32"),
     ):
-        status, output = refused(local_cluster.directory, *options)
+        status, output = run_failing(local_cluster.directory, *options)
         assert status == 2
         assert message in output
         assert "Nothing was done" in output
@@ -100,11 +100,11 @@ def test_invalid_options_are_refused_before_anything_is_done(local_cluster: Loca
 
 @pytest.mark.long
 def test_an_unreachable_cluster_is_reported(tmp_path: Path) -> None:
-    status, output = refused(tmp_path / "nowhere")
+    status, output = run_failing(tmp_path / "nowhere")
     assert (status, "No cluster answers" in output) == (2, True)
     data_dir = DataDir(tmp_path / "cluster")
     data_dir.create(Topology(1, 1, 1), {1: "127.0.0.1:1"})
-    status, output = refused(data_dir.path)
+    status, output = run_failing(data_dir.path)
     assert (status, "No cluster answers" in output) == (2, True)
 
 
@@ -112,17 +112,17 @@ def test_an_unreachable_cluster_is_reported(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("output")
 @pytest.mark.parametrize(("width", "theme"), [(1440, "light"), (390, "dark")])
 def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Browser, width: int, theme: str) -> None:
-    mutated = web.manage("shell", "-v", "0", "-c", INSERT_RESULTS).strip()
+    failed_id = web.manage("shell", "-v", "0", "-c", INSERT_RESULTS).strip()
     window = Window(browser, web.address, width, theme)
     window.log_in(web.password)
     window.open("/admin/monitoring/selfcheck/")
     expect(window.page.locator("#result_list").get_by_text("G2-item").first).to_be_visible()
     expect(window.page.locator("#result_list").get_by_text("no anomaly").first).to_be_visible()
-    window.review("selfchecks", widths=[width])
-    window.open(f"/admin/monitoring/selfcheck/{mutated}/change/")
+    window.check_layout("selfchecks", widths=[width])
+    window.open(f"/admin/monitoring/selfcheck/{failed_id}/change/")
     expect(window.page.get_by_text("T0 read [] of x, and T1 then appended 1")).to_be_visible()
     expect(window.page.locator("h1").get_by_text("List-append fail")).to_be_visible()
-    window.review("selfcheck", widths=[width])
+    window.check_layout("selfcheck", widths=[width])
     assert [window.clipped_texts() for _ in window.themes()] == [[], []]
     for name, message in (
         ("healthevent", "the anomaly that was found before stays"),
@@ -131,8 +131,8 @@ def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Bro
         window.open(f"/admin/monitoring/{name}/?check_name=self_check")
         expect(window.page.locator("#result_list").get_by_text(message).first).to_be_visible()
         assert [window.clipped_texts() for _ in window.themes()] == [[], []]
-        window.review(f"selfcheck-{name}s", widths=[width])
-    assert (window.errors, window.foreign) == ([], [])
+        window.check_layout(f"selfcheck-{name}s", widths=[width])
+    assert (window.errors, window.external_urls) == ([], [])
     window.context.close()
 
 

@@ -22,7 +22,7 @@ from nodes.postgres.connection import MAX_BACKEND_BYTES
 from nodes.postgres.server import PostgresServer, installation
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.processes import descendants, peak_rss_kb
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -41,7 +41,7 @@ def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
             client.execute("CREATE TABLE counters (id INT PRIMARY KEY, value INT NOT NULL)")
             client.execute("INSERT INTO counters VALUES (1, 0), (2, 0)")
         yield cluster
-        assert faults(cluster.directory) == []
+        assert log_errors(cluster.directory) == []
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from tests.support.cluster import LocalCluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.rest import PATH, ApiClient, ApiResponse, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
@@ -40,7 +40,7 @@ def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
         yield server
     finally:
         server.stop()
-    assert faults(local_cluster.directory) == []
+    assert log_errors(local_cluster.directory) == []
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.admin import AdminClient
 from tests.support.cluster import ROOT, LocalCluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.rest import ApiClient
 from tests.support.urls import addresses
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -79,7 +79,7 @@ def test_every_answer_is_one_that_the_document_describes(
     # schemathesis leaves out the address of the document itself.
     described = sum(map(len, api.request("GET", "/api/schema/").body["paths"].values())) - 1
     assert f"Tested: {described}\n" in run.stdout, run.stdout[-5_000:]
-    assert faults(local_cluster.directory) == []
+    assert log_errors(local_cluster.directory) == []
     assert api.request("GET", "/api/v1/tables/fuzzed").status == 200
     eventually(lambda: api.request("GET", "/api/v1/cluster").body["in_doubt"]["count"] == 0)
 
@@ -107,4 +107,4 @@ def test_no_page_fails_whatever_its_address_and_headers_say(
                 line.request("GET", address, headers={"Cookie": cookie, **headers})
                 status = line.getresponse().status
             assert status < 500 or status == 503, (status, address, headers)
-    assert faults(local_cluster.directory) == []
+    assert log_errors(local_cluster.directory) == []

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import LocalCluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.rest import PATH, ApiClient, check_problem
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
@@ -44,7 +44,7 @@ def unchanged(table: ApiClient, local_cluster: LocalCluster) -> Iterator[None]:
     assert table.rows("SELECT * FROM kept ORDER BY id") == ROWS
     listed = table.request("GET", "/api/v1/tables").body["results"]
     assert [each["name"] for each in listed] == ["kept"]
-    assert faults(local_cluster.directory) == []
+    assert log_errors(local_cluster.directory) == []
 
 
 def requesting(*statements: dict[str, Any], **fields: Any) -> bytes:

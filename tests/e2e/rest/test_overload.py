@@ -15,7 +15,7 @@ import pytest
 
 from tests.e2e.faults.soak import pss_mb
 from tests.support.cluster import LocalCluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.rest import PATH, ApiClient, check_problem
 from tests.support.tiers import long, sampled
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -43,7 +43,7 @@ def served(cluster: LocalCluster, **settings: str) -> Iterator[WebServer]:
         yield server
     finally:
         server.stop()
-    assert faults(cluster.directory) == []
+    assert log_errors(cluster.directory) == []
 
 
 @pytest.fixture(scope="module")

@@ -32,7 +32,7 @@ for name, group in (("alice", "writers"), ("alice", "writers"), ("mallory", "wri
     tokens.append(AuthToken.objects.create(user)[1])
 print(json.dumps(tokens))
 """
-READ = {"sql": "SELECT balance FROM held WHERE id = 3"}
+READ = {"sql": "SELECT balance FROM wallets WHERE id = 3"}
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.admin import AdminClient
 from tests.support.cluster import LocalCluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.redis import Redis, redis_server
 from tests.support.rest import ApiClient, check_problem
 from tests.support.web import WebServer
@@ -25,7 +25,7 @@ def redis() -> Iterator[Redis]:
         yield server
 
 
-def tried(login: AdminClient) -> int:
+def bad_login(login: AdminClient) -> int:
     """Tries a wrong password and returns the HTTP status."""
     try:
         login.post("/admin/login/", {"username": "admin", "password": "wrong"})
@@ -46,10 +46,10 @@ def test_servers_share_one_count_while_redis_is_up(local_cluster: LocalCluster, 
         for api in (first, second):
             check_problem(api.request("GET", "/api/v1/shards"), 429, "too_many_requests")
         logins = [AdminClient(web.address) for web in webs]
-        wrong = [tried(login) for _ in range(USER_AT_ADDRESS.max_failures) for login in logins]
+        wrong = [bad_login(login) for _ in range(USER_AT_ADDRESS.max_failures) for login in logins]
         assert wrong == [200] * USER_AT_ADDRESS.max_failures + [429] * USER_AT_ADDRESS.max_failures
         redis.kill()
-        assert [tried(logins[0]) for _ in range(USER_AT_ADDRESS.max_failures + 1)] == [
+        assert [bad_login(logins[0]) for _ in range(USER_AT_ADDRESS.max_failures + 1)] == [
             200
         ] * USER_AT_ADDRESS.max_failures + [429]
         for api in (first, second):
@@ -58,4 +58,4 @@ def test_servers_share_one_count_while_redis_is_up(local_cluster: LocalCluster, 
     finally:
         for web in webs:
             web.stop()
-    assert faults(local_cluster.directory) == []
+    assert log_errors(local_cluster.directory) == []

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.accounts import ACCOUNTS, ADD, BALANCE, READ, WITHIN_IDLE_S, balance, create_accounts, total
+from tests.support.accounts import ACCOUNTS, ADD, BALANCE, LOCK_WAIT_S, READ, balance, create_accounts, total
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster, Transaction
@@ -45,15 +45,15 @@ def test_a_transaction_sees_its_own_writes_and_nobody_else_does(bank: Cluster) -
     with bank.transaction() as txn:
         txn.execute(ADD, [5, 1], expect_rows=1)
         assert txn.query(READ, [1])[0] == [before + 5]
-        txn.execute("INSERT INTO held (id, balance) VALUES (100, 1), (101, 2)")
-        assert txn.query("SELECT count(*) FROM held WHERE id >= 100")[0] == [2]
-        assert txn.execute("DELETE FROM held WHERE id = 101 RETURNING balance").rows == [[2]]
+        txn.execute("INSERT INTO wallets (id, balance) VALUES (100, 1), (101, 2)")
+        assert txn.query("SELECT count(*) FROM wallets WHERE id >= 100")[0] == [2]
+        assert txn.execute("DELETE FROM wallets WHERE id = 101 RETURNING balance").rows == [[2]]
         assert balance(bank, 1) == before  # a snapshot waits for nobody
-        assert bank.query("SELECT count(*) FROM held WHERE id >= 100")[0] == [0]
+        assert bank.query("SELECT count(*) FROM wallets WHERE id >= 100")[0] == [0]
     assert txn.reply is not None
     assert txn.reply.commit_ts > 0
     assert balance(bank, 1) == before + 5
-    assert bank.execute("DELETE FROM held WHERE id >= 100").row_count == 1
+    assert bank.execute("DELETE FROM wallets WHERE id >= 100").row_count == 1
     bank.execute(ADD, [-5, 1])
 
 
@@ -69,8 +69,8 @@ def test_a_transaction_commits_on_all_shards_at_one_timestamp(bank: Cluster, loc
         with local_cluster.client(node) as client:
             status = client.txn_status(txn.id)
             assert (status.state, status.commit_ts) == ("committed", reply.commit_ts)
-            at_commit = client.query("SELECT id, balance FROM held ORDER BY id", as_of=reply.commit_ts)
-            before = client.query("SELECT id, balance FROM held ORDER BY id", as_of=reply.commit_ts - 1)
+            at_commit = client.query("SELECT id, balance FROM wallets ORDER BY id", as_of=reply.commit_ts)
+            before = client.query("SELECT id, balance FROM wallets ORDER BY id", as_of=reply.commit_ts - 1)
             assert [now[1] - was[1] for now, was in zip(at_commit, before, strict=True)] == [1, -1] * (ACCOUNTS // 2)
     assert total(bank) == ACCOUNTS * BALANCE
 
@@ -116,11 +116,11 @@ def test_an_exception_and_a_rollback_leave_nothing(bank: Cluster) -> None:
         with pytest.raises(BadRequest):
             other.execute(READ, [3])
     assert balance(bank, 3) == before
-    assert bank.execute(ADD, [0, 3], timeout=WITHIN_IDLE_S).row_count == 1  # no lock is left
+    assert bank.execute(ADD, [0, 3], timeout=LOCK_WAIT_S).row_count == 1  # no lock is left
 
 
 WRONG: dict[str, tuple[str, list[Any], type[StoreError], str]] = {
-    "a constraint": ("INSERT INTO held (id, balance) VALUES (4, 1)", [], ConstraintViolation, "23505"),
+    "a constraint": ("INSERT INTO wallets (id, balance) VALUES (4, 1)", [], ConstraintViolation, "23505"),
     "a check": (ADD, [-1_000, 4], ConstraintViolation, "23514"),
     "bad SQL": ("SELEC 1", [], BadRequest, "42601"),
     "no such table": ("DELETE FROM nowhere", [], BadRequest, "42P01"),
@@ -225,7 +225,7 @@ def test_a_wounded_transaction_can_keep_its_priority_for_the_retry(bank: Cluster
         assert response is not None
         assert (response.transaction, response.table, response.key, response.cause) == (
             older.id,
-            "held",
+            "wallets",
             [7],
             "wounded",
         )
@@ -278,7 +278,7 @@ def test_a_lock_timeout_names_the_holder_the_key_and_the_waiting_time(
         assert response is not None
         assert (response.transaction, response.table, response.key, response.cause) == (
             older.id,
-            "held",
+            "wallets",
             [8],
             "timed_out",
         )
@@ -311,8 +311,8 @@ def move(txn: Transaction, source: int, target: int, amount: int) -> bool:
     ((has,),), ((other,),) = txn.query(READ, [source]), txn.query(READ, [target])
     if has < amount or source == target:
         return False
-    txn.execute("UPDATE held SET balance = $1 WHERE id = $2", [has - amount, source], expect_rows=1)
-    txn.execute("UPDATE held SET balance = $1 WHERE id = $2", [other + amount, target], expect_rows=1)
+    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [has - amount, source], expect_rows=1)
+    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [other + amount, target], expect_rows=1)
     return True
 
 
@@ -326,7 +326,7 @@ def test_functions_under_contention_keep_the_sum(bank: Cluster) -> None:
 
 def add_one(txn: Transaction, id: int) -> None:
     ((has,),) = txn.query(READ, [id])
-    txn.execute("UPDATE held SET balance = $1 WHERE id = $2", [has + 1, id], expect_rows=1)
+    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [has + 1, id], expect_rows=1)
 
 
 def test_no_increment_is_lost(bank: Cluster) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import large_transactions
 from tests.support.cluster import LocalCluster, running_cluster
-from tests.support.logs import faults
+from tests.support.logs import log_errors
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
 from txstore.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
@@ -24,7 +24,7 @@ def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
     short_logs = {"compact_entries": 10, "kept_entries": 2}
     with running_cluster(tmp_path_factory.mktemp("cluster"), shards=2, restart_s=None, constants=short_logs) as cluster:
         yield cluster
-        assert faults(cluster.directory) == []
+        assert log_errors(cluster.directory) == []
 
 
 @pytest.fixture(autouse=True)

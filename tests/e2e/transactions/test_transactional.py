@@ -44,7 +44,7 @@ def named(settings: Any, bank: Cluster) -> None:
 def add(id: int, amount: int) -> int:
     """Reads and writes in separate requests."""
     ((has,),) = current_transaction().query(READ, [id])
-    current_transaction().execute("UPDATE held SET balance = $1 WHERE id = $2", [has + amount, id], expect_rows=1)
+    current_transaction().execute("UPDATE wallets SET balance = $1 WHERE id = $2", [has + amount, id], expect_rows=1)
     return int(has) + amount
 
 

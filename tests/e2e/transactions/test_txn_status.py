@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.support.accounts import ACCOUNTS, ADD, READ, WITHIN_IDLE_S, balance, create_accounts
+from tests.support.accounts import ACCOUNTS, ADD, LOCK_WAIT_S, READ, balance, create_accounts
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster, Transaction
@@ -207,7 +207,7 @@ def test_an_open_transaction_that_is_fenced_ends_and_says_so(clients: dict[int, 
         assert not error.info.retryable
     with pytest.raises(TransactionAborted, match="fenced while it was open"):
         txn.commit()
-    assert clients[3].execute(ADD, [0, 3], timeout=WITHIN_IDLE_S).row_count == 1  # its locks are free
+    assert clients[3].execute(ADD, [0, 3], timeout=LOCK_WAIT_S).row_count == 1  # its locks are free
     assert balance(clients[1], 3) == before
 
 

@@ -42,7 +42,7 @@ def check_responses(model: ReferenceModel, operations: list[Operation]) -> None:
             txn = ids.from_text(response.id)
             require(happened == [txn], "7 acknowledged", f"{name}: {txn.hex()} was acknowledged but is not committed")
             require(model.committed[txn] == response.commit_ts, "7 acknowledged", f"{name} got a wrong commit_ts")
-            strict = model.committed[txn] > operation.after
+            strict = model.committed[txn] > operation.start_ts
             require(strict, STRICT, f"{name} committed below a timestamp that was returned before it began")
         elif isinstance(response, Reply):
             require(not happened, "7 acknowledged", f"{name} was answered as read-only but is committed")
@@ -120,7 +120,7 @@ def check_existence(model: ReferenceModel, operations: list[Operation], set_up_a
             begun = ended = int(past[2])
             known = lifetimes.get(past[1], [(set_up_at, FOREVER)])
         else:
-            begun, ended = operation.after, operation.newest
+            begun, ended = operation.start_ts, operation.end_ts
             known = lifetimes.get(arguments[0], [])
         if is_there_already:
             holds = any(made <= ended and dropped > begun for made, dropped in known)
@@ -186,8 +186,8 @@ class SerialRun:
                 # A locking read draws no timestamp. It is ordered after everything answered before it began.
                 ts = operation.response.ts
                 if operation.reads_a_snapshot:
-                    require(ts > operation.after, STRICT, f"operation {operation.number} read an outdated snapshot")
-                steps.append((max(ts, operation.after), 1, operation))
+                    require(ts > operation.start_ts, STRICT, f"operation {operation.number} read an outdated snapshot")
+                steps.append((max(ts, operation.start_ts), 1, operation))
         return steps
 
     def _replay(self, operation: Operation, bank: SerialState) -> Results:

@@ -29,7 +29,7 @@ def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
             elif leading is not None and (leading.unacknowledged or machine.state.unacknowledged):  # type: ignore[attr-defined]
                 return f"decisions are unfinished at {group.group}"
         gateway = driver.gateway
-        if gateway.attempts.running or gateway.attempts.in_steps or gateway.reads.running or gateway.statistics.current:
+        if gateway.attempts.running or gateway.attempts.sessions or gateway.reads.running or gateway.statistics.current:
             return f"requests are running at n{driver.node}"
     wrong = [name for name in drivers[0].router.members if led.get(name) != 1]
     return f"leaders: {led}" if wrong else ""

@@ -39,16 +39,16 @@ class Clock:
 
     def read_ms(self) -> int:
         now = self.timeline.now
-        shown_ms = EPOCH_MS + self.offset_ms + int(now * self.rate) // MS
-        self.highest_ms = max(self.highest_ms + (now - self._read_at) / (2 * MS), shown_ms)
+        wall_ms = EPOCH_MS + self.offset_ms + int(now * self.rate) // MS
+        self.highest_ms = max(self.highest_ms + (now - self._read_at) / (2 * MS), wall_ms)
         self._read_at = now
-        return shown_ms
+        return wall_ms
 
     def run_at(self, rate: float) -> None:
         """Changes the rate without a jump."""
-        shown_ms = self.read_ms()
+        wall_ms = self.read_ms()
         self.rate = rate
-        self.offset_ms += shown_ms - self.read_ms()
+        self.offset_ms += wall_ms - self.read_ms()
 
 
 class SimEnvironment:
@@ -90,10 +90,10 @@ class SimEnvironment:
         timeout_ms: int,
         callback: Callable[[Any, StoreError | None], None],
     ) -> Callable[[], None]:
-        given_up: list[bool] = []
+        cancelled: list[bool] = []
 
         def job() -> Any:
-            if given_up:
+            if cancelled:
                 return None
             count("work done by a worker")
             try:
@@ -104,7 +104,7 @@ class SimEnvironment:
                 raise Unavailable(f"the file could not be read: {error}") from error
 
         def answered(result: Any, error: BaseException | None) -> None:
-            if given_up:
+            if cancelled:
                 count("work that a worker did after its cancellation")
             elif error is None or isinstance(error, StoreError):
                 callback(result, error)
@@ -112,4 +112,4 @@ class SimEnvironment:
                 raise error
 
         self.in_thread(job, answered)
-        return lambda: given_up.append(True)
+        return lambda: cancelled.append(True)

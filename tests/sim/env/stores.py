@@ -39,7 +39,7 @@ LOOP_BUDGET.clock = stopped_clock  # the choice between inline work and a worker
 
 
 class SimStores:
-    """Implements `Stores` of nodes/core/engine.py, and survives restarts."""
+    """Implements `StoreManager` of nodes/core/engine.py, and survives restarts."""
 
     def __init__(self, rng: random.Random, has_room: Callable[[], bool] = lambda: True) -> None:
         self.has_room = has_room

@@ -19,12 +19,12 @@ from nodes.sql.schema import ForeignKeyDef, IndexDef, TableDef
 from tests.sim.checks.history import STRICT
 from tests.sim.checks.reference_model import FOREVER, ReferenceModel, require
 from tests.sim.coverage import count
-from tests.sim.shop.model import COUNTING
+from tests.sim.shop.model import NEXTVAL_STEPS
 from tests.sim.workloads.operations import Operation, SerialState
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Reply
 
-INDEXES, PARENTS, ONCE = "20 indexes", "21 foreign keys", "22 sequences"
+INDEXES, FKEYS, SEQUENCES = "20 indexes", "21 foreign keys", "22 sequences"
 
 State = dict[int, dict[tuple[Any, ...], list[Any]]]  # the rows of each table, by their keys
 
@@ -72,25 +72,25 @@ def _check_index(index: TableDef, detail: IndexDef, table: TableDef, state: Stat
     (key,) = detail.keys
     found = sorted((entry[0], indexes.row_key(index, entry)) for entry in state.get(index.id, {}).values())
     rows = state.get(table.id, {})
-    wanted = sorted((indexes.encode(key.type, row[key.column]), own) for own, row in rows.items())
+    wanted = sorted((indexes.encode(key.type, row[key.column]), pk) for pk, row in rows.items())
     require(found == wanted, INDEXES, f"at {ts}, {index.name} has {found}, but its table needs {wanted}")
 
 
 def _check_parents(key: ForeignKeyDef, child: TableDef, parent: TableDef, state: State, ts: int) -> None:
     parents = [[row[at] for at in key.parent_columns] for row in state.get(parent.id, {}).values()]
     for row in state.get(child.id, {}).values():
-        require([row[at] for at in key.columns] in parents, PARENTS, f"at {ts}, {row} of {child.name} has no parent")
+        require([row[at] for at in key.columns] in parents, FKEYS, f"at {ts}, {row} of {child.name} has no parent")
 
 
 def _check_sequences(operations: list[Operation]) -> None:
-    given = Counter[tuple[str, int]]()
+    issued = Counter[tuple[str, int]]()
     for operation in operations:
         response = operation.response
         for (step_name, _), result in zip(
             operation.steps, response.results if isinstance(response, Reply) else (), strict=False
         ):
-            given.update((step_name, value) for (value,) in (result.rows if step_name in COUNTING else ()))
-    require(max(given.values(), default=1) == 1, ONCE, f"a value was given twice: {given.most_common(1)}")
+            issued.update((step_name, value) for (value,) in (result.rows if step_name in NEXTVAL_STEPS else ()))
+    require(max(issued.values(), default=1) == 1, SEQUENCES, f"a value was given twice: {issued.most_common(1)}")
 
 
 def _check_violations(model: ReferenceModel, operations: list[Operation]) -> None:
@@ -101,14 +101,14 @@ def _check_violations(model: ReferenceModel, operations: list[Operation]) -> Non
         for each in operations
         if isinstance(each.response, ConstraintViolation) and each.response.info.detail["table"] in _CONSTRAINT_KINDS
     ]
-    bank, since = SerialState(), 0
+    state, since = SerialState(), 0
     for until, operation in [*sorted(committed, key=lambda pair: pair[0]), (FOREVER, None)]:
-        for each in [each for each in unexplained if since <= each.newest and each.after < until]:
-            if _violates(each, copy.deepcopy(bank)):
+        for each in [each for each in unexplained if since <= each.end_ts and each.start_ts < until]:
+            if _violates(each, copy.deepcopy(state)):
                 count(f"violation confirmed: {_CONSTRAINT_KINDS[each.response.info.detail['table']]}")  # type: ignore[union-attr]
                 unexplained.remove(each)
         if operation is not None:
-            operation.replay(bank)
+            operation.replay(state)
         since = until
     for each in unexplained:
         require(False, STRICT, f"operation {each.number} {each.steps} got {each.response!r}, which was never true")
@@ -117,9 +117,9 @@ def _check_violations(model: ReferenceModel, operations: list[Operation]) -> Non
 _CONSTRAINT_KINDS = {"owners": "UNIQUE", "orders": "foreign key", "notes": "deferred foreign key", "tickets": "UNIQUE"}
 
 
-def _violates(operation: Operation, bank: SerialState) -> bool:
+def _violates(operation: Operation, state: SerialState) -> bool:
     try:
-        operation.replay(bank)
+        operation.replay(state)
     except AssertionError:
         return True
     return False

@@ -179,7 +179,7 @@ def _perks(bank: SerialState) -> Answer:
 
 step("ticket", "INSERT INTO tickets (round) VALUES (0), (1) RETURNING id")(lambda bank: (ANY, 2))
 step("draw", "SELECT nextval('numbers') FROM generate_series(1, $1::int)")(lambda bank, count: (ANY, count))
-COUNTING = ("ticket", "draw")
+NEXTVAL_STEPS = ("ticket", "draw")
 
 # -- schema changes beside writers
 

@@ -159,7 +159,7 @@ class IdempotencyWorkload:
         driver = process.driver if process is not None else None
         if process is None or driver is None:
             return
-        first = key_history.operations[0].after if key_history.operations else simulation.max_acknowledged_ts
+        first = key_history.operations[0].start_ts if key_history.operations else simulation.max_acknowledged_ts
         since = self.rng.choice((0, first))
         request = KeyLookup(fence, since, simulation.model.newest, simulation.cluster.timeline.now)
         key_history.lookups.append(request)

@@ -61,8 +61,8 @@ class Operation:
     locked: bool = False  # if it only reads, it uses locks instead of a snapshot
     timeout_ms: int = 4_000
     txns: list[bytes] = field(default_factory=list)
-    after: int = 0  # the largest timestamp that any client had received when it began
-    newest: int = 0  # the largest commit_ts in any log when it ended
+    start_ts: int = 0  # the largest timestamp that any client had received when it began
+    end_ts: int = 0  # the largest commit_ts in any log when it ended
     response: Reply | StoreError | None = None
     key: str = ""  # the idempotency key
     begun_at: int = 0

@@ -234,7 +234,7 @@ class SessionClient:
             return
         number, steps = len(simulation.operations), list(self.steps)
         operation = Operation(number, steps, self.node, locked=True, timeout_ms=TIMEOUT_MS)
-        operation.after, operation.begun_at = simulation.max_acknowledged_ts, simulation.cluster.timeline.now
+        operation.start_ts, operation.begun_at = simulation.max_acknowledged_ts, simulation.cluster.timeline.now
         operation.txns = [ids.from_text(self.id)]
         simulation.monitor.of_txn[operation.txns[0]] = operation
         simulation.operations.append(operation)
@@ -343,7 +343,7 @@ class SessionClient:
             end = Reply(end.id, end.state, end.commit_ts, 1, end.shards, self.results, end.ts)
             simulation.max_acknowledged_ts = max(simulation.max_acknowledged_ts, end.commit_ts, end.ts)
         operation.response = end
-        operation.newest = max(simulation.max_acknowledged_ts, simulation.model.newest)
+        operation.end_ts = max(simulation.max_acknowledged_ts, simulation.model.newest)
 
 
 def _known(step: tuple[str, list[Any]], result: Result) -> tuple[str, list[Any]]:

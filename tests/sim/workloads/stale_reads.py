@@ -65,7 +65,7 @@ class StaleReads:
             session_token=token,
         )
         # The read must be at or above the token, and above every timestamp older than its staleness bound.
-        operation.after = max(token - 1, self._acknowledged_at(simulation.cluster.timeline.now - staleness_ms * MS))
+        operation.start_ts = max(token - 1, self._acknowledged_at(simulation.cluster.timeline.now - staleness_ms * MS))
         return simulation.send(operation)
 
     def _acknowledged_at(self, when: int) -> int:
@@ -79,7 +79,9 @@ class StaleReads:
         name = f"operation {operation.number} {operation.steps}"
         if isinstance(response, Reply):
             message = f"{name} may be {operation.staleness_ms} ms old, with token {operation.session_token}"
-            require(response.ts > operation.after, STALE, f"{message}: it read at {response.ts} <= {operation.after}")
+            require(
+                response.ts > operation.start_ts, STALE, f"{message}: it read at {response.ts} <= {operation.start_ts}"
+            )
             if operation.session_token:
                 count("stale read with a token")
         took_ms = (self.simulation.cluster.timeline.now - operation.begun_at) // MS

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.sql.fuzz.values import KIND_OF, literal
 
-OWN_TYPES = (
+USER_TYPES = (
     "CREATE TYPE pair AS (number NUMERIC, label TEXT)",
     "CREATE DOMAIN code AS TEXT CHECK (VALUE <> 'wrong')",
     "CREATE DOMAIN frame AS BOX",

@@ -75,9 +75,9 @@ class Queries:
         item = item or self.rng.choice(items)
         if self.chance(0.8):
             return item
-        forms = [*item.kind.forms, "coalesce({0}, {1})", "nullif({0}, {1})", "CASE WHEN {2} THEN {0} ELSE {1} END"]
+        exprs = [*item.kind.exprs, "coalesce({0}, {1})", "nullif({0}, {1})", "CASE WHEN {2} THEN {0} ELSE {1} END"]
         other = self.constant(item.kind) if self.chance(0.5) else self.like(items, item.kind)
-        sql = self.rng.choice(forms + ["{0} + {1}"] * (item.kind == INT))
+        sql = self.rng.choice(exprs + ["{0} + {1}"] * (item.kind == INT))
         return Item(f"({sql.format(item.sql, other.sql, self._test(self.rng.choice(items)))})", item.kind)
 
     def _test(self, item: Item) -> str:

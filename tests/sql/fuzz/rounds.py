@@ -71,7 +71,7 @@ class Round:
         self._snapshots: dict[int, list[tuple[int, str, QueryOutcome]]] = {}
 
     def run(self) -> None:
-        """Raises Differs."""
+        """Raises MismatchError."""
         self._databases.clear()
         self._execute()
         self._compare_all()
@@ -126,12 +126,12 @@ class Round:
         make = self._make()
         query = make.statement()
         sql, params = make.finish(query.sql)
-        theirs = self._databases.theirs.ask(sql, params)
+        theirs = self._databases.theirs.query(sql, params)
         # An empty result shows little.
         is_uninformative = not theirs.error and not theirs.rows and self._rng.random() < 0.75
         if is_uninformative or theirs.row_count > MAX_ROWS:
             return True
-        self._compare_outcomes(sql, params, theirs, self._databases.ours.ask(sql, params), query.is_ordered)
+        self._compare_outcomes(sql, params, theirs, self._databases.ours.query(sql, params), query.is_ordered)
         return self._count("query", theirs)
 
     def _write(self) -> bool:
@@ -178,11 +178,11 @@ class Round:
 
     def _define(self, sql: str, shard_by: str = "") -> QueryOutcome:
         ts, before = self._now(), {table.id: (table, self._rows_of(table)) for table in self._stored()}
-        ours = self._databases.ours.ask(sql + shard_by)
+        ours = self._databases.ours.query(sql + shard_by)
         if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
             self.script.append(sql + shard_by)
             self._compare_outcomes(
-                sql, (), self._databases.theirs.ask(sql)._replace(row_count=0), ours, is_ordered=False
+                sql, (), self._databases.theirs.query(sql)._replace(row_count=0), ours, is_ordered=False
             )
             self._tables = read_tables(self._databases.theirs)
         for table in self._stored():
@@ -199,7 +199,7 @@ class Round:
         return self._databases.ours.client.query("SELECT count(*) FROM txstore_tables").session_token
 
     def _rows_of(self, table: Table) -> QueryOutcome:
-        return self._databases.theirs.ask(f"SELECT * FROM {table.name}")
+        return self._databases.theirs.query(f"SELECT * FROM {table.name}")
 
     def _compare_snapshots(self, table: Table) -> None:
         for ts, sql, theirs in self._snapshots.get(table.id, [])[-OPEN_SNAPSHOTS:]:
@@ -222,7 +222,7 @@ class Round:
         with self._checking("a copy from the feed"):
             ours = QueryOutcome(rows=self._copies[old.id].rows_at(self._now(), new.name, kept))
             self._compare_outcomes(
-                sql, (), QueryOutcome(rows=self._databases.theirs.ask(sql).rows), ours, is_ordered=False
+                sql, (), QueryOutcome(rows=self._databases.theirs.query(sql).rows), ours, is_ordered=False
             )
 
     def _compare_backup(self) -> None:
@@ -248,12 +248,12 @@ class Round:
 
     def _apply(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
         self.script.append(f"{sql} -- {params}" if params else sql)
-        theirs, ours = self._databases.ask(sql, params)
+        theirs, ours = self._databases.query(sql, params)
         self._compare_outcomes(sql, params, theirs, ours, is_ordered=False)
         return theirs
 
     def _check(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
-        theirs, ours = self._databases.ask(sql, params)
+        theirs, ours = self._databases.query(sql, params)
         assert not theirs.error, f"{sql}: {theirs}"
         self._compare_outcomes(sql, params, theirs, ours, is_ordered=False)
         return theirs
@@ -266,7 +266,7 @@ class Round:
         """Looks up `count` values that the first key of each index has."""
         for index in table.indexes if count else ():
             rest = f"FROM {table.name} WHERE {index.condition or 'true'}"
-            values = self._databases.theirs.ask(f"SELECT DISTINCT {index.keys[0]} {rest} ORDER BY 1").rows
+            values = self._databases.theirs.query(f"SELECT DISTINCT {index.keys[0]} {rest} ORDER BY 1").rows
             for value in self._rng.sample(values, min(count, len(values))):
                 self._check(f"SELECT * {rest} AND ({index.keys[0]}) = $1", value)
 

@@ -49,7 +49,7 @@ class Index(NamedTuple):
     is_primary: bool
 
 
-class Reference(NamedTuple):
+class ForeignKey(NamedTuple):
     name: str
     columns: list[str]
     parent: str
@@ -61,10 +61,10 @@ class Table:
     name: str
     is_view: bool = False
     id: int = 0
-    file: int = 0  # PostgreSQL takes another one when it rewrites the rows
+    filenode: int = 0  # PostgreSQL takes another one when it rewrites the rows
     columns: list[Column] = field(default_factory=list)
     indexes: list[Index] = field(default_factory=list)
-    references: list[Reference] = field(default_factory=list)
+    references: list[ForeignKey] = field(default_factory=list)
 
     def column(self, name: str) -> Column:
         return next(each for each in self.columns if each.name == name)
@@ -77,13 +77,13 @@ class Table:
 
 def read_tables(postgres: PostgresClient) -> dict[str, Table]:
     tables: dict[str, Table] = {}
-    for name, is_view, id, file, *column in postgres.ask(_COLUMNS).rows:
-        tables.setdefault(name, Table(name, is_view, id, file)).columns.append(Column(*column))
-    for name, *index in postgres.ask(_INDEXES).rows:
+    for name, is_view, id, filenode, *column in postgres.query(_COLUMNS).rows:
+        tables.setdefault(name, Table(name, is_view, id, filenode)).columns.append(Column(*column))
+    for name, *index in postgres.query(_INDEXES).rows:
         tables[name].indexes.append(Index(*index))
-    for child, parent, text, name in postgres.ask(_REFERENCES).rows:
+    for child, parent, text, name in postgres.query(_REFERENCES).rows:
         own, theirs = map(NAME.findall, text.split("REFERENCES"))
-        tables[child].references.append(Reference(name, own, parent, theirs))
+        tables[child].references.append(ForeignKey(name, own, parent, theirs))
     return tables
 
 
@@ -128,8 +128,8 @@ class Schemas:
             timing = "" if any(each.kind in NOT_DEFERRABLE for each in columns) else rng.choice(TIMINGS)
             return f"ALTER TABLE {table.name} ADD UNIQUE{nulls} ({_names(columns)}){timing}"
         keys = [
-            f"({rng.choice(each.kind.forms).format(each.name)})"
-            if each.kind.forms and rng.random() < 0.2
+            f"({rng.choice(each.kind.exprs).format(each.name)})"
+            if each.kind.exprs and rng.random() < 0.2
             else each.name
             for each in columns
         ]

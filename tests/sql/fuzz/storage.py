@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from tests.sql.fuzz.all_types import LONG, OWN_TYPES, SAMPLES, Type
+from tests.sql.fuzz.all_types import LONG, SAMPLES, USER_TYPES, Type
 from tests.sql.fuzz.rounds import Round
 from tests.sql.fuzz.values import TYPES
 
@@ -28,11 +28,11 @@ class StorageRound(Round):
 
     def _execute(self) -> None:
         rng, names = self._rng, list(SAMPLES)[self._seed % CYCLE :: CYCLE]
-        for sql in (*TYPES, *OWN_TYPES):
+        for sql in (*TYPES, *USER_TYPES):
             self._define(sql)
         types = [*map(Type, names), Type(rng.choice(names), is_array=True), Type(rng.choice(list(LONG)))]
         for at, type in enumerate(types):
-            if self._databases.theirs.ask(f"SELECT {Type(type.element).value(rng)}").error == "0A000":
+            if self._databases.theirs.query(f"SELECT {Type(type.element).value(rng)}").error == "0A000":
                 continue  # not every build has XML
             self._create(table := f"t{at}", type)
             weights = (1, 0, 0, 0) if self._fails_late(type) else (3, 1, 1, 1)
@@ -45,7 +45,7 @@ class StorageRound(Round):
 
     def _fails_late(self, type: Type) -> bool:
         """PostgreSQL accepts comparisons and indexes of any array, and fails only when it compares two elements."""
-        return type.is_array and bool(self._databases.theirs.ask(f"SELECT NULL::{type} ORDER BY 1").error)
+        return type.is_array and bool(self._databases.theirs.query(f"SELECT NULL::{type} ORDER BY 1").error)
 
     def _create(self, table: str, type: Type) -> None:
         rng = self._rng
@@ -138,5 +138,5 @@ class StorageRound(Round):
             for index in table.indexes:
                 rest, key = f"FROM {table.name} WHERE {index.condition or 'true'}", index.keys[0]
                 listing = f"SELECT DISTINCT format('%L::%s', {key}, format_type(pg_typeof({key}), -1)) {rest}"
-                for (value,) in self._databases.theirs.ask(f"{listing} ORDER BY 1 LIMIT 2").rows:
+                for (value,) in self._databases.theirs.query(f"{listing} ORDER BY 1 LIMIT 2").rows:
                     self._apply(f"SELECT n {rest} AND {key} = {value}")

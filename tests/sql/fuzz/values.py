@@ -9,12 +9,12 @@ from tests.sql.differential import as_text
 
 
 class Kind(NamedTuple):
-    """`types` are named as PostgreSQL prints them. `values` have the client's form. `forms` are expressions of this
+    """`types` are named as PostgreSQL prints them. `values` have the client's form. `exprs` are expressions of this
     kind over `{0}` that cannot fail, and that an index may have."""
 
     types: tuple[str, ...]
     values: tuple[Any, ...]
-    forms: tuple[str, ...] = ()
+    exprs: tuple[str, ...] = ()
     has_min: bool = True
     is_key: bool = True  # SHARD BY may name such a column
 

@@ -63,13 +63,13 @@ def main() -> int:
     os.environ[KEEP_PRIORITY] = "1"  # otherwise long statements time out on a busy host
     shape = {"nodes": 1, "replicas": 1, "shards": 2, "constants": {"history_kept_ms": 60_000}}
     with (
-        reference() as follower,
-        reference() as original,
+        reference() as shadow,
+        reference() as control,
         serve_sql(Path(tempfile.mkdtemp(prefix="txstore-suites-")), **shape) as server,
         server.cluster.client() as client,
     ):
-        databases = Database(make_conninfo(**server.options()), client), _named_like_the_store(follower)
-        untouched = _named_like_the_store(original)
+        databases = Database(make_conninfo(**server.options()), client), _named_like_the_store(shadow)
+        untouched = _named_like_the_store(control)
         for name in arguments.names:
             if (spec := folder / "isolation" / "specs" / f"{name}.spec").exists():
                 permutations += tally(name, isolation.run(spec, *databases, arguments.permutations))

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.sql.suites.sessions import (
-    ABOUT_PLANS,
     DIFFERENT,
     EQUAL,
-    FAILING,
+    FAILING_SQL,
+    PLANNER_SQL,
     REFUSED,
     Database,
     Outcome,
@@ -98,7 +98,7 @@ def parse(text: str) -> Spec:
 def _split(block: str) -> list[str]:
     script = block[1:-1]
     found = [script[tokens[0].start : tokens[-1].end] for tokens in split_statements(script)]
-    return [sql for sql in found if not ABOUT_PLANS.match(sql)]
+    return [sql for sql in found if not PLANNER_SQL.match(sql)]
 
 
 def _interleavings(sessions: list[list[str]]) -> Iterator[list[str]]:
@@ -111,13 +111,15 @@ def _interleavings(sessions: list[list[str]]) -> Iterator[list[str]]:
 
 def _set_up(spec: Spec, database: Database) -> SuiteReply:
     """Returns the first error, if there is one."""
-    with closing(database.emptied()) as session:
-        return next((reply for reply in map(session.ask, spec.setup) if reply.error), SuiteReply())
+    with closing(database.reset()) as session:
+        return next((reply for reply in map(session.query, spec.setup) if reply.error), SuiteReply())
 
 
 def _tables(database: Database) -> dict[str, list[str]]:
     with closing(SuiteSession(database.address)) as session:
-        return {name: sorted(map(repr, session.ask(f'TABLE "{name}"').rows)) for (name,) in session.ask(_TABLES).rows}
+        return {
+            name: sorted(map(repr, session.query(f'TABLE "{name}"').rows)) for (name,) in session.query(_TABLES).rows
+        }
 
 
 def _execute(spec: Spec, permutation: list[str], database: Database) -> History:
@@ -130,7 +132,7 @@ def _execute(spec: Spec, permutation: list[str], database: Database) -> History:
         for sql in step.statements:
             if session.is_idle:
                 own.append(Transaction(step.session, time.monotonic()))
-            own[-1].answers.append((sql, session.ask(sql)))
+            own[-1].answers.append((sql, session.query(sql)))
             own[-1].ended = time.monotonic()
 
     with ExitStack() as stack:
@@ -164,10 +166,10 @@ def _replayed(spec: Spec, order: list[Transaction], ours: History, postgres: Dat
             session = sessions[transaction.session]
             for sql, reply in transaction.answers:
                 if reply.error in _NO_LOCK:
-                    session.ask(FAILING)
-                elif "pg_advisory" not in sql and not (theirs := session.ask(sql)).equals(reply):
+                    session.query(FAILING_SQL)
+                elif "pg_advisory" not in sql and not (theirs := session.query(sql)).equals(reply):
                     return f"{sql}\nPostgreSQL: {theirs}\nstore:      {reply}"
-            session.ask("ROLLBACK")
+            session.query("ROLLBACK")
     return "" if (tables := _tables(postgres)) == ours.tables else f"PostgreSQL: {tables}\nstore:      {ours.tables}"
 
 

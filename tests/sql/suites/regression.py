@@ -1,8 +1,8 @@
 """Runs a file of the regression suite on the store and on two PostgreSQL servers.
 
-The *follower* keeps only what the store has accepted. So it has the store's tables and rows, and must give the store's
-answers. The *original* runs every statement. If its answer is another one, an earlier refusal has changed what the
-statement tests, and the agreement with the follower is counted separately.
+The *shadow* keeps only what the store has accepted. So it has the store's tables and rows, and must give the store's
+answers. The *control* runs every statement. If its answer is another one, an earlier refusal has changed what the
+statement tests, and the agreement with the shadow is counted separately.
 
 Many files keep their data in temporary tables, or make it with CREATE TABLE AS, and the store refuses both. So all
 three get ordinary tables and INSERT instead.
@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.sql.suites.sessions import (
-    ABOUT_PLANS,
     DIFFERENT,
     EQUAL,
-    FAILING,
+    FAILING_SQL,
+    PLANNER_SQL,
     REFUSED,
     Database,
     Outcome,
@@ -29,7 +29,7 @@ from tests.sql.suites.sessions import (
 )
 from txstore.protocol.lexer import split_statements, tokenize
 
-FOLLOWS, LEFT_OUT = "follows from an earlier refusal", "not sent (plans, psql's variables)"
+CASCADED, SKIPPED = "follows from an earlier refusal", "not sent (plans, psql's variables)"
 DDL_STAYS = "differs: ROLLBACK does not undo DDL"
 
 _TEMPORARY = re.compile(r"^(create\s+(?:or\s+replace\s+)?)temp(?:orary)?\s+(?!.*\bon commit\b)", re.I | re.S)
@@ -96,14 +96,14 @@ def _is_ordered(sql: str) -> bool:
 
 
 class RegressionRun:
-    def __init__(self, store: SuiteSession, follower: SuiteSession, original: SuiteSession) -> None:
-        self._store, self._follower, self._original = store, follower, original
+    def __init__(self, store: SuiteSession, shadow: SuiteSession, control: SuiteSession) -> None:
+        self._store, self._shadow, self._control = store, shadow, control
         self._open_ddl: list[str] = []
 
     def run(self, statement: Statement) -> Iterator[Outcome]:
         sql = _TEMPORARY.sub(r"\1", statement.sql)
-        if ABOUT_PLANS.match(sql) or re.search(r"[\s(=]:['\"]?[a-z_]{2,}\w*['\"]?($|[\s,):])", sql):
-            yield Outcome(LEFT_OUT, sql)
+        if PLANNER_SQL.match(sql) or re.search(r"[\s(=]:['\"]?[a-z_]{2,}\w*['\"]?($|[\s,):])", sql):
+            yield Outcome(SKIPPED, sql)
             return
         if column := next((column for part, column in _INDEXED.items() if part in sql), ""):
             self._compare(f"CREATE INDEX for_one_query ON tenk1 ({column})", "")
@@ -113,69 +113,66 @@ class RegressionRun:
             self._compare("DROP INDEX for_one_query", "")
 
     def _without_create_as(self, sql: str) -> list[str]:
-        if not (found := _FROM_QUERY.match(sql)) or not self._follower.is_idle:
+        if not (found := _FROM_QUERY.match(sql)) or not self._shadow.is_idle:
             return [sql]
-        columns = self._follower.ask(f"BEGIN; {sql} WITH NO DATA; {_COLUMNS.format(found[1])}")
-        self._follower.ask("ROLLBACK")
+        columns = self._shadow.query(f"BEGIN; {sql} WITH NO DATA; {_COLUMNS.format(found[1])}")
+        self._shadow.query("ROLLBACK")
         if columns.error:
             return [sql]
         return [f"CREATE TABLE {found[1]} ({columns.rows[0][0] or ''})", f"INSERT INTO {found[1]} {found[2]}"]
 
     def _compare(self, sql: str, data: str) -> Outcome:
-        ours, original = self._store.ask(sql, data), self._original.ask(sql, data)
-        follower = self._follow(sql, data, ours)
+        ours, control = self._store.query(sql, data), self._control.query(sql, data)
+        shadow = self._run_on_shadow(sql, data, ours)
         if self._keeps_ddl(sql, ours):
             return Outcome(DDL_STAYS, sql)
         if ours.is_refusal:
-            return Outcome(EQUAL if ours == original else REFUSED, sql, ours.message)
-        if not ours.equals(follower, _is_ordered(sql)):
-            order = "the same rows in another order\n" * ours.equals(follower)
-            return Outcome(DIFFERENT, sql, f"{order}PostgreSQL: {follower}\nstore:      {ours}")
-        return Outcome(EQUAL if ours.equals(original) else FOLLOWS, sql)
+            return Outcome(EQUAL if ours == control else REFUSED, sql, ours.message)
+        if not ours.equals(shadow, _is_ordered(sql)):
+            order = "the same rows in another order\n" * ours.equals(shadow)
+            return Outcome(DIFFERENT, sql, f"{order}PostgreSQL: {shadow}\nstore:      {ours}")
+        return Outcome(EQUAL if ours.equals(control) else CASCADED, sql)
 
-    def _follow(self, sql: str, data: str, ours: SuiteReply) -> SuiteReply:
-        """Returns the follower's answer. If the statement has failed on the store, it has no effect on the follower
+    def _run_on_shadow(self, sql: str, data: str, ours: SuiteReply) -> SuiteReply:
+        """Returns the shadow's answer. If the statement has failed on the store, it has no effect on the shadow
         either."""
-        follower = self._follower
+        shadow = self._shadow
         if ours.is_refusal:
             reply = ours
         elif (
-            ours.error
-            and follower.is_idle
-            and (_DDL.match(sql) or _WRITE.match(sql))
-            and len(split_statements(sql)) == 1
+            ours.error and shadow.is_idle and (_DDL.match(sql) or _WRITE.match(sql)) and len(split_statements(sql)) == 1
         ):
-            reply = follower.ask(f"BEGIN; {sql}", data)
-            deferred = follower.ask("SET CONSTRAINTS ALL IMMEDIATE")
+            reply = shadow.query(f"BEGIN; {sql}", data)
+            deferred = shadow.query("SET CONSTRAINTS ALL IMMEDIATE")
             reply = deferred if deferred.error and not reply.error else reply
         else:
-            reply = follower.ask(sql, data)
-        if ours.error and not follower.is_idle:
-            follower.ask("ROLLBACK" if self._store.is_idle else FAILING)
+            reply = shadow.query(sql, data)
+        if ours.error and not shadow.is_idle:
+            shadow.query("ROLLBACK" if self._store.is_idle else FAILING_SQL)
         return reply
 
     def _keeps_ddl(self, sql: str, ours: SuiteReply) -> bool:
-        """Returns whether the statement has rolled back DDL. The store keeps that, so the follower repeats it."""
+        """Returns whether the statement has rolled back DDL. The store keeps that, so the shadow repeats it."""
         if not self._store.is_idle:
             self._open_ddl += [sql] if _DDL.match(sql) and not ours.error else []
             return False
         kept, self._open_ddl = self._open_ddl * (ours.tag != "COMMIT"), []
         for each in kept:
-            self._follower.ask(each)
+            self._shadow.query(each)
         return bool(kept)
 
 
-def run(folder: Path, name: str, store: Database, follower: Database, original: Database) -> Iterator[Outcome]:
+def run(folder: Path, name: str, store: Database, shadow: Database, control: Database) -> Iterator[Outcome]:
     """Begins with those of the suite's common tables that the file mentions. They count only if they differ."""
     script, setup = ((folder / "sql" / f"{each}.sql").read_text(errors="replace") for each in (name, "test_setup"))
     lexemes = set(re.findall(r"\w+", script.lower()))
     lexemes |= {source for copy, source in (("onek2", "onek"), ("tenk2", "tenk1")) if copy in lexemes}
-    with closing(store.emptied()) as ours, closing(follower.emptied()) as second, closing(original.emptied()) as third:
+    with closing(store.reset()) as ours, closing(shadow.reset()) as second, closing(control.reset()) as third:
         comparison = RegressionRun(ours, second, third)
         for statement in statements(setup, folder):
             if (found := _SETUP.match(statement.sql)) and found[1].lower() in lexemes:
                 yield from (each for each in comparison.run(statement) if each.verdict == DIFFERENT)
         for session in (second, third):
-            session.ask("ANALYZE; SET statement_timeout = '1min'")
+            session.query("ANALYZE; SET statement_timeout = '1min'")
         for statement in statements(script, folder):
             yield from comparison.run(statement)

@@ -14,9 +14,9 @@ from txstore.client import Cluster
 
 EQUAL, REFUSED, DIFFERENT = "equal", "refused", "DIFFERENT"
 FIRST_OWN_TYPE = 16384
-FAILING = "SELECT 1 / 0"
+FAILING_SQL = "SELECT 1 / 0"
 # These statements show or choose a plan. The store has other plans, so nobody gets them.
-ABOUT_PLANS = re.compile(
+PLANNER_SQL = re.compile(
     r"explain\b|(re)?set\s+(local\s+|session\s+)?(enable_|jit|geqo|deadlock_timeout|plan_cache_mode|hash_mem"
     r"|constraint_exclusion|\w*(_cost|parallel|work_mem|collapse_limit))",
     re.I,
@@ -65,7 +65,7 @@ class SuiteSession:
     def is_idle(self) -> bool:
         return self._connection.pgconn.transaction_status == TransactionStatus.IDLE
 
-    def ask(self, sql: str, data: str = "") -> SuiteReply:
+    def query(self, sql: str, data: str = "") -> SuiteReply:
         """`data` is for COPY FROM STDIN. Of several statements, the last one or the failing one gives the reply."""
         connection, copied = self._connection.pgconn, []
         connection.nonblocking = 0
@@ -99,13 +99,13 @@ class Database(NamedTuple):
     address: str
     client: Cluster | None = None
 
-    def emptied(self) -> SuiteSession:
+    def reset(self) -> SuiteSession:
         if self.client is not None:
             drop_everything(self.client)
             return SuiteSession(self.address)
         session = SuiteSession(self.address)
         schemas = "SELECT oid::regnamespace FROM pg_namespace WHERE nspname !~ '^pg_|^information_schema$'"
-        for (name,) in session.ask(schemas).rows:
-            session.ask(f"DROP SCHEMA {name} CASCADE")
-        assert not session.ask("CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO public").error
+        for (name,) in session.query(schemas).rows:
+            session.query(f"DROP SCHEMA {name} CASCADE")
+        assert not session.query("CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO public").error
         return session

@@ -21,16 +21,16 @@ def load(databases: DatabasePair, scale: float) -> None:
     for sql in SCHEMA:
         databases.run(sql)
     for table, rows in Generator(scale).tables().items():
-        types = [type for _, type in databases.theirs.ask(f"TABLE {table}").columns]
+        types = [type for _, type in databases.theirs.query(f"TABLE {table}").columns]
         arrays = ", ".join(f"${at}::{type.replace('CHARACTER', 'TEXT')}[]" for at, type in enumerate(types, 1))
         for at in range(0, len(rows), BATCH_ROWS):
             columns = list(map(list, zip(*rows[at : at + BATCH_ROWS], strict=True)))
             databases.run(f"INSERT INTO {table} SELECT * FROM unnest({arrays})", columns)
-    databases.theirs.ask("ANALYZE")
+    databases.theirs.query("ANALYZE")
 
 
 def mismatch(databases: DatabasePair, sql: str) -> str:
-    theirs, ours = databases.ask(sql)
+    theirs, ours = databases.query(sql)
     is_informative = theirs.rows and None not in theirs.rows[0]
     return difference(theirs, ours, is_ordered=True) if is_informative else f"PostgreSQL finds nothing: {theirs}"
 

@@ -23,10 +23,8 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 MAX_ROWS, MAX_BYTES = 50_000, MAX_MESSAGE_BYTES  # the bytes are those of the rows as JSON objects
 MEMORY_BYTES, CPU_S, TIMEOUT_S = 512 << 20, 5, 30
-LOW_MEMORY_ENV = {
-    "ARROW_DEFAULT_MEMORY_POOL": "system",
-    "OMP_NUM_THREADS": "1",
-}  # or libraries reserve that memory at once
+# Without these settings, libraries reserve that memory at once.
+LOW_MEMORY_ENV = {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1"}
 
 _log = logging.getLogger("txstore.api")
 _decode = msgspec.msgpack.Decoder(tuple[list[tuple[int, list[str], bytes]], ErrorInfo | None]).decode

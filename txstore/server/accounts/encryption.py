@@ -1,7 +1,5 @@
 """Encrypts database passwords and SCRAM verifiers with Fernet, using a key derived from Django's secret key."""
 
-from __future__ import annotations
-
 import base64
 
 from cryptography.fernet import Fernet, InvalidToken
@@ -19,7 +17,7 @@ def encrypt(password: str) -> str:
 
 
 def decrypt(text: str) -> str:
-    """Raises Unreadable if the password was encrypted with another key."""
+    """Raises DecryptionError if the password was encrypted with another key."""
     try:
         return _cipher().decrypt(text.encode()).decode()
     except InvalidToken as error:

@@ -3,8 +3,6 @@
 Repeated attempts take turns on one thread with a low priority. All others share half of the cores.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ subtracted again, so only wrong ones add up.
 counts in its own memory. No wait is longer than one period, even if the clock is set back.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import logging

@@ -1,7 +1,5 @@
 """Serves the admin's pages for logging in and for changing one's own password."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin

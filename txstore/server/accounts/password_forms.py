@@ -7,8 +7,6 @@ counter, so attackers cannot lock that browser out.
 *Invariant*: neither the answer nor its timing reveals whether a user exists. Django hashes the password in both cases.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from typing import Any

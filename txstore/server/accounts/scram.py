@@ -7,8 +7,6 @@ hash, so it is encrypted with Django's secret key.
 *Invariant*: a verifier counts only together with the hash that it was computed for.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac
@@ -129,6 +127,5 @@ class ScramServer:
         return b"v=" + base64.b64encode(_sign(self._verifier.server_key, auth_message))
 
 
-post_save.connect(
-    save_verifier, sender=User, dispatch_uid=__name__
-)  # the hasher imports this module before it caches anything
+# The hasher imports this module before it caches anything.
+post_save.connect(save_verifier, sender=User, dispatch_uid=__name__)

@@ -3,8 +3,6 @@
 A token cannot be changed. Only its hash is stored, so the admin shows it just once, right after its creation.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 

@@ -9,8 +9,6 @@ group or token, the change takes effect at once.
 *Left out*: sessions and passwords. A user gets the first token from the admin.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

@@ -1,7 +1,5 @@
 """Describes the body of an error for OpenAPI, and defines Django's error views. txstore/problems.py builds the body."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from django.http import HttpRequest, HttpResponse
@@ -11,7 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, ErrorInfo
 from txstore.problems import MALFORMED, PROBLEM_TYPES, internal_error_info, problem_response
-from txstore.server.api.fields import Age, Count, KnownSince, Value, about, matching
+from txstore.server.api.fields import Age, Count, KnownSince, Value, doc, matching
 
 STATUSES = tuple(sorted({row.status for row in PROBLEM_TYPES.values()}))
 
@@ -19,10 +17,10 @@ STATUSES = tuple(sorted({row.status for row in PROBLEM_TYPES.values()}))
 class Conflict(Struct):
     """Names the transaction that won a conflict, and the rows that both needed."""
 
-    transaction: Annotated[str, about("The other transaction; empty if there is none.")]
+    transaction: Annotated[str, doc("The other transaction; empty if there is none.")]
     table: str
-    key: Annotated[list[Value], about("The primary key of a row, or a prefix that stands for several rows.")]
-    waited_ms: Annotated[Count, about("The time that this transaction had waited for locks.")]
+    key: Annotated[list[Value], doc("The primary key of a row, or a prefix that stands for several rows.")]
+    waited_ms: Annotated[Count, doc("The time that this transaction had waited for locks.")]
     cause: Literal["wounded", "timed_out", "table_changed", "not_available"]
     help: str
 
@@ -39,15 +37,15 @@ class Problem(Struct, omit_defaults=True, forbid_unknown_fields=True):
     retryable: bool
     sqlstate: Annotated[str, matching("[0-9A-Z]{5}")] = ""
     transaction: str = ""
-    statement: Annotated[Count, about("The statement at fault, counted from 0.")] = -1
-    database: Annotated[str | UnsetType, about("The registered database at fault.")] = UNSET
-    position: Annotated[int | UnsetType, about("The character of the statement at fault, counted from 1.")] = UNSET
-    more: Annotated[str | UnsetType, about("PostgreSQL's DETAIL.")] = UNSET
-    hint: Annotated[str | UnsetType, about("PostgreSQL's HINT.")] = UNSET
-    constraint: Annotated[str | UnsetType, about("The constraint that was violated.")] = UNSET
-    line: Annotated[int | UnsetType, about("The line of the file at fault, counted from 1.")] = UNSET
+    statement: Annotated[Count, doc("The statement at fault, counted from 0.")] = -1
+    database: Annotated[str | UnsetType, doc("The registered database at fault.")] = UNSET
+    position: Annotated[int | UnsetType, doc("The character of the statement at fault, counted from 1.")] = UNSET
+    more: Annotated[str | UnsetType, doc("PostgreSQL's DETAIL.")] = UNSET
+    hint: Annotated[str | UnsetType, doc("PostgreSQL's HINT.")] = UNSET
+    constraint: Annotated[str | UnsetType, doc("The constraint that was violated.")] = UNSET
+    line: Annotated[int | UnsetType, doc("The line of the file at fault, counted from 1.")] = UNSET
     known_since: KnownSince = ""
-    age: Annotated[Age, about("Begin the retry with this age, so that it keeps its priority.")] = ""
+    age: Annotated[Age, doc("Begin the retry with this age, so that it keeps its priority.")] = ""
     conflict: Conflict | UnsetType = UNSET
 
 

@@ -1,8 +1,6 @@
 """Holds the examples of the OpenAPI document. The requests work in this order on an empty store, except for one that
 needs a registered database."""
 
-from __future__ import annotations
-
 from txstore.errors import UNKNOWN, ConflictInfo, ErrorInfo
 
 LOST, WON = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))

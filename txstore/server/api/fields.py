@@ -23,7 +23,7 @@ VALUES = "An SQL value. [REST](/docs/rest#values) shows the JSON form of each SQ
 Entry = TypeVar("Entry")
 
 
-def about(description: str) -> Meta:
+def doc(description: str) -> Meta:
     """Describes a field in the OpenAPI document."""
     return Meta(description=description)
 
@@ -55,8 +55,8 @@ NodeNumber = Annotated[int, Meta(ge=1, le=ids.MAX_NODE)]
 ShardName = Annotated[str, matching("s[0-9]{1,3}", "the name of a shard")]
 Age = Annotated[str, matching("[0-9a-f]{64}", "the age from an error: 64 hexadecimal digits")]
 LeaseId = Annotated[str, matching(LEASE_PATTERN, "the id of a lease"), Meta(title="lease")]
-Fence = Annotated[LeaseId, about("The transaction commits only while this lease of a lock lasts.")]
-KnownSince = Annotated[Time, about("The answer holds for requests that were first sent after this time.")]
+Fence = Annotated[LeaseId, doc("The transaction commits only while this lease of a lock lasts.")]
+KnownSince = Annotated[Time, doc("The answer holds for requests that were first sent after this time.")]
 Value = Annotated[
     Any,
     Meta(description=VALUES, extra_json_schema={"type": ["string", "number", "boolean", "null", "array", "object"]}),
@@ -96,7 +96,7 @@ class PageQuery(Input):
     """Asks for one page. Lists are sorted by a key that never changes, so pages neither repeat nor skip entries."""
 
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
-    after: Annotated[Name, about("The name or id that ended the previous page.")] = ""
+    after: Annotated[Name, doc("The name or id that ended the previous page.")] = ""
 
     def next_path(self, path: str, after: object) -> str:
         """Returns the address of the page that starts behind `after`."""
@@ -106,7 +106,7 @@ class PageQuery(Input):
 
 class Page(Struct, Generic[Entry]):
     results: list[Entry]
-    next: Annotated[str | None, about("The path of the next page; null on the last one.")]
+    next: Annotated[str | None, doc("The path of the next page; null on the last one.")]
 
     @classmethod
     def of(cls, path: str, query: PageQuery, found: Sequence[Entry], key: Callable[[Entry], object]) -> Self:

@@ -3,8 +3,6 @@
 A reply type may have `links`, which maps other operations to the JSON pointer of the value for their path.
 """
 
-from __future__ import annotations
-
 from types import NoneType
 from typing import Any, get_args
 

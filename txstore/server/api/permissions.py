@@ -5,8 +5,6 @@ method that is not listed needs only a token. A transaction belongs to the user 
 too.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib.auth.models import AbstractUser

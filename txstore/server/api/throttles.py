@@ -8,8 +8,6 @@ without a valid token, which `txstore/server/web/admission.py` limits. There is 
 may count as one.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

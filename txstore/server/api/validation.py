@@ -4,8 +4,6 @@ The standard library parses, because msgspec accepts duplicate keys. msgspec the
 fails does slower code look for the field at fault and explain it.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -3,8 +3,6 @@
 *Invariant*: a folder has a backup's name only once all its files are on the disk.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gzip
 import hashlib

@@ -3,8 +3,6 @@
 *Invariant*: the schema, all rows and all sequences are those of one timestamp.
 """
 
-from __future__ import annotations
-
 import gzip
 from functools import partial
 from pathlib import Path
@@ -61,9 +59,8 @@ def _snapshot(cluster: Cluster) -> tuple[int, list[SchemaObject]]:
 
 
 def _sequence(cluster: Cluster, ts: int, sql_name: str) -> SequenceState:
-    ((last_value, is_called),) = cluster.query(
-        f"SELECT last_value, is_called FROM {sql_name}", timeout=TIMEOUT_S, as_of=ts
-    )
+    sql = f"SELECT last_value, is_called FROM {sql_name}"
+    ((last_value, is_called),) = cluster.query(sql, timeout=TIMEOUT_S, as_of=ts)
     return SequenceState(sql_name, int(last_value), bool(is_called))
 
 
@@ -71,13 +68,12 @@ def _save_table(cluster: Cluster, ts: int, staging: Path, table: SchemaObject, p
     path = staging / f"{table.id}.jsonl.gz"
     try:
         with gzip.open(path, "wb", compresslevel=1) as file:
-            cluster.unload(table.name, digest_writer := DigestWriter(file), "jsonl", progress, TIMEOUT_S, ts)
+            cluster.unload(table.name, writer := DigestWriter(file), "jsonl", progress, TIMEOUT_S, ts)
     except SnapshotTooOld:
         raise
     except StoreError as error:
         raise BackupError(f"the table {table.name} could not be read: {error}") from error
-    if digest_writer.longest >= MAX_MESSAGE_BYTES:
-        raise BackupError(
-            f"{table.name} has a row of {digest_writer.longest} bytes as JSON, too many for a restore: shorten it"
-        )
-    return TableFile(table.name, path.name, archive.sha256_of(path), digest_writer.rows)
+    if writer.longest >= MAX_MESSAGE_BYTES:
+        message = f"{table.name} has a row of {writer.longest} bytes as JSON, too many for a restore: shorten it"
+        raise BackupError(message)
+    return TableFile(table.name, path.name, archive.sha256_of(path), writer.rows)

@@ -5,8 +5,6 @@ Every write has an idempotency key, so that the client can repeat it if a node d
 *Invariant*: nothing is written unless all files are intact, and the cluster has none of the backup's names.
 """
 
-from __future__ import annotations
-
 import gzip
 from functools import partial
 from pathlib import Path
@@ -68,9 +66,8 @@ def _fill(cluster: Cluster, backup: Path, manifest: Manifest, jobs: ParallelJobs
 def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
     for statements in requests:
         try:
-            cluster.submit(
-                Request([Statement(sql, is_restore=True) for sql in statements], SCHEMA_CHANGE_MS, key=str(uuid4()))
-            )
+            ddl = [Statement(sql, is_restore=True) for sql in statements]
+            cluster.submit(Request(ddl, SCHEMA_CHANGE_MS, key=str(uuid4())))
         except StoreError as error:
             raise BackupError(f"{error}, in: {statements[max(0, error.info.statement)][:200]}") from error
 
@@ -90,9 +87,7 @@ def _load(cluster: Cluster, backup: Path, table: TableFile, progress: Progress) 
 
 
 def _compare(cluster: Cluster, only_counted: set[str], table: TableFile, progress: Progress) -> None:
-    cluster.unload(table.table, digest_writer := DigestWriter(), "jsonl", progress, TIMEOUT_S)
-    if digest_writer.rows.count != table.rows.count or (
-        digest_writer.rows != table.rows and table.table not in only_counted
-    ):
-        counts = f"it has {digest_writer.rows.count:,} rows, and the backup has {table.rows.count:,}"
+    cluster.unload(table.table, writer := DigestWriter(), "jsonl", progress, TIMEOUT_S)
+    if writer.rows.count != table.rows.count or (writer.rows != table.rows and table.table not in only_counted):
+        counts = f"it has {writer.rows.count:,} rows, and the backup has {table.rows.count:,}"
         raise BackupError(f"the restored table {table.table} differs from the backup; {counts}")

@@ -1,7 +1,5 @@
 """Keeps backups in the folder that TXSTORE_BACKUPS names, and tells the health check about them."""
 
-from __future__ import annotations
-
 import math
 
 from django.conf import settings
@@ -32,10 +30,8 @@ def backup_status() -> BackupStatus | None:
         status = collect.status().last
         found = archive.list_backups(settings.BACKUPS)
         names = [name for name in found if status is None or archive.cluster_of(name) == status["cluster_id"]]
-        return (
-            BackupStatus(names[-1], (timezone.now() - archive.time_of(names[-1])).total_seconds())
-            if names
-            else BackupStatus()
-        )
+        if names:
+            return BackupStatus(names[-1], (timezone.now() - archive.time_of(names[-1])).total_seconds())
+        return BackupStatus()
     except (OSError, ValueError) as error:
         return BackupStatus(error=str(error))

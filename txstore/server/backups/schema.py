@@ -1,7 +1,5 @@
 """Turns the definitions of a schema into the requests that create it again."""
 
-from __future__ import annotations
-
 import re
 from graphlib import TopologicalSorter
 

@@ -1,7 +1,5 @@
 """Defines the Celery task of scheduled backups."""
 
-from __future__ import annotations
-
 import logging
 
 from celery import shared_task

@@ -3,8 +3,6 @@
 By default the cache is in the web server's memory. To share it among web servers, name a Redis in TXSTORE_CACHE_URL.
 """
 
-from __future__ import annotations
-
 import os
 from datetime import timedelta
 from typing import Any
@@ -26,9 +24,8 @@ def rates(environment: dict[str, str]) -> dict[str, str | None]:
     for scope, rate in wanted.items():
         count, _, period = rate.partition("/")
         if rate != "none" and not (count.isdecimal() and int(count) and period in ("s", "min", "h", "day")):
-            raise ImproperlyConfigured(
-                f"TXSTORE_THROTTLE_{scope.upper()} must be none or a rate like 1000/min, not {rate!r}"
-            )
+            message = f"TXSTORE_THROTTLE_{scope.upper()} must be none or a rate like 1000/min, not {rate!r}"
+            raise ImproperlyConfigured(message)
     return {scope: None if rate == "none" else rate for scope, rate in wanted.items()}
 
 

@@ -111,9 +111,8 @@ class DataDir:
             stored = tomllib.loads(self.topology_file.read_text())
             if (found := stored.pop("format")) != FORMAT:
                 advice = "start the version of txstore that wrote it"
-                raise DataDirError(
-                    f"{self.topology_file} has format {found}, but this version reads {FORMAT}: {advice}."
-                )
+                message = f"{self.topology_file} has format {found}, but this version reads {FORMAT}: {advice}."
+                raise DataDirError(message)
             return Topology(**stored)
         except (tomllib.TOMLDecodeError, KeyError, TypeError) as error:
             raise DataDirError(f"{self.topology_file} is damaged: {error!r}") from error
@@ -159,9 +158,8 @@ class DataDir:
         # A first `up` that was killed in its first moments may have left these.
         own = {self.pid_file, self.topology_file.with_name("home.toml.new")}
         if not self.path.is_dir() or any(file not in own for file in self.path.iterdir()):
-            raise DataDirError(
-                f"{self.path} is not empty and not a txstore data directory: name another one in TXSTORE_HOME."
-            )
+            message = f"{self.path} is not empty and not a txstore data directory: name another one in TXSTORE_HOME."
+            raise DataDirError(message)
 
     def create(self, topology: Topology, addresses: dict[int, str], metrics_port: int = 0) -> None:
         """Creates missing files, and rewrites each current node's configuration, because the ports may have changed. n1
@@ -180,9 +178,8 @@ class DataDir:
             (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
             write_atomically(self.node_config(node), self._node_config_text(node, topology, addresses, metrics_port))
         for node, address in self.joined_addresses().items():
-            write_atomically(
-                self.node_config(node), self._node_config_text(node, topology, addresses, metrics_port, address)
-            )
+            config = self._node_config_text(node, topology, addresses, metrics_port, address)
+            write_atomically(self.node_config(node), config)
 
     def check_can_join(self, node: int) -> None:
         """Raises DataDirError if a new node cannot have this number."""
@@ -194,9 +191,8 @@ class DataDir:
         if not len(initial) < node <= MAX_NODE:
             raise DataDirError(f"A new node has a number from {len(initial) + 1} to {MAX_NODE}, not {node}.")
         if self.was_removed(node):
-            raise DataDirError(
-                f"n{node} was removed from this cluster, and numbers are not reused: choose another one."
-            )
+            message = f"n{node} was removed from this cluster, and numbers are not reused: choose another one."
+            raise DataDirError(message)
 
     def create_joining(self, node: int, address: str) -> None:
         """Creates the folder and the configuration of a joining node. Raises DataDirError if it cannot join."""

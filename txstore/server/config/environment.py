@@ -7,8 +7,6 @@ A secret can come from a file instead: `NAME_FILE` names the file that holds the
 out of a container's environment, where others could read them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -88,9 +86,8 @@ def proxies(environment: Mapping[str, str]) -> int:
     """Returns the number of proxies in front of the web server. Each appends an address to X-Forwarded-For."""
     text = environment.get("TXSTORE_PROXIES") or "0"
     if not text.isascii() or not text.isdecimal() or len(text) > 1:
-        raise ImproperlyConfigured(
-            f"TXSTORE_PROXIES must be the number of proxies in front of the web server, not {text!r}."
-        )
+        message = f"TXSTORE_PROXIES must be the number of proxies in front of the web server, not {text!r}."
+        raise ImproperlyConfigured(message)
     return int(text)
 
 
@@ -138,9 +135,8 @@ def alertmanager_password(environment: Mapping[str, str]) -> str:
     """Returns the password that Alertmanager's webhook must send. With "", no webhook is accepted."""
     password = environment.get("TXSTORE_ALERTMANAGER_PASSWORD") or ""
     if 0 < len(password) < MIN_PASSWORD_LENGTH:
-        raise ImproperlyConfigured(
-            f"TXSTORE_ALERTMANAGER_PASSWORD needs at least {MIN_PASSWORD_LENGTH} random characters."
-        )
+        message = f"TXSTORE_ALERTMANAGER_PASSWORD needs at least {MIN_PASSWORD_LENGTH} random characters."
+        raise ImproperlyConfigured(message)
     return password
 
 

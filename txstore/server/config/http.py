@@ -6,8 +6,6 @@ Scripts come only from this server's files, so neither inline scripts nor eval r
 *Left out*: inline styles stay allowed. The theme, timelines, Swagger UI and htmx need them, and they cannot run code.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from csp.constants import NONE, SELF, UNSAFE_INLINE

@@ -1,7 +1,5 @@
 """Configures the admin's theme, django-unfold."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.templatetags.static import static

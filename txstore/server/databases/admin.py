@@ -1,7 +1,5 @@
 """Defines the admin page for registered databases. It never shows a password."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

@@ -8,8 +8,6 @@ Errors keep PostgreSQL's own message. Those without an SQLSTATE come from the cl
 address, so callers never see them.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import socket
@@ -27,19 +25,9 @@ from psycopg import generators
 from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus
 
+from txstore import errors
 from txstore.atomic.databases import sqlstate
 from txstore.client.cancellation import interruptible
-from txstore.errors import (
-    BadRequest,
-    Conflict,
-    ConstraintViolation,
-    LockNotAvailable,
-    NotSupported,
-    OutcomeUnknown,
-    StoreError,
-    TooLarge,
-    Unavailable,
-)
 from txstore.protocol.classifier import is_dml
 from txstore.protocol.json_values import time_to_json, value_to_json
 
@@ -56,7 +44,7 @@ def require_dml(sql: str, number: int) -> None:
     """Raises BadRequest unless the statement reads or writes rows."""
     if not is_dml(sql[:LEADING_MOST]):
         message = "a database takes SELECT, INSERT, UPDATE, DELETE, MERGE, WITH, VALUES, TABLE and CALL over REST"
-        raise BadRequest(f"{message}; nothing happened", sqlstate="0A000", statement=number)
+        raise errors.BadRequest(f"{message}; nothing happened", sqlstate="0A000", statement=number)
 
 
 def run(alias: str, sql: str, params: Sequence[Value], seconds: float) -> dict[str, Any]:
@@ -118,7 +106,8 @@ class _StreamingCursor:
         self._size += sum(len(text or b"") for text in texts)
         if len(self._rows) == MAX_ROWS or self._size > MAX_RESULT_BYTES:
             self._connection.close()  # this is the only way to skip the remaining rows
-            raise TooLarge(f"a result has at most {MAX_ROWS:,} rows and {MAX_RESULT_BYTES >> 20} MiB; nothing happened")
+            message = f"a result has at most {MAX_ROWS:,} rows and {MAX_RESULT_BYTES >> 20} MiB; nothing happened"
+            raise errors.TooLarge(message)
         self._rows.append([_to_json(text, row.ftype(at)) for at, text in enumerate(texts)])
 
     def _wait(self, step: Any) -> Any:
@@ -142,7 +131,7 @@ def _from_base64(text: bytes) -> bytes:
     try:
         return b"\\x" + base64.b64decode(text, validate=True).hex().encode()
     except ValueError as error:
-        raise BadRequest("a BYTEA value is not valid base64; nothing happened", sqlstate="22P02") from error
+        raise errors.BadRequest("a BYTEA value is not valid base64; nothing happened", sqlstate="22P02") from error
 
 
 def _to_json(text: bytes | None, type: int) -> Any:
@@ -172,20 +161,20 @@ _JSON_BY_OID: dict[int, Callable[[str], Any]] = {
 """The keys are the OIDs of bool, bytea, int8, int2, int4, json, float4, float8, timestamptz and jsonb."""
 
 # A key is an SQLSTATE or its class.
-ERROR_CLASSES: dict[str, type[StoreError]] = {
-    "40001": Conflict,
-    "40P01": Conflict,
-    "55P03": LockNotAvailable,
-    "0A": NotSupported,
-    "23": ConstraintViolation,
-    "08": Unavailable,
-    "53": Unavailable,
-    "57": Unavailable,
+ERROR_CLASSES: dict[str, type[errors.StoreError]] = {
+    "40001": errors.Conflict,
+    "40P01": errors.Conflict,
+    "55P03": errors.LockNotAvailable,
+    "0A": errors.NotSupported,
+    "23": errors.ConstraintViolation,
+    "08": errors.Unavailable,
+    "53": errors.Unavailable,
+    "57": errors.Unavailable,
 }
 BROKEN = ("", "08", "57P")  # the session has ended, so a running COMMIT may have succeeded
 
 
-def translate_error(error: Error, database: str, may_have_happened: bool) -> StoreError:
+def translate_error(error: Error, database: str, may_have_happened: bool) -> errors.StoreError:
     """`database` is "" if it is unknown. `may_have_happened` means that a single database was committing."""
     cause = error.__cause__
     code = sqlstate(error)
@@ -195,9 +184,9 @@ def translate_error(error: Error, database: str, may_have_happened: bool) -> Sto
         message = (
             f"the session at {where} ended while it committed. Only an Idempotency-Key lets you look up the outcome"
         )
-        return OutcomeUnknown(message, **fields)
+        return errors.OutcomeUnknown(message, **fields)
     if not code:
-        return Unavailable(f"the session at {where} ended; nothing happened", **fields)
+        return errors.Unavailable(f"the session at {where} ended; nothing happened", **fields)
     message = getattr(getattr(cause, "diag", None), "message_primary", None) or str(error)
-    kind = ERROR_CLASSES.get(code) or ERROR_CLASSES.get(code[:2], BadRequest)
+    kind = ERROR_CLASSES.get(code) or ERROR_CLASSES.get(code[:2], errors.BadRequest)
     return kind(message, **fields)

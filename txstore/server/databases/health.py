@@ -3,8 +3,6 @@
 As a side effect, the worker starts to resolve the prepared transactions that other processes left there.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 from django.db import Error, connections

@@ -1,7 +1,5 @@
 """Stores the address of each registered database, and the users who may use it."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core.validators import MaxValueValidator, MinValueValidator, RegexValidator

@@ -8,8 +8,6 @@ alias keeps one settings object, which is updated in place. Threads hold on to t
 to the old database when a name is registered again.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -5,8 +5,6 @@
 is unreachable, one request per RETRY_S tries to connect, and the others fail at once.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -14,8 +14,6 @@ An `Idempotency-Key` adds two statements. One contains a digest of the databases
 request with the same key is refused. The other contains their results, so that the store keeps them for a repeat.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import time
@@ -106,11 +104,9 @@ class RequestBranch:
 
     def _submit(self, key: str, added: list[Statement]) -> Reply:
         before = self._idempotency_statements() if self._own.key else []
+        timeout_ms = max(1, int(self._left_s() * 1000))
         request = replace(
-            self._own,
-            statements=[*before, *self._own.statements, *added],
-            key=key,
-            timeout_ms=max(1, int(self._left_s() * 1000)),
+            self._own, statements=[*before, *self._own.statements, *added], key=key, timeout_ms=timeout_ms
         )
         if self._own.key:  # the client would infer it from the statements, which differ in a repeat
             request.read_only = bool(self._own.read_only)

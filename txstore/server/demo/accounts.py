@@ -3,8 +3,6 @@
 *Invariant*: every step can be repeated, so the next run repairs whatever an interrupted run left behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from monitoring.selfcheck import bank

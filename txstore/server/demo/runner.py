@@ -1,7 +1,5 @@
 """Runs the demo's stages. `management/commands/demo.py` asks the user and sets the exit status."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass
@@ -75,10 +73,8 @@ class DemoRunner:
 
     def run_transfers(self) -> list[TransferResult]:
         """Runs transfers until the time is up or Ctrl-C is pressed. Returns the clients' results."""
-        traffic, poller = (
-            LoadGenerator(self.cluster, self.options.accounts, self.options.clients),
-            StatusPoller(self.cluster),
-        )
+        traffic = LoadGenerator(self.cluster, self.options.accounts, self.options.clients)
+        poller = StatusPoller(self.cluster)
         meter = ThroughputMeter(time.monotonic())
         traffic.start()
         try:

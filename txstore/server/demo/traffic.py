@@ -4,8 +4,6 @@
 out of K, both counted from 0, has the number n * K + k + 1.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from random import Random

@@ -1,8 +1,6 @@
 """Checks on one snapshot that the ledger, the balances and the clients' answers agree. `check_invariants` lists the
 invariants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -39,15 +37,12 @@ class InvariantResult:
 
 def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
     """Reads the bank on one snapshot. Raises StoreError, or RuntimeError if the tables have foreign rows."""
-    account_parts = list(id_ranges(accounts, WINDOW_ROWS))
+    ranges = list(id_ranges(accounts, WINDOW_ROWS))
     ledger_parts = list(id_ranges(last_number, WINDOW_ROWS))
     listed = [
         Statement("SELECT COUNT(*) FROM demo_accounts"),
         Statement("SELECT COUNT(*) FROM demo_ledger"),
-        *(
-            Statement("SELECT id, balance FROM demo_accounts WHERE id >= $1 AND id < $2", list(part))
-            for part in account_parts
-        ),
+        *(Statement("SELECT id, balance FROM demo_accounts WHERE id >= $1 AND id < $2", list(part)) for part in ranges),
         *(
             Statement("SELECT id, source, target, amount FROM demo_ledger WHERE id >= $1 AND id < $2", list(part))
             for part in ledger_parts
@@ -55,8 +50,8 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
     ]
     reply = cluster.submit(Request(listed, 60_000, True))
     pages = [result.rows for result in reply.results]
-    balances = {id: balance for page in pages[2 : 2 + len(account_parts)] for id, balance in page}
-    ledger = [Transfer(*row) for page in pages[2 + len(account_parts) :] for row in page]
+    balances = {id: balance for page in pages[2 : 2 + len(ranges)] for id, balance in page}
+    ledger = [Transfer(*row) for page in pages[2 + len(ranges) :] for row in page]
     if [pages[0][0][0], pages[1][0][0]] != [len(balances), len(ledger)]:
         raise RuntimeError("the demo's tables hold rows that this run did not write: does another program use them?")
     return BankSnapshot(balances, ledger, reply.ts)

@@ -4,8 +4,6 @@
 trusted.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks at start-up that Django's database is reachable and migrated."""
 
-from __future__ import annotations
-
 import logging
 import pkgutil
 import time

@@ -4,8 +4,6 @@ pip prints each download but not each installation, so this module counts the pa
 failure it shows the end of pip's output.
 """
 
-from __future__ import annotations
-
 import queue
 import subprocess
 import sys

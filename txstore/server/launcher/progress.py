@@ -4,8 +4,6 @@
 only the standard library, because it runs before the packages are installed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

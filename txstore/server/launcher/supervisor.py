@@ -9,8 +9,6 @@ be reused. A pid file is removed when its process has exited. A program that som
 *Left out*: start order and dependencies. Each program must tolerate that the others are not running yet.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -6,8 +6,6 @@ It reads the options from the environment, and refuses wrong ones before it chan
 it was created with. Every program listens on 127.0.0.1.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket
@@ -60,9 +58,8 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
     directory."""
     for name in STANDALONE_VARIABLES:
         if environment.get(name):
-            raise DataDirError(
-                f"{name} is for programs that are started one by one; up starts its own nodes: unset it."
-            )
+            message = f"{name} is for programs that are started one by one; up starts its own nodes: unset it."
+            raise DataDirError(message)
     stored = data_dir.topology() if data_dir.exists() else Topology()
     nodes = _integer(environment, "TXSTORE_NODES", stored.nodes, 1, MAX_NODES)
     topology = Topology(
@@ -100,9 +97,8 @@ def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
     if not port or (abs(port - options.node_port) >= nodes and not port <= options.web_port < port + nodes):
         return port
     if environment.get("TXSTORE_METRICS_PORT"):
-        raise DataDirError(
-            f"TXSTORE_METRICS_PORT needs {nodes} ports from {port} on, but the cluster uses one of them."
-        )
+        message = f"TXSTORE_METRICS_PORT needs {nodes} ports from {port} on, but the cluster uses one of them."
+        raise DataDirError(message)
     return 0
 
 
@@ -133,9 +129,8 @@ def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> 
             requested, has = getattr(topology, field.name), getattr(stored, field.name)
             if requested != has:
                 variable = f"TXSTORE_{field.name.upper()}"
-                raise DataDirError(
-                    f"{variable} is {requested}, but the data directory {data_dir.path} was made with {has}."
-                )
+                message = f"{variable} is {requested}, but the data directory {data_dir.path} was made with {has}."
+                raise DataDirError(message)
     if topology.replicas > topology.nodes:
         raise DataDirError(
             f"TXSTORE_REPLICAS is {topology.replicas}, but there are only {topology.nodes} nodes (TXSTORE_NODES)"
@@ -147,15 +142,11 @@ def check_ports(options: UpOptions) -> None:
     """Raises DataDirError if a port is taken or is configured twice."""
     wanted = {options.node_port + n: f"TXSTORE_NODE_PORT, node n{n + 1}" for n in range(options.topology.nodes)}
     if options.web_port in wanted:
-        raise DataDirError(
-            f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {wanted[options.web_port]}."
-        )
+        message = f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {wanted[options.web_port]}."
+        raise DataDirError(message)
     deadline = time.monotonic() + PORT_GRACE_S
-    for port, variable in {
-        options.web_port: "TXSTORE_WEB_PORT",
-        options.sql_port: "TXSTORE_SQL_PORT",
-        **wanted,
-    }.items():
+    ports = {options.web_port: "TXSTORE_WEB_PORT", options.sql_port: "TXSTORE_SQL_PORT", **wanted}
+    for port, variable in ports.items():
         while not is_free(port):
             if time.monotonic() > deadline:
                 raise DataDirError(f"Port {port} of 127.0.0.1 is taken by another program ({variable}).")
@@ -209,16 +200,10 @@ def programs(data_dir: DataDir, options: UpOptions, with_celery: bool = True) ->
 
 def _node(data_dir: DataDir, number: int, restart_s: float | None) -> Program:
     command = [sys.executable, "-m", "nodes", "serve", "--config", str(data_dir.node_config(number))]
-    return Program(
-        f"n{number}",
-        command,
-        data_dir.node_folder(number) / "log",
-        data_dir.node_pid_file(number),
-        restart_s,
-        restart_s or 0.0,
-        EXIT_NOT_A_MEMBER,
-        data_dir.node_lock_file(number),
-    )
+    log = data_dir.node_folder(number) / "log"
+    pid_file = data_dir.node_pid_file(number)
+    lock_file = data_dir.node_lock_file(number)
+    return Program(f"n{number}", command, log, pid_file, restart_s, restart_s or 0.0, EXIT_NOT_A_MEMBER, lock_file)
 
 
 def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:

@@ -1,7 +1,5 @@
 """Holds what the commands that move rows share. They show their progress on the standard error, if it is a terminal."""
 
-from __future__ import annotations
-
 import time
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ worker (`tasks.py`). It can end a transaction itself, on behalf of the transacti
 *Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Derives the state of each node, and the progress of joining and leaving, from the cluster's wide status."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Waits until a node has joined or left, and shows the progress. The cluster continues if the wait is interrupted."""
 
-from __future__ import annotations
-
 import time
 from argparse import ArgumentParser
 from collections.abc import Callable

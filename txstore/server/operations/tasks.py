@@ -7,8 +7,6 @@ COMMANDS, and checks the user's permission itself.
 *Invariants*: a command runs at most once, and never after its user was told that it did not run.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -101,9 +99,8 @@ def execute(number: int) -> None:
 def _dispatch(payload: _Payload) -> Any:
     user = User.objects.filter(username=payload.by, is_active=True).first()
     if payload.command not in COMMANDS or user is None or not user.has_perm(OPERATE):
-        raise Forbidden(
-            f"{payload.by} may not do this: that requires the group operators; nothing was done", sqlstate=""
-        )
+        message = f"{payload.by} may not do this: that requires the group operators; nothing was done"
+        raise Forbidden(message, sqlstate="")
     return COMMANDS[payload.command](*payload.arguments, payload.by, payload.via, payload.timeout)
 
 

@@ -1,7 +1,5 @@
 """Shows alerts to all staff. Operators may silence and acknowledge them, which the log of operations records."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -50,9 +48,8 @@ def alerts(request: HttpRequest) -> HttpResponse:
     if form.is_valid():
         _silence(request, form, form.cleaned_data["check"], form.cleaned_data["subject"])
         return redirect("alerts")
-    return render_page(
-        request, "txstore/alerts", "Alerts", alert_pages.list_context() | {"form": form}, 400 if form.errors else 200
-    )
+    context = alert_pages.list_context() | {"form": form}
+    return render_page(request, "txstore/alerts", "Alerts", context, 400 if form.errors else 200)
 
 
 @staff_fragment
@@ -66,13 +63,8 @@ def alert(request: HttpRequest, id: int) -> HttpResponse:
     """GET shows an alert. POST acknowledges or silences it."""
     form, found = ReasonForm(_operator_post_data(request)), get_object_or_404(Alert, pk=id)
     if not form.is_valid():
-        return render_page(
-            request,
-            "txstore/alert",
-            "Alert",
-            alert_pages.detail_context(found) | {"form": form},
-            400 if form.errors else 200,
-        )
+        context = alert_pages.detail_context(found) | {"form": form}
+        return render_page(request, "txstore/alert", "Alert", context, 400 if form.errors else 200)
     if found.fingerprint or found.state == RESOLVED:
         messages.error(request, "Nothing was changed, because the alert is resolved or belongs to Alertmanager.")
     elif "silence" in request.POST:

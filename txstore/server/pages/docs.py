@@ -3,8 +3,6 @@
 Links and anchors work as they do on GitHub. *Invariant*: only files inside `docs/` are served.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """An operator chooses the leader of a group on this page."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin, messages

@@ -7,8 +7,6 @@ The page also lists PostgreSQL databases that have not yet committed a decided t
 because it reads a table whose shards may be down.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 
@@ -62,9 +60,8 @@ def databases_live(request: HttpRequest) -> HttpResponse:
     """Lists the late databases. The table does not exist before the first distributed transaction."""
     now = timezone.now()
     try:
-        context = unfinished_context(
-            store.cluster().query(OVERDUE_SQL, [now - OVERDUE, PAGE_SIZE + 1], READ_S), PAGE_SIZE, now
-        )
+        overdue = store.cluster().query(OVERDUE_SQL, [now - OVERDUE, PAGE_SIZE + 1], READ_S)
+        context = unfinished_context(overdue, PAGE_SIZE, now)
     except StoreError as error:
         context = {"error": "" if error.info.sqlstate == UNDEFINED_TABLE else str(error)}
     return render(request, "txstore/_databases.html", {"databases": context})

@@ -98,9 +98,7 @@ def _leave(request: HttpRequest, node: int, successor: int) -> HttpResponse:
             return run_in_worker(audit.replace_node, [node, successor], by, "admin")
         return run_in_worker(audit.remove_node, [node, is_fewer], by, "admin")
 
-    return _run_command(
-        request, command, lambda reported: f"{node_name(node)} {audit.describe_removal(reported, node)}."
-    )
+    return _run_command(request, command, lambda nodes: f"{node_name(node)} {audit.describe_removal(nodes, node)}.")
 
 
 def _run_command(

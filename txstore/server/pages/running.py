@@ -1,7 +1,5 @@
 """An operator ends a running transaction or read on this page."""
 
-from __future__ import annotations
-
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse

@@ -67,11 +67,8 @@ class SqlCommand(NamedTuple):
     @property
     def size(self) -> int:
         """Returns its memory in bytes, roughly."""
-        return (
-            len(self.sql)
-            + sum(map(getsizeof, self.literals))
-            + TOKEN_BYTES * (1 + len(self.placeholders) + len(self.tokens))
-        )
+        token_count = 1 + len(self.placeholders) + len(self.tokens)
+        return len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * (token_count)
 
     def with_casts(self, casts: Sequence[str]) -> SqlCommand:
         """Gives the parameters these types. "" leaves a type to PostgreSQL."""

@@ -1,17 +1,6 @@
 """Converts the store's errors to the fields of PostgreSQL's ErrorResponse."""
 
-from __future__ import annotations
-
-from txstore.errors import (
-    DID_NOT_HAPPEN,
-    LOCK_TIMED_OUT,
-    BadRequest,
-    NotFound,
-    StoreError,
-    TooManyRequests,
-    TransactionAborted,
-    Unavailable,
-)
+from txstore import errors
 from txstore.protocol import ids
 
 SERIALIZATION_FAILURE, QUERY_CANCELED = "40001", "57014"
@@ -30,41 +19,40 @@ class FatalError(Exception):
         self.fields = {"S": "FATAL", "V": "FATAL", "C": sqlstate, "M": message, "H": hint}
 
 
-def sql_error(sqlstate: str, message: str, hint: str = "") -> BadRequest:
-    return BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
+def sql_error(sqlstate: str, message: str, hint: str = "") -> errors.BadRequest:
+    return errors.BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
 
 
-def cancelled(reason: str = "user request") -> BadRequest:
+def cancelled(reason: str = "user request") -> errors.BadRequest:
     return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")
 
 
-def error_fields(error: StoreError, is_partly_committed: bool) -> dict[str, str]:
+def error_fields(error: errors.StoreError, is_partly_committed: bool) -> dict[str, str]:
     """Maps the letters of PostgreSQL's fields to their texts."""
     info = error.info
-    sqlstate = info.sqlstate or ("42704" if isinstance(error, NotFound) else "XX000")
+    sqlstate = info.sqlstate or ("42704" if isinstance(error, errors.NotFound) else "XX000")
     fields = {"S": "ERROR", "V": "ERROR", "C": sqlstate, "M": info.message}
     fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
-    if info.outcome != DID_NOT_HAPPEN and info.transaction:
+    if info.outcome != errors.DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
         fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
         if ids.is_key(info.transaction):
             fields["H"] = "Send it again under the same idempotency key."
-    elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == LOCK_TIMED_OUT):
+    elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == errors.LOCK_TIMED_OUT):
         fields["C"] = QUERY_CANCELED
     elif _may_retry(error) and is_partly_committed:
         fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):
         advice = info.conflict.help if info.conflict else ""
-        fields |= {
-            "C": SERIALIZATION_FAILURE,
-            "D": advice,
-            "H": "The transaction did not happen, and may succeed if it runs again.",
-        }
+        hint = "The transaction did not happen, and may succeed if it runs again."
+        fields |= {"C": SERIALIZATION_FAILURE, "D": advice, "H": hint}
     return fields
 
 
-def _may_retry(error: StoreError) -> bool:
+def _may_retry(error: errors.StoreError) -> bool:
     """A user who has reached a limit must first end other work, so that error keeps its own sqlstate."""
-    is_lost = isinstance(error, TransactionAborted) and error.info.sqlstate == "25P01"  # together with its node
-    is_transient = error.info.retryable or is_lost or isinstance(error, Unavailable)
-    return is_transient and error.info.outcome == DID_NOT_HAPPEN and not isinstance(error, TooManyRequests)
+    is_lost = isinstance(error, errors.TransactionAborted) and error.info.sqlstate == "25P01"  # together with its node
+    is_transient = error.info.retryable or is_lost or isinstance(error, errors.Unavailable)
+    return (
+        is_transient and error.info.outcome == errors.DID_NOT_HAPPEN and not isinstance(error, errors.TooManyRequests)
+    )

@@ -47,9 +47,8 @@ MAX_VALUE_BYTES = MAX_MESSAGE_BYTES  # of the texts that a message's binary valu
 
 _PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
 _PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
-_NONTRANSACTIONAL_CALL = re.compile(
-    "advisory_(un)?lock|(cancel|terminate)_backend|fence", re.I
-)  # no rollback undoes these
+# No rollback undoes these.
+_NONTRANSACTIONAL_CALL = re.compile("advisory_(un)?lock|(cancel|terminate)_backend|fence", re.I)
 UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
 _UNKNOWN = 705  # the type of a string literal
 
@@ -64,9 +63,8 @@ class ProtocolHandler:
     async def run(self) -> None:
         """Returns when the client sends Terminate. Raises ClientDisconnected or FatalError."""
         await self._ready()
-        while await self._process_message(
-            *await self._session.message()
-        ):  # an idle session must not keep its last message
+        # An idle session must not keep its last message.
+        while await self._process_message(*await self._session.message()):
             pass
 
     async def _process_message(self, kind: bytes, body: bytes) -> bool:

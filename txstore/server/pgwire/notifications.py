@@ -10,8 +10,6 @@ follows that table's change feed. The rows are overwritten in place, so nobody h
 listeners of one user cannot delay those of another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable
@@ -260,20 +258,15 @@ class SessionNotifications:
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to a transaction that notifies")
         if verb != UNLISTEN:
             await self._hub.create_table()
-        notify_actions = self._transactions.current_block().notify_actions
-        size = (
-            (notify_actions[-1].size if notify_actions else 0)
-            + ENTRY_BYTES
-            + len(channel)
-            + len(msgspec.json.encode(payload))
-        )
+        actions = self._transactions.current_block().notify_actions
+        size = (actions[-1].size if actions else 0) + ENTRY_BYTES + len(channel) + len(msgspec.json.encode(payload))
         if size > MAX_ACTION_BYTES:
             message = f"the notifications of a transaction have at most {MAX_ACTION_BYTES >> 10} KiB"
             raise TooLarge(f"{message}, of which each takes {ENTRY_BYTES} bytes besides its text: use a change feed")
         if verb != UNLISTEN:
             self.user.reserve(size - self._action_bytes)
             self._action_bytes = size
-        notify_actions.append(NotifyAction(verb, channel, payload, size))
+        actions.append(NotifyAction(verb, channel, payload, size))
 
     async def run(self, call: NotifyCall, params: Params) -> ResultSet:
         self._transactions.require_writer()
@@ -325,9 +318,9 @@ class SessionNotifications:
         self.user.release(self._action_bytes)
         self._action_bytes = 0
 
-    async def _channels_after(self, notify_actions: list[NotifyAction]) -> dict[str, int]:
+    async def _channels_after(self, actions: list[NotifyAction]) -> dict[str, int]:
         found, now = dict(self._since), 0
-        for verb, channel, _, _ in notify_actions:
+        for verb, channel, _, _ in actions:
             if verb == LISTEN:
                 now = now or await self._hub.now()
                 found[channel] = self._since.get(channel, now)

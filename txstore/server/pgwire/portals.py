@@ -1,7 +1,5 @@
 """Defines prepared statements, and portals: statements with their parameters and their progress."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

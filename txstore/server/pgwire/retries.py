@@ -6,8 +6,6 @@ already retries one-shot requests.
 *Invariant*: a transaction runs again only if it certainly did not happen, and the client has seen none of its answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

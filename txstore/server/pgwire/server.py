@@ -4,8 +4,6 @@
 when another arrives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource
@@ -47,9 +45,8 @@ class PgwireServer:
     def __init__(self, tls: TlsConfig | None) -> None:
         self._tls = tls
         self._tasks: dict[FrontendChannel, asyncio.Task[None]] = {}
-        self._unauthenticated: dict[
-            FrontendChannel, str
-        ] = {}  # the connections that have not logged in, and their addresses
+        # The connections that have not logged in, and their addresses.
+        self._unauthenticated: dict[FrontendChannel, str] = {}
         self._sessions: dict[bytes, SqlSession] = {}  # by the key that cancels their statements
         self._users: dict[int, UserState] = {}
         self._addresses: list[str] = []
@@ -133,9 +130,8 @@ class PgwireServer:
     async def _require_cluster(self) -> None:
         """Refuses sessions until the cluster has been bootstrapped."""
         if not self._has_cluster:
-            self._has_cluster = bool(
-                (await self._client(0).status(wide=False, timeout=LOGIN_TIMEOUT_S / 2))["cluster_id"]
-            )
+            status = await self._client(0).status(wide=False, timeout=LOGIN_TIMEOUT_S / 2)
+            self._has_cluster = bool(status["cluster_id"])
         if not self._has_cluster:
             raise FatalError("the cluster is starting", "57P03")
 

@@ -31,9 +31,8 @@ from txstore.server.pgwire.wire.binary import BinaryCodecs
 from txstore.server.pgwire.wire.channel import FrontendChannel
 from txstore.server.pgwire.wire.startup import DATABASE
 
-MAX_FRONTEND_MESSAGE_BYTES = (
-    2 * MAX_MESSAGE_BYTES
-)  # a longer message ends the connection, so a row that is too big must fit
+# A longer message ends the connection, so a row that is too big must fit.
+MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 
 (_SETTING,) = commands.split("SELECT current_setting($1, true)")
 

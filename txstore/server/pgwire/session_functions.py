@@ -1,18 +1,13 @@
 """Parses a SELECT that only calls functions about the session. The nodes have no sessions, so session.py runs it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from txstore.errors import BadRequest
 from txstore.protocol.classifier import UTILITY
 from txstore.protocol.requests import Column
 from txstore.server.pgwire.commands import CONSTANT, SqlCommand, TokenStream
 from txstore.server.pgwire.store.transactions import Params
-
-if TYPE_CHECKING:
-    pass
 
 # These are the numbers of arguments, and the type of the result.
 _FUNCTIONS = {

@@ -3,8 +3,6 @@
 The statement gets a WITH clause that takes the place of these views, and their rows as one more parameter.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import UTC, datetime, timedelta

@@ -96,13 +96,11 @@ def _float_digits(text: str) -> str:
 def _date_style(text: str, current: str) -> str:
     """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
     keywords = {each.strip(' "').lower() for each in text.split(",")}
-    forms, notify_actions = (
-        {names[each] for each in keywords if each in names} for names in (_DATE_FORMS, _DATE_ORDERS)
-    )
-    if len(forms) > 1 or len(notify_actions) > 1 or keywords - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
+    forms, orders = ({names[each] for each in keywords if each in names} for names in (_DATE_FORMS, _DATE_ORDERS))
+    if len(forms) > 1 or len(orders) > 1 or keywords - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
         raise ValueError(text)
     form, order = current.split(", ")
-    return f"{min(forms, default=form)}, {min(notify_actions, default='DMY' if 'german' in keywords else order)}"
+    return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in keywords else order)}"
 
 
 def _one_of(values: tuple[str, ...]) -> Validator:

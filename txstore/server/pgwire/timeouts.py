@@ -3,8 +3,6 @@
 The statement timeout is in store/interrupts.py, and the shards enforce the lock timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 *Invariant*: a change of a user's rights reaches an open session before its next statement after RECHECK_INTERVAL_S.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

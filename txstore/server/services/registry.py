@@ -3,8 +3,6 @@
 *Invariant*: an instance is healthy only if its check has passed within its `ttl_s`, and no probe has failed since.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from django.contrib.auth.models import AbstractUser
@@ -76,9 +74,8 @@ def _health(row: ServiceInstance) -> InstanceHealth:
     if row.failure or row.passed_at is None:
         return InstanceHealth(row.name, row.address, row.failure or "it has not been probed yet")
     age_s = (timezone.now() - row.passed_at).total_seconds()
-    return InstanceHealth(
-        row.name, row.address, "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago"
-    )
+    problem = "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago"
+    return InstanceHealth(row.name, row.address, problem)
 
 
 def _require_owner(user: AbstractUser, row: ServiceInstance) -> None:

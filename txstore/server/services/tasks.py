@@ -1,7 +1,5 @@
 """Defines the Celery task that probes the registered instances, and forgets those that have long been gone."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

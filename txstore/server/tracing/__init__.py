@@ -1,7 +1,5 @@
 """OpenTelemetry (docs/how-to/tracing.md). The web server exports all spans, so the nodes need no SDK or settings."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Mapping

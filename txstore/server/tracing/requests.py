@@ -4,8 +4,6 @@
 statement texts, values or error messages, because people who may not read the tables may see them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

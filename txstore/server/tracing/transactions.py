@@ -6,8 +6,6 @@ node, and any step may be missing, because a node may have died.
 *Invariants*: `add` never waits for the nodes, the queue is bounded, and one user cannot take all lookups.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, deque
@@ -42,11 +40,9 @@ def export(tracer: Tracer, id: str, steps: list[TraceStep], parent: Span) -> Non
     """Exports the gateway's span below `parent`, and below it those of the shards and of the decision."""
     steps = sorted(steps, key=lambda step: step.at_us)
     answer = next((step.detail["answer"] for step in _named(steps, "answered")), "unknown")
-    extra_attributes = {"txstore.transaction.id": id, "txstore.state": answer, "txstore.complete": is_complete(steps)}
+    extra = {"txstore.transaction.id": id, "txstore.state": answer, "txstore.complete": is_complete(steps)}
     own = [step for step in steps if not step.group]
-    gateway = _span(
-        tracer, "transaction", own or steps, parent, extra_attributes=extra_attributes, has_failed=answer != COMMITTED
-    )
+    gateway = _span(tracer, "transaction", own or steps, parent, extra=extra, has_failed=answer != COMMITTED)
     applied = _named(steps, "decision applied")[:1]  # the followers apply it later, but nothing waits for them
     if decision := _named(steps, "decision asked", "decided") + applied:
         _span(tracer, f"decision {decision[-1].group or decision[-1].detail['group']}", decision, gateway)
@@ -68,16 +64,11 @@ def _export_shard(tracer: Tracer, shard: str, steps: list[TraceStep], decision: 
 
 
 def _span(
-    tracer: Tracer,
-    name: str,
-    steps: list[TraceStep],
-    parent: Span,
-    extra_attributes: Any = (),
-    has_failed: bool = False,
+    tracer: Tracer, name: str, steps: list[TraceStep], parent: Span, extra: Any = (), has_failed: bool = False
 ) -> Span:
     """Exports a span that covers the steps and has them as events. It belongs to the node of the last one."""
     times = [step.at_us * 1000 for step in steps]
-    attributes = dict(extra_attributes) | {"txstore.node": node_name(steps[-1].node)}
+    attributes = dict(extra) | {"txstore.node": node_name(steps[-1].node)}
     span = tracer.start_span(name, set_span_in_context(parent), attributes=attributes, start_time=min(times))
     for step, at_ns in zip(steps, times, strict=True):
         detail = {

@@ -3,8 +3,6 @@
 *Invariant*: this code runs only on the event loop.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re
@@ -277,7 +275,7 @@ class FairQueue(Generic[JobT]):
         self._callers: dict[str, _CallerJobs[JobT]] = {}  # the least recently served caller comes first
 
     def enter(self, job: JobT, caller: str) -> None:
-        """Starts or queues the job. Raises Full if the caller's queue is full."""
+        """Starts or queues the job. Raises QueueFull if the caller's queue is full."""
         jobs = self._callers.get(caller) or self._callers.setdefault(caller, _CallerJobs())
         if len(jobs.waiting) >= self._max_queued:
             raise QueueFull(self.retry_after(caller))
@@ -335,10 +333,8 @@ class FairQueue(Generic[JobT]):
 
 
 TARGET_LAG_S = 0.01
-RATE_DECREASE, RATE_INCREASE = (
-    0.9,
-    0.004,
-)  # the rate shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much
+# The rate shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much.
+RATE_DECREASE, RATE_INCREASE = 0.9, 0.004
 MIN_RATE, MAX_RATE = 0.05, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
 CHEAP_S = 0.01  # the allowance covers only requests that take no longer
 ALLOWANCE = 0.1  # a user's CPU seconds per second, which are about 50 point reads

@@ -130,9 +130,8 @@ class AsgiApplication:
         scope = sse.resumed(scope, headers) if is_stream else scope
         response: RawResponse | None = AUTHENTICATED
         if caller.has_token and not caller.is_authenticated and scope["path"] not in SHARED_PATHS:
-            caller, response = await self._run_job(
-                HttpJob(scope, b"", caller, self._anonymous_api, authenticate, self._limits)
-            )
+            job = HttpJob(scope, b"", caller, self._anonymous_api, authenticate, self._limits)
+            caller, response = await self._run_job(job)
         if response is AUTHENTICATED:
             body = await _read(headers, caller, receive, connection)
             queue = self._queue_for(scope["path"], caller)

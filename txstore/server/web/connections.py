@@ -7,8 +7,6 @@ time while at least RATE bytes pass per second. `admission.py` limits the number
 mistake that answer for the response to its next request.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import time

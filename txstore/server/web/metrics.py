@@ -3,8 +3,6 @@
 *Invariant*: the address needs no token, so each answer is built at most once in FRESH_S, however many callers ask.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 

@@ -1,8 +1,6 @@
 """Makes Django's middleware for browsers skip API requests, which need no session, cookies or messages. That saves 25
 of 250 µs per request. These classes are subclasses, so that the admin's system checks still find them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Defines a response, and builds the errors that the web server sends without Django."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple

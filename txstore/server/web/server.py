@@ -1,7 +1,5 @@
 """Runs uvicorn with the limits of this package, in one process."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Callable
 from functools import partial

@@ -47,9 +47,8 @@ class ServerSentEvent(NamedTuple):
     @classmethod
     def of(cls, json: bytes) -> ServerSentEvent:
         page = _decode(json)
-        return cls(
-            b"id: %s\ndata: %s\n\n" % (page.position.encode(), json), page.position, page.resolved, page.has_more
-        )
+        event = b"id: %s\ndata: %s\n\n" % (page.position.encode(), json)
+        return cls(event, page.position, page.resolved, page.has_more)
 
 
 class _Page(msgspec.Struct):

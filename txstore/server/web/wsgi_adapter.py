@@ -1,7 +1,5 @@
 """The web server's threads call Django through these functions, to authenticate or to answer a request."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

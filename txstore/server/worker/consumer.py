@@ -1,7 +1,5 @@
 """Makes the worker wait for the migrations, and keeps it alive when it loses Redis with unacknowledged tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.signals import worker_init

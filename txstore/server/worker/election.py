@@ -4,8 +4,6 @@ The health checks must go on when the store is down, because they report that. S
 beat schedules.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

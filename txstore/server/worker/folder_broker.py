@@ -7,8 +7,6 @@
 - The folder is bounded. While no worker runs, the oldest messages are dropped.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import logging

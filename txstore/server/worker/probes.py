@@ -6,8 +6,6 @@ from the cluster secret, which allows more than that, and change with it.
 *Invariant*: a server that hangs can hold each step of a probe only for TIMEOUT_S.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -4,8 +4,6 @@ Celery caches the wall time at which each task is due. This scheduler recomputes
 task would run until a clock that was set back had caught up.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import Any

@@ -117,16 +117,14 @@ class CoordinatorState:
         elif isinstance(decoded, DoneTxns):
             self._on_done(decoded)
         elif isinstance(decoded, ReserveTimestamps):
-            self.watermarks = CoordinatorWatermarks(
-                max(self.watermarks.reserved, decoded.until), self.watermarks.outcome_horizon
-            )
+            reserved = max(self.watermarks.reserved, decoded.until)
+            self.watermarks = CoordinatorWatermarks(reserved, self.watermarks.outcome_horizon)
         elif isinstance(decoded, FenceKey):
             self.seen_ts = max(self.seen_ts, decoded.created_ts)
             self._on_fence(decoded)
         else:
-            self.watermarks = CoordinatorWatermarks(
-                self.watermarks.reserved, max(self.watermarks.outcome_horizon, decoded.until)
-            )
+            horizon = max(self.watermarks.outcome_horizon, decoded.until)
+            self.watermarks = CoordinatorWatermarks(self.watermarks.reserved, horizon)
             self._needs_gc = True
         return decoded  # type: ignore[no-any-return]
 
@@ -180,9 +178,8 @@ class CoordinatorState:
         try:
             store.begin()
             begun = [txn for txn in self._recent if txn in self.unacknowledged]
-            store.put(
-                ((txn, encode(decision)) for txn, decision in self._recent.items()), begun, self._done, self.watermarks
-            )
+            decided = ((txn, encode(decision)) for txn, decision in self._recent.items())
+            store.put(decided, begun, self._done, self.watermarks)
             store.put_keys((key, record.created_ts, encode(record)) for key, record in self._keys.items())
             if self._members is not None:
                 store.set_members(*self._members)

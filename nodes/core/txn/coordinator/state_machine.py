@@ -71,7 +71,7 @@ class CoordinatorLeadership:
 
 
 class Coordinator:
-    """Implements `Machine` (nodes/core/host.py). The host's `clock_ms` is the majority's clock."""
+    """Implements `StateMachine` (nodes/core/host.py). The host's `clock_ms` is the majority's clock."""
 
     def __init__(self, store: DecisionStore, host: Host, has_oracle: bool) -> None:
         self.host = host
@@ -128,9 +128,8 @@ class Coordinator:
         if isinstance(message, Decide):
             self.host.send(message.gateway, GATEWAY, LeaderRedirect(message.txn, self.host.group, leader))
         elif isinstance(message, TxnStatusRequest):
-            self.host.send(
-                message.gateway, GATEWAY, TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
-            )
+            redirect = TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
+            self.host.send(message.gateway, GATEWAY, redirect)
         elif isinstance(message, KeyStatusRequest):
             refuse_key(self.host, message)
         elif isinstance(message, TimestampRequest | InDoubt | Acknowledge):

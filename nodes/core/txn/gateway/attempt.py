@@ -276,13 +276,8 @@ class Attempt:
         if self._finish == COMMIT:  # the shard may have appended the commit
             self._end(Unknown(CLIENT_DISCONNECTED))
         else:
-            self._end(
-                Aborted(
-                    Refused(
-                        self.txn, self.commit_group, ENDED, error=ErrorInfo("aborted", CLIENT_DISCONNECTED, "57014")
-                    )
-                )
-            )
+            error = ErrorInfo("aborted", CLIENT_DISCONNECTED, "57014")
+            self._end(Aborted(Refused(self.txn, self.commit_group, ENDED, error=error)))
 
     # -- the decision
 
@@ -315,11 +310,8 @@ class Attempt:
         elif message.bound is not None:
             self._end(KeyConflict(message.bound))
         else:
-            self._end(
-                Aborted(
-                    Refused(self.txn, self.commit_group, ENDED, error=ErrorInfo("aborted", message.reason, "40000"))
-                )
-            )
+            error = ErrorInfo("aborted", message.reason, "40000")
+            self._end(Aborted(Refused(self.txn, self.commit_group, ENDED, error=error)))
 
     def _rows(self) -> dict[str, list[ShardRows]]:
         return {shard: part.rows or [] for shard, part in self._parts.items()}

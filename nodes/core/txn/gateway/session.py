@@ -1,6 +1,6 @@
 """Runs the gateway's side of an interactive transaction, step by step (docs/architecture/5-shard-transactions.md).
 
-    OPEN ── run ──> RUNNING ── all shards hold it ──> OPEN
+    OPEN ── run ──> RUNNING ── all shards respond ──> OPEN
      │                 └── refused, lost, out of time ──> DONE: rolled back on all shards
      └── commit: an Attempt (attempt.py) goes on from `shards`, with PREPARE as the last step of each shard, or CONFIRM
 
@@ -20,7 +20,7 @@ from nodes.core.txn import trace_events
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, SHARD_TIME_SHARE, Sender
 from nodes.core.txn.messages import (
     ENDED,
-    HOLD,
+    KEEP_OPEN,
     NOT_LEADER,
     Execute,
     InDoubt,
@@ -74,7 +74,7 @@ class TxnSession:
     # -- steps
 
     def run(self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback) -> None:
-        """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or else `callback({}, held)` with a
+        """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a
         failed answer. The step's changes are discarded unless the caller then calls `keep`."""
         assert self.state == OPEN, "the session must be open, with no step running"
         self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
@@ -90,7 +90,7 @@ class TxnSession:
         for shard in self._step_shards:
             self.shards[shard].keep = self.shards[shard].number
 
-    def save(self, name: str) -> None:
+    def savepoint(self, name: str) -> None:
         """Creates a savepoint, which replaces an older one of the same name."""
         self.savepoints.pop(name, None)
         self.savepoints[name] = {shard: progress.keep for shard, progress in self.shards.items()}
@@ -162,7 +162,7 @@ class TxnSession:
         gateway, last = self._sender.node, (progress.number, progress.keep, progress.incarnation)
         saved = tuple(sorted({each.get(shard, 0) for each in self.savepoints.values()} - {0}))
         message = Execute(
-            self.txn, self.priority, gateway, HOLD, progress.fragments, left_ms, *last, saved, self.lock_timeout_ms
+            self.txn, self.priority, gateway, KEEP_OPEN, progress.fragments, left_ms, *last, saved, self.lock_timeout_ms
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now

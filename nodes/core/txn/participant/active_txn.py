@@ -62,7 +62,7 @@ class ActiveTxn:
     """Holds the state of a transaction that this leader is executing."""
 
     __slots__ = (
-        "ddl", "deadline", "deferred_wounders", "earlier", "early_outcome", "finish", "fragments", "gateway",
+        "ddl", "deadline", "deferred_wounders", "staged", "early_outcome", "finish", "fragments", "gateway",
         "heard_at", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "number", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
         "waits_since", "write_sets",
@@ -80,7 +80,7 @@ class ActiveTxn:
         self.write_sets: dict[int, WriteSet] = (
             NO_WRITE_SETS  # the changes after each step that a rollback may return to
         )
-        self.earlier: Sequence[Image] = ()  # the images that the current step builds on
+        self.staged: Sequence[Image] = ()  # the images that the current step builds on
         self.begin(message, now)
         self.rows: list[ShardRows] = []
         self.images: list[Image] = []
@@ -106,7 +106,7 @@ class ActiveTxn:
             self.write_sets = {
                 n: each for n, each in self.write_sets.items() if n in message.saved or n == message.keep
             }
-            self.earlier = self.write_sets[message.keep].images if message.keep else ()
+            self.staged = self.write_sets[message.keep].images if message.keep else ()
 
     def start_waiting(self, now: int) -> None:
         self.waits_since = now

@@ -31,7 +31,7 @@ from nodes.core.txn.messages import (
     CONFIRM,
     ENDED,
     FAILED,
-    HOLD,
+    KEEP_OPEN,
     NOT_LEADER,
     PREPARE,
     STALE,
@@ -252,7 +252,7 @@ class Participant:
 
     def finish(self, active: ActiveTxn) -> None:
         active.min_commit_ts = self.max_seen_ts
-        if active.finish == HOLD:
+        if active.finish == KEEP_OPEN:
             self.interactive.done(active)
         elif active.finish == PREPARE:
             self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
@@ -298,7 +298,7 @@ class Participant:
     def refuse_evaluated(self, active: ActiveTxn, refusal: Refused) -> None:
         if active.finish == COMMIT:
             self._log_abort(active, refusal)
-        elif active.finish == HOLD:
+        elif active.finish == KEEP_OPEN:
             self.interactive.failed(active, refusal)
         else:
             self._confirm(active, refusal)
@@ -398,7 +398,7 @@ class Participant:
             self.cache_response(refusal)
         if active is not None and active.state in (LOCKING, EVALUATING, IDLE, SPILLING):
             self.leave(active, refusal)
-        elif active is not None and (active.state == APPENDED or active.finish == HOLD):
+        elif active is not None and (active.state == APPENDED or active.finish == KEEP_OPEN):
             active.early_outcome = False
 
     # -- time and the end of the leadership
@@ -478,7 +478,7 @@ class StatementRunner:
 
         active.transition(EVALUATING)
         left_ms = (active.deadline - self._host.now) * TICK_MS
-        work = Evaluate(list(fragments), list(active.earlier))
+        work = Evaluate(list(fragments), list(active.staged))
         active.stop = self._host.work(work, ids.owner_of(active.txn), left_ms, answered)
 
     def _try_inline(self, active: ActiveTxn, fragments: Sequence[Fragment]) -> Evaluation | None:
@@ -486,7 +486,7 @@ class StatementRunner:
         try:
             if limits.may_run_inline(fragments):
                 with suppress(BudgetExceeded):
-                    return self._state.evaluate(fragments, active.earlier, limits.INLINE_BUDGET_MS)
+                    return self._state.evaluate(fragments, active.staged, limits.INLINE_BUDGET_MS)
             self._state.flush()
         except StoreBlocked as error:
             return Evaluation([], [], error.info)
@@ -502,7 +502,7 @@ class StatementRunner:
         active.rows, active.images = found.rows, found.images
         held = participant.locks.held_by(active.txn)
         need = rows_need + lock_planning.image_locks(self._state.engine, held, active.images)
-        if active.finish == HOLD:
+        if active.finish == KEEP_OPEN:
             need += participant.spiller.table_locks(active.txn, active.images)
         if need and not participant.locks.request(active.txn, active.priority, need):
             participant.wait(active)  # it is evaluated again later, because the holder may change the rows
@@ -511,7 +511,7 @@ class StatementRunner:
 
     def _check_limits(self, active: ActiveTxn, found: Evaluation) -> ErrorInfo | None:
         """An interactive transaction has limits for each step, and none for their sum."""
-        if active.finish != HOLD:
+        if active.finish != KEEP_OPEN:
             return limits.check_limits(found.images, found.rows)
         return limits.check_limits((), found.rows) or self._participant.spiller.check_limits(active, found.images)
 
@@ -520,9 +520,9 @@ class StepRunner:
     """A shard's leader runs the steps of interactive transactions (docs/architecture/5-shard-transactions.md).
 
         gateway                          shard leader
-          │ Execute(HOLD, 1) ──────────>   locks, evaluates; keeps the images in memory
+          │ Execute(KEEP_OPEN, 1) ─────>   locks, evaluates; keeps the images in memory
           │ <────────────── StepResponse(1, incarnation)
-          │ Execute(HOLD, 2, keep 1) ──>   evaluates on the images as of step 1
+          │ Execute(KEEP_OPEN, 2, keep 1)> evaluates on the images as of step 1
           │ <────────────── StepResponse(2)
           │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, like any other participant
           │ <────────────── Voted
@@ -592,7 +592,11 @@ class StepRunner:
     def _open(self, message: Execute) -> None:
         if self._participant.answer_from_record(message):
             return
-        if message.number == 1 and message.finish == HOLD and not self._participant.spiller.is_busy_with(message.txn):
+        if (
+            message.number == 1
+            and message.finish == KEEP_OPEN
+            and not self._participant.spiller.is_busy_with(message.txn)
+        ):
             self._participant.open(message)
         else:
             self._participant.send(message.gateway, self._state_lost(message.txn))
@@ -605,13 +609,13 @@ class StepRunner:
         self._participant.spiller.prepare_step(active, message.keep, lambda: self._on_step_ready(active))
 
     def _on_step_ready(self, active: ActiveTxn) -> None:
-        if active.finish == HOLD:
+        if active.finish == KEEP_OPEN:
             active.transition(LOCKING)
             self._participant.begin(active)
         elif active.finish == CONFIRM:
             self._confirm(active)
         else:
-            active.rows, active.images = [], list(active.earlier)
+            active.rows, active.images = [], list(active.staged)
             self._participant.finish(active)
 
     # -- the end of a step
@@ -660,7 +664,7 @@ class StepRunner:
 
     def _confirm(self, active: ActiveTxn) -> None:
         """Confirms by a read index. `seen_ts` dates from the last step, because later commits were not read."""
-        if active.earlier or active.txn in self._participant.state.spilled:
+        if active.staged or active.txn in self._participant.state.spilled:
             reason = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
             self._participant.drop(active, self._ended(active.txn, reason))
             self._participant.run()

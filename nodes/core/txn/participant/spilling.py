@@ -67,7 +67,7 @@ class Spiller:
         if _weight(images) <= SPILL_ROWS:
             return None
         size = len(encode(images))
-        return limits.check_step_size(size - len(encode(active.earlier))) or copy(self._host.refusal)
+        return limits.check_step_size(size - len(encode(active.staged))) or copy(self._host.refusal)
 
     def table_locks(self, txn: bytes, images: Sequence[Image]) -> LockList:
         """Returns X locks on the tables with the most images, so that the others have at most MAX_BUFFERED_ROWS."""
@@ -75,7 +75,7 @@ class Spiller:
             return []
         held = self._locks.held_by(txn)
         tables = _by_table([image for image in images if not _owns(held, image.table)])
-        weights = sorted([(_weight(table_images), table) for table, table_images in tables.items()])
+        weights = sorted([(_weight(rows), table) for table, rows in tables.items()])
         need: LockList = []
         while sum([weight for weight, _ in weights]) > MAX_BUFFERED_ROWS:
             need.append(((weights.pop()[1], b""), X))
@@ -96,24 +96,20 @@ class Spiller:
             callback()
 
         if batches:
-            active.write_sets[keep] = WriteSet(spills + len(batches), active.earlier)
+            active.write_sets[keep] = WriteSet(spills + len(batches), active.staged)
         active.transition(SPILLING)
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
     def _take_batches(self, active: ActiveTxn) -> list[list[Image]]:
-        """Takes the images of the tables that the transaction has locked out of `active.earlier`, if they are many."""
-        if _weight(active.earlier) <= SPILL_ROWS:
+        """Takes the images of the tables that the transaction has locked out of `active.staged`, if they are many."""
+        if _weight(active.staged) <= SPILL_ROWS:
             return []
         held = self._locks.held_by(active.txn)
-        due = [image for image in active.earlier if _owns(held, image.table)]
+        due = [image for image in active.staged if _owns(held, image.table)]
         if _weight(due) <= SPILL_ROWS:
             return []
-        active.earlier = [image for image in active.earlier if not _owns(held, image.table)]
-        return [
-            batch
-            for table_images in _by_table(due).values()
-            for batch in _batches(_in_order(self._state.engine, table_images))
-        ]
+        active.staged = [image for image in active.staged if not _owns(held, image.table)]
+        return [batch for rows in _by_table(due).values() for batch in _batches(_in_order(self._state.engine, rows))]
 
     # -- the end of a transaction
 

@@ -120,10 +120,10 @@ class ShardState:
         with suppress(StoreBlocked):
             self.flush()
 
-    def evaluate(self, fragments: Sequence[Fragment], earlier: Sequence[Image], budget_ms: float) -> Evaluation:
+    def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image], budget_ms: float) -> Evaluation:
         """Evaluates like the engine, but also sees unwritten entries. May raise BudgetExceeded."""
         self.flush_for(fragments)
-        return self.engine.evaluate(fragments, earlier, budget_ms)
+        return self.engine.evaluate(fragments, staged, budget_ms)
 
     def flush_for(self, fragments: Sequence[Fragment]) -> None:
         """Flushes if the fragments might read unwritten changes."""
@@ -259,11 +259,9 @@ class ShardState:
 
     def _on_advance_watermarks(self, entry: AdvanceWatermarks) -> None:
         watermarks = self.watermarks
-        txn_horizon, outcome_horizon, horizon = (
-            max(watermarks.txn_horizon, entry.txn_horizon),
-            max(watermarks.outcome_horizon, entry.outcome_horizon),
-            max(watermarks.horizon, entry.horizon),
-        )
+        txn_horizon = max(watermarks.txn_horizon, entry.txn_horizon)
+        outcome_horizon = max(watermarks.outcome_horizon, entry.outcome_horizon)
+        horizon = max(watermarks.horizon, entry.horizon)
         self.watermarks = Watermarks(txn_horizon, outcome_horizon, horizon, watermarks.largest_ts)
         self._write_buffer.advances_watermarks = True
 

@@ -63,7 +63,7 @@ class ShardLeadership:
 
 
 class Shard:
-    """Implements `Machine` (nodes/core/host.py)."""
+    """Implements `StateMachine` (nodes/core/host.py)."""
 
     def __init__(self, engine: Engine, host: Host) -> None:
         self.host = host
@@ -158,9 +158,8 @@ class Shard:
         elif isinstance(message, SnapshotRead):
             self.reader.refuse(message, NOT_LEADER)
         elif isinstance(message, TxnStatusRequest):
-            self.host.send(
-                message.gateway, GATEWAY, TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
-            )
+            redirect = TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
+            self.host.send(message.gateway, GATEWAY, redirect)
         elif isinstance(message, Outcome | CatalogVersionRequest | ClosedTimestampRequest):
             self.host.send(sender, GATEWAY, LeaderRedirect(b"", group, leader))
 
@@ -333,18 +332,13 @@ class GarbageCollector:
             return  # that leadership is over
         participant.max_seen_ts = max(participant.max_seen_ts, ts)
         self._retention.record(ts)
-        constants, watermarks, issued_before = (
-            self._host.constants,
-            self._state.watermarks,
-            self._retention.issued_before,
-        )
+        constants = self._host.constants
+        watermarks = self._state.watermarks
+        issued_before = self._retention.issued_before
         in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
         txn_horizon = max(watermarks.txn_horizon, min(issued_before(constants.txn_age_max_ms), in_flight))
         outcome_horizon = max(watermarks.outcome_horizon, min(issued_before(constants.outcomes_kept_ms), txn_horizon))
         horizon = max(watermarks.horizon, issued_before(constants.history_kept_ms))
-        if (txn_horizon, outcome_horizon, horizon) != (
-            watermarks.txn_horizon,
-            watermarks.outcome_horizon,
-            watermarks.horizon,
-        ):
+        current = (watermarks.txn_horizon, watermarks.outcome_horizon, watermarks.horizon)
+        if (txn_horizon, outcome_horizon, horizon) != current:
             self._host.propose(encode(AdvanceWatermarks(txn_horizon, outcome_horizon, horizon)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.e2e.noisy_neighbor.attack import ANONYMOUS, attack
 from tests.e2e.noisy_neighbor.attacker import Attacker
-from txstore.protocol.frames import FORMAT, MAX_HANDSHAKE_BYTES, encode_frame
+from txstore.protocol.frames import MAX_HANDSHAKE_BYTES, WIRE_VERSION, encode_frame
 from txstore.protocol.handshake import CLIENT, Handshake, PeerInfo
 
 
@@ -33,6 +33,6 @@ def garbage_at_nodes(attacker: Attacker) -> None:
 @attack(ANONYMOUS, concurrency=1)
 def handshakes_at_nodes(attacker: Attacker) -> None:
     """Begins the handshake properly and never proves the secret."""
-    hello = PeerInfo(FORMAT, CLIENT, 0, b"", b"", attacker.random.randbytes(32))
+    hello = PeerInfo(WIRE_VERSION, CLIENT, 0, b"", b"", attacker.random.randbytes(32))
     [body] = Handshake(b"no secret", hello, is_dialler=True).begin()
     attacker.hold(attacker.random.choice(attacker.plan.nodes), encode_frame(body), 50)

@@ -1,7 +1,5 @@
 """Lists alerts, and accepts the webhook of Alertmanager."""
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64encode
 from typing import Annotated, Literal, Self
@@ -22,7 +20,7 @@ from monitoring.pages import alert_pages
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.health import AwareDatetime
-from txstore.server.api.fields import Page, PageQuery, about
+from txstore.server.api.fields import Page, PageQuery, doc
 
 State = Literal["pending", "firing", "resolved"]
 
@@ -34,13 +32,13 @@ class Alert(Struct):
     source: Literal["txstore", "alertmanager"]
     state: State
     severity: Literal["warn", "fail"]
-    message: Annotated[str, about("Says what is wrong.")] = msgspec.field(name="words")
-    advice: Annotated[str, about("Says what to do.")]
+    message: Annotated[str, doc("Says what is wrong.")] = msgspec.field(name="words")
+    advice: Annotated[str, doc("Says what to do.")]
     since: AwareDatetime
     fired_at: AwareDatetime | None
     resolved_at: AwareDatetime | None
-    muted: Annotated[str, about("Names the silence or the alert that keeps notifications back; empty if none does.")]
-    acknowledged: Annotated[str, about("Says who has acknowledged the alert, until when and why; may be empty.")]
+    muted: Annotated[str, doc("Names the silence or the alert that keeps notifications back; empty if none does.")]
+    acknowledged: Annotated[str, doc("Says who has acknowledged the alert, until when and why; may be empty.")]
     runbook_url: str = ""
     evidence_url: str = ""
 
@@ -60,8 +58,8 @@ class Alerts(Page[Alert]):
 
 
 class AlertQuery(PageQuery):
-    after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), about("The id that ended the previous page.")] = 0
-    state: Annotated[State, about("Without it, the list has the pending and the firing alerts.")] = ""
+    after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), doc("The id that ended the previous page.")] = 0
+    state: Annotated[State, doc("Without it, the list has the pending and the firing alerts.")] = ""
 
 
 class AlertsView(StoreView):

@@ -1,8 +1,6 @@
 """Reads one page of a table's change feed (docs/how-to/feeds.md). txstore/server/web/sse.py turns these pages into a
 stream."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
@@ -14,7 +12,7 @@ from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
-from txstore.server.api.fields import Input, Timestamp, about, matching
+from txstore.server.api.fields import Input, Timestamp, doc, matching
 
 MAX_WAIT_MS = 20_000
 
@@ -22,10 +20,10 @@ FeedPosition = Annotated[str, matching("[!-~]([ -~]*[!-~])?", f"a position, {PAS
 
 
 class ChangesQuery(Input):
-    after: Annotated[FeedPosition, about(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
-    until: Annotated[FeedPosition, about(f"The page has no later commit than this: {PAST}.")] = ""
+    after: Annotated[FeedPosition, doc(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
+    until: Annotated[FeedPosition, doc(f"The page has no later commit than this: {PAST}.")] = ""
     limit: Annotated[int, Meta(ge=1, le=PAGE_CHANGES)] = PAGE_CHANGES
-    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS), about("Without `until`, wait this long for a change.")] = 0
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS), doc("Without `until`, wait this long for a change.")] = 0
 
 
 class RowChange(Struct):
@@ -40,9 +38,9 @@ class Changes(Struct):
     """A page of changes, in commit order. With `Accept: text/event-stream`, each page is a server-sent event."""
 
     changes: list[RowChange]
-    resolved: Annotated[Timestamp, about("All later pages have only commits above this timestamp.")]
-    position: Annotated[str, about("Send this as `after` to get the next page.")]
-    has_more: Annotated[bool, about("The next page is ready.")]
+    resolved: Annotated[Timestamp, doc("All later pages have only commits above this timestamp.")]
+    position: Annotated[str, doc("Send this as `after` to get the next page.")]
+    has_more: Annotated[bool, doc("The next page is ready.")]
 
 
 class ChangesView(StoreView):

@@ -1,7 +1,5 @@
 """Shows the cluster's status and its shards, and moves the leader of a group."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Struct
@@ -10,7 +8,7 @@ from rest_framework.request import Request
 from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Count, NodeNumber, Page, PageQuery, about, matching
+from txstore.server.api.fields import Count, NodeNumber, Page, PageQuery, doc, matching
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit
 from txstore.server.operations.tasks import run_in_worker
@@ -33,10 +31,10 @@ class Group(Struct):
     kind: Literal["coordinator", "shard"]
     leader: int | None
     epoch: Count
-    members: Annotated[list[NodeNumber], about("The voters.")]
+    members: Annotated[list[NodeNumber], doc("The voters.")]
     learners: list[NodeNumber]
-    compared_ago_ms: Annotated[int | None, about("The time since the replicas last compared some rows.")]
-    whole_compared_ago_ms: Annotated[int | None, about("The time since they finished comparing all rows.")]
+    compared_ago_ms: Annotated[int | None, doc("The time since the replicas last compared some rows.")]
+    whole_compared_ago_ms: Annotated[int | None, doc("The time since they finished comparing all rows.")]
     replicas: list[Replica]
 
 
@@ -45,9 +43,9 @@ class Node(Struct):
     name: str
     address: str
     up: bool
-    ready: Annotated[bool | None, about("The node takes requests.")]
+    ready: Annotated[bool | None, doc("The node takes requests.")]
     error: str
-    version: Annotated[str | None, about("The version of txstore that the node runs.")] = None
+    version: Annotated[str | None, doc("The version of txstore that the node runs.")] = None
 
 
 class InDoubt(Struct):
@@ -60,13 +58,13 @@ class Cluster(Struct):  # nodes/reports/status.py produces it as a dictionary; t
 
     node: NodeNumber
     cluster_id: str
-    waiting: Annotated[list[list[Any]], about("Number, address and incarnation of each node that asks to join.")]
-    leaving: Annotated[list[list[Count]], about("Each leaving node and its successor; 0 means any node with room.")]
+    waiting: Annotated[list[list[Any]], doc("Number, address and incarnation of each node that asks to join.")]
+    leaving: Annotated[list[list[Count]], doc("Each leaving node and its successor; 0 means any node with room.")]
     gone: list[NodeNumber]
     nodes: list[Node]
     groups: list[Group]
     in_doubt: InDoubt
-    aborts: Annotated[dict[str, Count], about("Aborted attempts by cause, since the nodes started.")]
+    aborts: Annotated[dict[str, Count], doc("Aborted attempts by cause, since the nodes started.")]
 
 
 class Slots(Struct):
@@ -78,8 +76,8 @@ class Shard(Struct):
     name: fields.ShardName
     kind: Literal["system", "user"]
     slots: list[Slots]
-    members: Annotated[list[NodeNumber], about("The nodes that hold a replica.")]
-    leader: Annotated[int | None, about("The leader, as far as the answering node knows.")]
+    members: Annotated[list[NodeNumber], doc("The nodes that hold a replica.")]
+    leader: Annotated[int | None, doc("The leader, as far as the answering node knows.")]
 
 
 class Shards(Page[Shard]):
@@ -91,13 +89,13 @@ class ShardQuery(PageQuery):
 
 
 class Leader(fields.Timeout, kw_only=True):
-    node: Annotated[NodeNumber, about("The new leader.")]
+    node: Annotated[NodeNumber, doc("The new leader.")]
 
 
 class Leadership(Struct):
     group: GroupName
     leader: NodeNumber
-    epoch: Annotated[Count, about("The leader's term or ballot.")]
+    epoch: Annotated[Count, doc("The leader's term or ballot.")]
 
 
 class ClusterView(StoreView):
@@ -125,6 +123,5 @@ class LeaderView(StoreView):
     @endpoint("transfer_leader", "Make a node the leader of a group", errors=(504,))
     def put(self, request: Request, group: GroupName, body: Leader) -> Leadership:
         user, timeout = request.user.get_username(), body.timeout_ms / 1000
-        return fields.copy_fields(
-            run_in_worker(audit.transfer_leader, [group, body.node], user, "REST", timeout), Leadership
-        )
+        leadership = run_in_worker(audit.transfer_leader, [group, body.node], user, "REST", timeout)
+        return fields.copy_fields(leadership, Leadership)

@@ -1,7 +1,5 @@
 """Reports health: the state of every check, the history of state changes, `/healthz` and `/readyz`."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Literal
 
@@ -18,28 +16,28 @@ from monitoring.checks.states import FAIL, STATES
 from monitoring.health.overall import health, list_events, verdict
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Page, PageQuery, about
+from txstore.server.api.fields import Page, PageQuery, doc
 
 State = Literal[tuple(STATES)]
 CheckName = Literal[tuple(TITLES)]
-Since = Annotated[datetime, Meta(tz=True), about("The time at which the state began.")]
+Since = Annotated[datetime, Meta(tz=True), doc("The time at which the state began.")]
 AwareDatetime = Annotated[datetime, Meta(tz=True)]
 
 
 class Finding(Struct):
-    subject: Annotated[str, about("A node, a group, the cluster, or a program that monitors it.")]
+    subject: Annotated[str, doc("A node, a group, the cluster, or a program that monitors it.")]
     state: State
     since: Since
-    message: Annotated[str, about("Describes the latest sample.")] = msgspec.field(name="words")
+    message: Annotated[str, doc("Describes the latest sample.")] = msgspec.field(name="words")
 
 
 class SubjectForm(Finding):
-    value: Annotated[float | None, about("The latest measurement.")]
+    value: Annotated[float | None, doc("The latest measurement.")]
 
 
 class ReasonForm(Finding):
     check: CheckName
-    advice: Annotated[str, about("Says what to do.")]
+    advice: Annotated[str, doc("Says what to do.")]
 
 
 class CheckForm(Struct):
@@ -48,12 +46,12 @@ class CheckForm(Struct):
     check: CheckName
     title: str
     enabled: bool
-    every_s: Annotated[float | None, about("Null if the check is off, or if its schedule is not an interval.")]
+    every_s: Annotated[float | None, doc("Null if the check is off, or if its schedule is not an interval.")]
     state: State
     at: AwareDatetime | None
     took_ms: int | None
     message: str = msgspec.field(name="words")
-    stale: Annotated[bool, about("The check has missed so many runs that its state is unknown.")]
+    stale: Annotated[bool, doc("The check has missed so many runs that its state is unknown.")]
     subjects: list[SubjectForm]
 
 
@@ -62,8 +60,8 @@ class HealthForm(Struct):
 
     state: State
     since: Since
-    serves: Annotated[bool, about("The store answers, and every group has a leader.")]
-    reasons: Annotated[list[ReasonForm], about("The worst reason comes first. The list is empty while all is ok.")]
+    serves: Annotated[bool, doc("The store answers, and every group has a leader.")]
+    reasons: Annotated[list[ReasonForm], doc("The worst reason comes first. The list is empty while all is ok.")]
     checks: list[CheckForm]
 
 
@@ -76,7 +74,7 @@ class HealthEventReply(Struct):
     before: State
     after: State
     cause: str
-    told_at: Annotated[AwareDatetime | None, about("The time at which the webhook accepted the change.")]
+    told_at: Annotated[AwareDatetime | None, doc("The time at which the webhook accepted the change.")]
 
 
 @fields.schema_name("FlipPageForm")
@@ -86,7 +84,7 @@ class HealthEventPage(Page[HealthEventReply]):
 
 class HealthEventQuery(PageQuery):
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
-    after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), about("The id that ended the previous page.")] = 0
+    after: Annotated[int, Meta(ge=1, le=fields.MAX_BIGINT), doc("The id that ended the previous page.")] = 0
     check: CheckName = ""
     subject: fields.Text = ""
 
@@ -101,9 +99,8 @@ class HealthEventsView(StoreView):
     @endpoint("health_flips", "List the state changes of the health checks")
     def get(self, request: Request, query: HealthEventQuery) -> HealthEventPage:
         found = list_events(query.limit + 1, query.after or None, query.check, query.subject)
-        return HealthEventPage.of(
-            request.path, query, [HealthEventReply(**event) for event in found], lambda event: event.id
-        )
+        events = [HealthEventReply(**event) for event in found]
+        return HealthEventPage.of(request.path, query, events, lambda event: event.id)
 
 
 @csrf_exempt

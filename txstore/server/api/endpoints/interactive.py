@@ -4,8 +4,6 @@ The transaction lives on a node, so any web server can take any of these request
 the web server does not repeat one whose answer was lost. It reports the loss to the caller.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """Takes, renews, releases and lists named locks (docs/how-to/locks.md). Any web server can take each request."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -18,11 +16,11 @@ from txstore.protocol.json_values import time_to_json
 from txstore.server import store
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Input, LeaseId, about, matching
+from txstore.server.api.fields import Input, LeaseId, doc, matching
 from txstore.server.models import WRITE
 
 LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_NAME_BYTES} printable ASCII characters")]
-TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), about("How long the lease lasts.")]
+TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), doc("How long the lease lasts.")]
 MAX_WAITING = 4  # of one user, because each has one of the threads that the holder needs too
 
 _waiters, _waiters_lock = Counter[int](), threading.Lock()
@@ -35,27 +33,27 @@ class Renewal(Input):
 class LockRequest(Input):
     name: LockText
     ttl_ms: TtlMs = 30_000
-    shared: Annotated[bool, about("Other shared holders may have the lock at the same time.")] = False
-    holder: Annotated[LockText, about("Others see this text. The default is the user's name.")] = ""
-    wait_ms: Annotated[int, Meta(ge=0, le=fields.MAX_TIMEOUT_MS), about("How long to wait in the queue.")] = 0
+    shared: Annotated[bool, doc("Other shared holders may have the lock at the same time.")] = False
+    holder: Annotated[LockText, doc("Others see this text. The default is the user's name.")] = ""
+    wait_ms: Annotated[int, Meta(ge=0, le=fields.MAX_TIMEOUT_MS), doc("How long to wait in the queue.")] = 0
 
 
 class Lease(fields.Created):
     links = dict.fromkeys(("renew_lease", "release_lease"), "/id")
 
     id: LeaseId
-    token: Annotated[fields.Timestamp, about("Every later holder gets a greater number.")]
+    token: Annotated[fields.Timestamp, doc("Every later holder gets a greater number.")]
     ttl_ms: TtlMs
 
 
 class LockQuery(Input):
-    name: Annotated[LockText, about("Shows only this lock.")] = ""
+    name: Annotated[LockText, doc("Shows only this lock.")] = ""
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
 
 
 class Claim(Struct):
     name: str
-    is_held: Annotated[bool, about("Otherwise it waits.")]
+    is_held: Annotated[bool, doc("Otherwise it waits.")]
     is_shared: bool
     holder: str
     expires_at: fields.Time

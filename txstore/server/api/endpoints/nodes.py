@@ -4,8 +4,6 @@ The cluster has recorded a command by the time it answers. The groups then move 
 progress. Repeating a command changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from msgspec import Struct
@@ -15,7 +13,7 @@ from txstore.protocol import requests
 from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Input, NodeNumber, about
+from txstore.server.api.fields import Input, NodeNumber, doc
 from txstore.server.models import OPERATE
 from txstore.server.operations import audit, members
 from txstore.server.operations.tasks import run_in_worker
@@ -26,8 +24,8 @@ class MembershipReply(Struct):
     """The state that the cluster has recorded for the node. Its groups move in the background."""
 
     node: NodeNumber
-    state: Annotated[Literal[members.STATES], about("A waiting node has asked to join.")]
-    successor: Annotated[NodeNumber | None, about("The replacement of a leaving node; null for any node with room.")]
+    state: Annotated[Literal[members.STATES], doc("A waiting node has asked to join.")]
+    successor: Annotated[NodeNumber | None, doc("The replacement of a leaving node; null for any node with room.")]
 
     @classmethod
     def of(cls, nodes: requests.NodeRemovals, node: int) -> Self:
@@ -38,8 +36,8 @@ class MembershipReply(Struct):
 class Member(MembershipReply):
     address: str | None
     up: bool
-    ready: Annotated[bool, about("The node takes requests.")]
-    groups: Annotated[list[str], about("The groups that have a replica on the node.")]
+    ready: Annotated[bool, doc("The node takes requests.")]
+    groups: Annotated[list[str], doc("The groups that have a replica on the node.")]
 
 
 class Nodes(Struct):
@@ -47,11 +45,11 @@ class Nodes(Struct):
 
 
 class Successor(fields.Timeout, kw_only=True):
-    node: Annotated[NodeNumber, about("The member that takes over the replicas.")]
+    node: Annotated[NodeNumber, doc("The member that takes over the replicas.")]
 
 
 class Removal(Input):
-    fewer_replicas: Annotated[bool, about("Remove the node even if too few remain for all replicas.")] = False
+    fewer_replicas: Annotated[bool, doc("Remove the node even if too few remain for all replicas.")] = False
 
 
 class NodesView(StoreView):
@@ -80,7 +78,6 @@ class SuccessorView(StoreView):
 
     @endpoint("replace_node", "Replace a node, dead or alive, with another member", errors=(504,))
     def put(self, request: Request, node: NodeNumber, body: Successor) -> MembershipReply:
-        nodes = run_in_worker(
-            audit.replace_node, [node, body.node], request.user.get_username(), "REST", body.timeout_ms / 1000
-        )
+        user = request.user.get_username()
+        nodes = run_in_worker(audit.replace_node, [node, body.node], user, "REST", body.timeout_ms / 1000)
         return MembershipReply.of(nodes, node)

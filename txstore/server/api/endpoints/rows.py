@@ -4,8 +4,6 @@
 says what it says everywhere else.
 """
 
-from __future__ import annotations
-
 import io
 import threading
 from collections.abc import Iterator
@@ -29,13 +27,13 @@ from txstore.server import store
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.transactions import AsOf, Params, Result, Sql, Statement
-from txstore.server.api.fields import Count, File, Input, Timestamp, about, matching
+from txstore.server.api.fields import Count, File, Input, Timestamp, doc, matching
 from txstore.server.api.validation import LARGE_BODY_BYTES
 from txstore.server.models import READ
 
 TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
-FEW_LINES = 1_000  # the web server itself reads a short file with up to this many
+MAX_INLINE_LINES = 1_000  # the web server itself reads a short file with up to this many
 READERS, WAIT_S = 2, 10.0  # this many processes read files at once, and a request waits this long for its turn
 
 TableName = Annotated[fields.Name, Meta(title="table")]
@@ -62,7 +60,7 @@ class ResultPage(Struct):
 
     result: Result
     ts: Timestamp | None
-    next: Annotated[Cursor | None, about("The cursor of the next page; null on the last one.")]
+    next: Annotated[Cursor | None, doc("The cursor of the next page; null on the last one.")]
 
 
 class QueriesView(StoreView):
@@ -70,13 +68,9 @@ class QueriesView(StoreView):
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
     def post(self, request: Request, body: Query) -> ResultPage:
-        store_request = requests.Request(
-            [Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of
-        )
-        reply = store.on_behalf_of(request.user).submit(
-            pages.page_request(store_request, body.page_rows, body.cursor or "")
-        )
-        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(store_request, reply)
+        query = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
+        reply = store.on_behalf_of(request.user).submit(pages.page_request(query, body.page_rows, body.cursor or ""))
+        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(query, reply)
         return ResultPage(result, fields.timestamp(reply.ts), cursor or None)
 
 
@@ -133,7 +127,7 @@ class RowsView(StoreView):
 
 def _records(user: int, format: str, data: bytes) -> list[Record]:
     """A user queues for a reader with one request at a time, so that others get their turns."""
-    if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= FEW_LINES:
+    if format != PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= MAX_INLINE_LINES:
         return sandbox.read_in_process(format, data)
     with _lock:
         user_slot = _user_slots.setdefault(user, threading.Semaphore())

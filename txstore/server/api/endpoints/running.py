@@ -1,7 +1,5 @@
 """Lists what runs now, with its locks and waits."""
 
-from __future__ import annotations
-
 from typing import Annotated, Self
 
 from msgspec import Struct
@@ -13,14 +11,14 @@ from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.traces import UnreachableNodes
 from txstore.server.api.endpoints.txn_status import RunningId
-from txstore.server.api.fields import Count, TransactionId, about
+from txstore.server.api.fields import Count, TransactionId, doc
 
 
 class ShardLocks(Struct):
     shard: str
     count: Count
-    held: Annotated[list[str], about("The first few locks.")]
-    blocker: Annotated[TransactionId | None, about("The transaction that it waits for on this shard.")]
+    held: Annotated[list[str], doc("The first few locks.")]
+    blocker: Annotated[TransactionId | None, doc("The transaction that it waits for on this shard.")]
     wanted: str | None
     waited_ms: Count
 
@@ -33,7 +31,7 @@ class RunningWork(Struct):
     age_ms: Count | None
     statements: list[str]
     locks: list[ShardLocks]
-    blocks: Annotated[Count, about("How many transactions wait behind it, directly or not.")]
+    blocks: Annotated[Count, doc("How many transactions wait behind it, directly or not.")]
 
     @classmethod
     def of(cls, work: running.WaitNode) -> Self:

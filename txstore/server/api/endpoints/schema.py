@@ -1,7 +1,5 @@
 """Serves the OpenAPI document and the page that shows it. Neither needs a token."""
 
-from __future__ import annotations
-
 from drf_spectacular.views import SpectacularSwaggerSplitView
 from rest_framework.request import Request
 from rest_framework.response import Response

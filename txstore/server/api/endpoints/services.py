@@ -1,7 +1,5 @@
 """Registers the instances of services, and lists the healthy ones (docs/how-to/services.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from msgspec import Meta, Struct
@@ -9,7 +7,7 @@ from rest_framework.request import Request
 
 from txstore.server.api import examples
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Input, Page, PageQuery, about, matching
+from txstore.server.api.fields import Input, Page, PageQuery, doc, matching
 from txstore.server.models import OPERATE, WRITE
 from txstore.server.services import registry
 
@@ -24,15 +22,15 @@ class Registration(Input):
 
     address: Address
     check: Literal["ttl", "http", "tcp"] = "ttl"
-    path: Annotated[str, matching("/[!-~]{0,199}", "a path"), about("An HTTP check gets this, and needs 2xx.")] = "/"
-    ttl_s: Annotated[int, Meta(ge=1, le=86_400), about("A check that has passed counts for this long.")] = 30
+    path: Annotated[str, matching("/[!-~]{0,199}", "a path"), doc("An HTTP check gets this, and needs 2xx.")] = "/"
+    ttl_s: Annotated[int, Meta(ge=1, le=86_400), doc("A check that has passed counts for this long.")] = 30
 
 
 class Instance(Struct):
     name: str
     address: str
     is_healthy: bool
-    why: Annotated[str | None, about("What is wrong with it.")]
+    why: Annotated[str | None, doc("What is wrong with it.")]
 
     @classmethod
     def of(cls, health: registry.InstanceHealth) -> Self:

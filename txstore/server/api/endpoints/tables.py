@@ -1,7 +1,5 @@
 """Lists the tables and shows their definitions."""
 
-from __future__ import annotations
-
 from typing import Annotated, Self
 
 from msgspec import Meta, Struct
@@ -12,7 +10,7 @@ from txstore.protocol.json_values import value_to_json
 from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Page, PageQuery, about
+from txstore.server.api.fields import Page, PageQuery, doc
 
 
 class Column(Struct):
@@ -21,17 +19,17 @@ class Column(Struct):
     nullable: bool
     has_default: bool
     default: fields.Value
-    default_is_now: Annotated[bool, about("A new row gets the time of its transaction.")]
-    default_sql: Annotated[str | None, about("The expression of the default; `default` has only a constant.")]
+    default_is_now: Annotated[bool, doc("A new row gets the time of its transaction.")]
+    default_sql: Annotated[str | None, doc("The expression of the default; `default` has only a constant.")]
 
 
 class Table(Struct):
     name: str
-    version: Annotated[int, Meta(ge=1), about("Rises with each change of the definition.")]
+    version: Annotated[int, Meta(ge=1), doc("Rises with each change of the definition.")]
     columns: Annotated[list[Column], Meta(min_length=1)]
     primary_key: list[str]
     shard_by: list[str]
-    checks: Annotated[list[str], about("The names of its CHECK constraints.")]
+    checks: Annotated[list[str], doc("The names of its CHECK constraints.")]
 
     @classmethod
     def of(cls, table: requests.TableInfo) -> Self:

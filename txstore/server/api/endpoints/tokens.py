@@ -5,8 +5,6 @@ needed, because the clock may be ahead.
 *Left out*: the token in the file `api-token`, which `manage.py cluster rotate-token` replaces.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated, Self
 
@@ -23,7 +21,7 @@ from txstore.errors import Forbidden, NotFound, TooLarge
 from txstore.protocol.json_values import time_to_json
 from txstore.server.api import examples, fields, throttles
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Input, Page, PageQuery, Time, about, matching
+from txstore.server.api.fields import Input, Page, PageQuery, Time, doc, matching
 from txstore.server.config.api_settings import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
 
 MAX_TOKENS = 1_000
@@ -31,12 +29,12 @@ TokenId = Annotated[str, matching(f"[0-9a-f]{{{CONSTANTS.TOKEN_KEY_LENGTH}}}"), 
 
 
 class TokenRequest(Input):
-    user: Annotated[fields.Name, about("The token's owner. Only a superuser may name another user.")] = ""
+    user: Annotated[fields.Name, doc("The token's owner. Only a superuser may name another user.")] = ""
     lifetime_s: Annotated[int, Meta(ge=1, le=MAX_LIFETIME_S)] = DEFAULT_LIFETIME_S
 
 
 class Token(Struct):
-    id: Annotated[TokenId, about("The first characters of the token.")]
+    id: Annotated[TokenId, doc("The first characters of the token.")]
     user: str
     created_at: Time
     expires_at: Time | None
@@ -50,7 +48,7 @@ class Token(Struct):
 class NewToken(Token, fields.Created):
     links = dict.fromkeys(("token", "revoke_token"), "/id")
 
-    token: Annotated[str, about("Only this reply shows the token. The server keeps its hash.")]
+    token: Annotated[str, doc("Only this reply shows the token. The server keeps its hash.")]
 
 
 class Tokens(Page[Token]):

@@ -1,7 +1,5 @@
 """Shows what the nodes remember about transactions: the entries of the list, and the steps of one transaction."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Literal, Self
 
@@ -16,25 +14,25 @@ from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.txn_status import IdOrKey, TxnStatusReply, read_id
-from txstore.server.api.fields import Count, Page, PageQuery, Time, Timestamp, TransactionId, about, matching, timestamp
+from txstore.server.api.fields import Count, Page, PageQuery, Time, Timestamp, TransactionId, doc, matching, timestamp
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-KnownSince = Annotated[Time | None, about("The nodes that answered remember everything since this time.")]
-UnreachableNodes = Annotated[list[str], about("The nodes that did not answer.")]
+KnownSince = Annotated[Time | None, doc("The nodes that answered remember everything since this time.")]
+UnreachableNodes = Annotated[list[str], doc("The nodes that did not answer.")]
 
 
 class TransactionQuery(PageQuery):
     limit: Annotated[int, Meta(ge=1, le=requests.MAX_TRANSACTIONS)] = 50
     after: Annotated[str, matching("-?[0-9]{1,30}[.]" + fields.ID_PATTERN, "the value in a page's `next`")] = ""
     filter: Literal[requests.FILTERS] = requests.NEWEST
-    statement: Annotated[str, Meta(max_length=200), about("Text that a statement contains.")] = ""
-    table: Annotated[str, Meta(max_length=200), about("A table that the transaction used.")] = ""
-    key: Annotated[str, Meta(max_length=200), about("A primary key in `table`, with commas between columns.")] = ""
+    statement: Annotated[str, Meta(max_length=200), doc("Text that a statement contains.")] = ""
+    table: Annotated[str, Meta(max_length=200), doc("A table that the transaction used.")] = ""
+    key: Annotated[str, Meta(max_length=200), doc("A primary key in `table`, with commas between columns.")] = ""
 
 
 class StatementText(Struct):
     sql: str
-    params: Annotated[list[str], about("The types of the parameters. Their values are not kept.")]
+    params: Annotated[list[str], doc("The types of the parameters. Their values are not kept.")]
 
 
 class Locks(Struct):
@@ -73,9 +71,8 @@ class Decision(Struct):
     @classmethod
     def of(cls, decision: requests.DecisionInfo) -> Self:
         held_by, voters = _names(decision.held_by), _names(decision.members)
-        return fields.copy_fields(
-            decision, cls, commit_ts=timestamp(decision.commit_ts), held_by=held_by, members=voters
-        )
+        commit_ts = timestamp(decision.commit_ts)
+        return fields.copy_fields(decision, cls, commit_ts=commit_ts, held_by=held_by, members=voters)
 
 
 @fields.schema_name("RememberedTransaction")

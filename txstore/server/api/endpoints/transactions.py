@@ -3,8 +3,6 @@
 This file checks only the form of a request. The nodes check everything that needs the catalog.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Literal, Self
 
@@ -24,7 +22,7 @@ from txstore.server import store
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
-from txstore.server.api.fields import Count, Input, Time, Timestamp, TransactionId, about, matching, timestamp
+from txstore.server.api.fields import Count, Input, Time, Timestamp, TransactionId, doc, matching, timestamp
 from txstore.server.api.permissions import denial_message
 from txstore.server.api.validation import check_text
 from txstore.server.databases.models import NAME_PATTERN
@@ -40,7 +38,7 @@ PAST = 'a time with its offset, an age such as "-5s" (ms, s, m or h), or a times
 
 Sql = Annotated[str, Meta(extra_json_schema=fields.NO_NUL)]  # check_text is much faster than a pattern
 Params = list[fields.Value] | dict[str, fields.Value]
-AsOf = Annotated[str, matching("[!-~]([ -~]*[!-~])?", PAST), fields.SHORT, about(f"The moment to read: {PAST}.")]
+AsOf = Annotated[str, matching("[!-~]([ -~]*[!-~])?", PAST), fields.SHORT, doc(f"The moment to read: {PAST}.")]
 
 
 class Statement(Input):
@@ -49,7 +47,7 @@ class Statement(Input):
 
     sql: Sql
     params: Params = []
-    expect_rows: Annotated[Count, Meta(le=fields.MAX_BIGINT), about("Any other row count aborts the request.")] = -1
+    expect_rows: Annotated[Count, Meta(le=fields.MAX_BIGINT), doc("Any other row count aborts the request.")] = -1
     database: Annotated[str, matching(NAME_PATTERN.strip("^$"), "the name of a registered database")] = ""
 
     def checked(self, number: int) -> requests.Statement:
@@ -93,12 +91,10 @@ class OneShot(Statements):
     }
 
     mode: Literal[ONE_SHOT] = ONE_SHOT
-    read_only: Annotated[bool | None, about("true allows only SELECT. A request of SELECTs is read-only anyway.")] = (
-        None
-    )
+    read_only: Annotated[bool | None, doc("true allows only SELECT. A request of SELECTs is read-only anyway.")] = None
     as_of: AsOf = ""
     max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MAX_STALENESS_MS)] = 0
-    session_token: Annotated[Timestamp, about("The request sees all that the reply with this token saw and did.")] = ""
+    session_token: Annotated[Timestamp, doc("The request sees all that the reply with this token saw and did.")] = ""
     fence: fields.Fence = ""
 
     def request(self, key: str) -> requests.Request:
@@ -118,7 +114,7 @@ class Begin(Input):
     """Begins an interactive transaction, whose statements follow in separate requests."""
 
     mode: Literal[INTERACTIVE]
-    age: Annotated[fields.Age, about("The age from an aborted attempt's error. The retry keeps its priority.")] = ""
+    age: Annotated[fields.Age, doc("The age from an aborted attempt's error. The retry keeps its priority.")] = ""
     timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
 
 
@@ -139,7 +135,7 @@ class Result(Struct):  # txstore/protocol/json_values.py produces it, because no
     """The result of one statement. `row_count` counts the rows that it returned or changed."""
 
     columns: list[str]
-    rows: list[list[Annotated[Any, about(f"{fields.VALUES} A registered database may return any JSON.")]]]
+    rows: list[list[Annotated[Any, doc(f"{fields.VALUES} A registered database may return any JSON.")]]]
     row_count: Count
 
 
@@ -156,8 +152,8 @@ class Reply(Struct):
     attempts: Count
     shards: list[fields.ShardName]
     results: list[Result]
-    results_lost: Annotated[bool | UnsetType, about("It committed, but its results were lost on the way.")] = UNSET
-    repeated: Annotated[bool | UnsetType, about("An earlier request with the same key committed it.")] = UNSET
+    results_lost: Annotated[bool | UnsetType, doc("It committed, but its results were lost on the way.")] = UNSET
+    repeated: Annotated[bool | UnsetType, doc("An earlier request with the same key committed it.")] = UNSET
 
     @classmethod
     def of(cls, reply: requests.Reply) -> Self:
@@ -180,9 +176,9 @@ class Begun(fields.Created):
 
     id: TransactionId
     state: Literal[ACTIVE]
-    expires_at: Annotated[Time, about("The transaction is rolled back then, unless a request arrives first.")]
-    idle_ms: Annotated[Count, about("The transaction is rolled back when it has been idle for this long.")]
-    lives_ms: Annotated[Count, about("The transaction is rolled back this long after it began.")]
+    expires_at: Annotated[Time, doc("The transaction is rolled back then, unless a request arrives first.")]
+    idle_ms: Annotated[Count, doc("The transaction is rolled back when it has been idle for this long.")]
+    lives_ms: Annotated[Count, doc("The transaction is rolled back this long after it began.")]
 
 
 class TransactionsView(StoreView):

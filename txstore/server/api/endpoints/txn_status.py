@@ -1,7 +1,5 @@
 """Reports whether a transaction committed, and fences one whose outcome is still open."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from msgspec import Meta, Struct
@@ -14,7 +12,7 @@ from txstore.protocol.workload import is_transaction
 from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
-from txstore.server.api.fields import Timestamp, about, matching, timestamp
+from txstore.server.api.fields import Timestamp, doc, matching, timestamp
 from txstore.server.api.permissions import ABORT_PERMISSIONS, denial_message, ends_as_operator
 from txstore.server.models import READ, WRITE
 from txstore.server.operations import audit
@@ -36,7 +34,7 @@ RunningId = Annotated[
 
 class Ended(Struct):
     id: RunningId
-    ended: Annotated[bool, about("False if the transaction had already committed, or the read was over.")]
+    ended: Annotated[bool, doc("False if the transaction had already committed, or the read was over.")]
 
 
 @fields.schema_name("Fate")
@@ -46,7 +44,7 @@ class TxnStatusReply(Struct):
     outcome: Literal[HAPPENED, DID_NOT_HAPPEN, UNKNOWN]
     commit_ts: Timestamp | None
     reason: str | None
-    transaction: Annotated[str | None, about("The id that was committed under a key.")]
+    transaction: Annotated[str | None, doc("The id that was committed under a key.")]
     known_since: fields.KnownSince | None
 
     @classmethod
@@ -60,9 +58,8 @@ class TxnStatusView(StoreView):
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))
     def delete(self, request: Request, id: RunningId) -> Ended:
-        if is_transaction(id) and not any(
-            map(request.user.has_perm, ABORT_PERMISSIONS)
-        ):  # its fence writes to a replicated log
+        # A transaction's fence writes to a replicated log.
+        if is_transaction(id) and not any(map(request.user.has_perm, ABORT_PERMISSIONS)):
             raise Forbidden(denial_message(request, WRITE))
         if ends_as_operator(request.user, id):
             return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))

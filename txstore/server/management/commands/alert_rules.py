@@ -1,7 +1,5 @@
 """`manage.py alert_rules` prints the checks as a rule file for Prometheus."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

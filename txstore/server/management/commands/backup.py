@@ -1,7 +1,5 @@
 """`manage.py backup` saves one snapshot of the running store (docs/how-to/backups.md)."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any
@@ -12,14 +10,7 @@ from txstore.errors import StoreError
 from txstore.server import store
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.dump import back_up
-from txstore.server.management.bulk import (
-    INTERRUPTED,
-    add_backup_arguments,
-    folder_of,
-    jobs_with_progress,
-    positive,
-    summary,
-)
+from txstore.server.management import bulk
 
 
 class Command(BaseCommand):
@@ -27,16 +18,18 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        add_backup_arguments(parser, "the folder of backups")
-        parser.add_argument("--keep", type=positive, default=0, help="then delete all but this many backups")
+        bulk.add_backup_arguments(parser, "the folder of backups")
+        parser.add_argument("--keep", type=bulk.positive, default=0, help="then delete all but this many backups")
 
     def handle(self, *, folder: Path | None, jobs: int, keep: int, **_: Any) -> None:
         begun = time.monotonic()
         try:
-            with jobs_with_progress(jobs) as shown:
-                backup, manifest = back_up(store.cluster(), folder_of(folder), shown, keep)
+            with bulk.jobs_with_progress(jobs) as shown:
+                backup, manifest = back_up(store.cluster(), bulk.folder_of(folder), shown, keep)
         except (BackupError, StoreError, OSError) as error:
             raise CommandError(f"The backup has failed: {error}") from error
         except KeyboardInterrupt:
-            raise CommandError("Stopped; no backup was made.", returncode=INTERRUPTED) from None
-        self.stdout.write(summary("Saved", manifest.row_count, f"of {len(manifest.tables)} tables to {backup}", begun))
+            raise CommandError("Stopped; no backup was made.", returncode=bulk.INTERRUPTED) from None
+        self.stdout.write(
+            bulk.summary("Saved", manifest.row_count, f"of {len(manifest.tables)} tables to {backup}", begun)
+        )

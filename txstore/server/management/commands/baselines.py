@@ -1,7 +1,5 @@
 """`manage.py baselines` measures the learned baselines on the recorded history (docs/explanation/history.md)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 
@@ -33,8 +31,7 @@ class Command(BaseCommand):
         for name in series.names_in(minutes.values()):
             if (chart := series.chart_of(name)).min_change:
                 values = series.column(name, minutes)
-                scores[chart.title] += backtest.score(
-                    values, judged, chart.min_change, trials=judged[::DOUBLED_MINUTES]
-                )
+                trials = judged[::DOUBLED_MINUTES]
+                scores[chart.title] += backtest.score(values, judged, chart.min_change, trials=trials)
         self.stdout.write(f"The first {learning_days} days are for learning. Real incidents count as alarms, too.")
         Console(file=self.stdout, width=110).print(backtest.table(scores))

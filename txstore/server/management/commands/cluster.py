@@ -1,8 +1,6 @@
 """`manage.py cluster SUBCOMMAND` runs a command for operators. Each subcommand is a module of
 txstore/server/operations/subcommands."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 from types import ModuleType

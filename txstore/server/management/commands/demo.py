@@ -43,9 +43,8 @@ class Command(BaseCommand):
         try:
             with _demo_lock(data_dir), _connected(data_dir, clients) as cluster:
                 kills = not no_kill and (yes or _confirm())
-                holds = self._run_demo(
-                    DemoRunner(data_dir, cluster, screen, DemoOptions(accounts, seconds, clients, kills))
-                )
+                runner = DemoRunner(data_dir, cluster, screen, DemoOptions(accounts, seconds, clients, kills))
+                holds = self._run_demo(runner)
         except KeyboardInterrupt:
             raise CommandError("Stopped. The next run reuses the accounts.", returncode=INTERRUPTED) from None
         if not holds:

@@ -1,8 +1,6 @@
 """`manage.py node n4` runs one more node on this data directory in the foreground. The node asks to join the
 cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import ArgumentTypeError

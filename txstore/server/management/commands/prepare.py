@@ -1,7 +1,5 @@
 """`manage.py prepare` migrates Django's database and creates the user admin. It can be repeated, and `up` runs it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """`manage.py reset` deletes the data directory after asking for confirmation."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

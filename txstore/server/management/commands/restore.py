@@ -1,7 +1,5 @@
 """`manage.py restore` restores a backup, or proves in a temporary cluster that it can be (docs/how-to/backups.md)."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`manage.py unload` writes tables to files, all as of one snapshot (docs/how-to/loading.md)."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

@@ -46,9 +46,8 @@ class Command(BaseCommand):
             steps = ProgressDisplay(self.stdout)
             steps.print_line(f"Starting txstore on {data_dir.path}")
             data_dir.create(options.topology, options.addresses(), options.metrics_port)
-            settings.SECRET_KEY = (
-                data_dir.django_secret_key()
-            )  # a new data directory had none when the settings were loaded
+            # A new data directory had none when the settings were loaded.
+            settings.SECRET_KEY = data_dir.django_secret_key()
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()

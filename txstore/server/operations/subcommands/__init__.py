@@ -5,8 +5,6 @@ The module's docstring is the help text, and the optional `add_arguments(parser)
 **arguments)` does the work, and raises CommandError or a StoreError if it fails.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError
 
 

@@ -1,7 +1,5 @@
 """Add a node that has asked to join, and wait until it serves. Example: `add-node n4`."""
 
-from __future__ import annotations
-
 import getpass
 from argparse import ArgumentParser
 from typing import Any

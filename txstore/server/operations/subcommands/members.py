@@ -1,7 +1,5 @@
 """Show the state of each node, and the voters and learners of each group."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 

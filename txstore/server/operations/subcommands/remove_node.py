@@ -1,7 +1,5 @@
 """Remove a node permanently, and wait until other nodes have taken over its replicas. Example: `remove-node n2`."""
 
-from __future__ import annotations
-
 import getpass
 from argparse import ArgumentParser
 from typing import Any
@@ -23,9 +21,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, node: int, fewer_replicas: bool, no_wait: bool, timeout: float, **_: Any) -> None:
-    nodes = audit.remove_node(
-        node, fewer_replicas, getpass.getuser(), "command", min(timeout, progress.COMMAND_TIMEOUT_S)
-    )
+    seconds = min(timeout, progress.COMMAND_TIMEOUT_S)
+    nodes = audit.remove_node(node, fewer_replicas, getpass.getuser(), "command", seconds)
     report_leaving(console, nodes, node, no_wait, timeout)
 
 

@@ -1,7 +1,5 @@
 """Replace a node, dead or alive, with another member, and wait until it is gone. Example: `replace-node n2 n4`."""
 
-from __future__ import annotations
-
 import getpass
 from argparse import ArgumentParser
 from typing import Any

@@ -1,8 +1,6 @@
 """Replace the credential of nodes, clients or operators while the cluster runs. The old one stays valid for another
 minute. Example: `rotate-secret client`."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Write a new API token into the data directory's file api-token. The old one is refused from that moment on."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Show nodes, groups, leaders, how far replicas are behind, and what is in doubt."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 

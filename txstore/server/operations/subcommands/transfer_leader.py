@@ -1,7 +1,5 @@
 """Make a node the leader of a group. Example: `transfer-leader s1 n2`. A returning preferred leader takes it back."""
 
-from __future__ import annotations
-
 import getpass
 from argparse import ArgumentParser
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from functools import partial

@@ -4,8 +4,6 @@ A cursor's position is 0 before its first row, and one more than the number of i
 keeps all its rows. Any other one reads them in pages, and so can only go forward.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import NamedTuple
@@ -163,9 +161,8 @@ async def _forward(rows: ResultSet, direction: FetchDirection) -> ResultSet:
     if steps < 0 or (steps == 0 and rows.position):
         if rows.can_scroll is None:
             raise NotSupported("going back in a cursor that was declared without SCROLL: declare it with SCROLL")
-        raise sql_error(
-            "55000", "cursor can only scan forward", "Declare it with SCROLL option to enable backward scan."
-        )
+        hint = "Declare it with SCROLL option to enable backward scan."
+        raise sql_error("55000", "cursor can only scan forward", hint)
     if direction.kind != STEPS and steps > 1:
         await _skip(rows.part(steps - 1))
         steps = 1

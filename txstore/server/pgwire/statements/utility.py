@@ -1,7 +1,5 @@
 """Dispatches utility statements, and runs those for transactions, settings and prepared statements."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 
@@ -250,9 +248,8 @@ async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
     if session.statements.get(name) is not None:
         raise sql_error("42P05", f'prepared statement "{name}" already exists')
     query = tokens.query().with_casts(casts)
-    statement = PreparedStatement(
-        query, [0] * max(query.count, len(casts)), is_from_sql=True, source=tokens.command.sql
-    )
+    oids = [0] * max(query.count, len(casts))
+    statement = PreparedStatement(query, oids, is_from_sql=True, source=tokens.command.sql)
     await session.describe(statement)
     session.statements.put(name, statement, statement.size)
     return ResultSet("PREPARE")

@@ -3,8 +3,6 @@
 *Invariant*: a write is fenced by the advisory locks that its session held then, unless it is a schema change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 *Invariant*: a write that may have committed is never reported as cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

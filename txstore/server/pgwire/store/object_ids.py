@@ -5,8 +5,6 @@ definitions of a table, it is created again under a new id. A tool such as pg_du
 find nothing under the old one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -89,9 +89,8 @@ class ResultSet:
 
         async def next_page(_: bytes) -> Result:
             nonlocal count
-            max_rows = min(
-                count, BATCH_ROWS, max(1, len(self._rows) - self._at)
-            )  # of one page, which limits their bytes
+            # The rows come from one page, which limits their bytes.
+            max_rows = min(count, BATCH_ROWS, max(1, len(self._rows) - self._at))
             rows = [row async for batch in self.batches(max_rows) for row in batch] if count else []
             count -= len(rows)
             self._is_after_last |= count > 0 and self.is_exhausted

@@ -11,8 +11,6 @@ DDL and queries of the system catalogs are always requests of their own. A snaps
 *Invariant*: no write is committed before the end of its block, unless `txstore.commit_before_ddl` allows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -287,9 +285,8 @@ class TransactionManager:
             is_running = error.info.sqlstate == "57014" and isinstance(error, BadRequest)
             if is_running and not (block.savepoints and self.interrupts.has_timed_out):
                 await self._end(block)
-                block.abort_reason = sql_error(
-                    "40000", "the transaction was rolled back, because its statement was cancelled"
-                )
+                reason = "the transaction was rolled back, because its statement was cancelled"
+                block.abort_reason = sql_error("40000", reason)
             raise command.locate_error(error) from None
 
     def _shielded_step(self, block: TransactionBlock, statement: Statement) -> Awaitable[list[Result]]:

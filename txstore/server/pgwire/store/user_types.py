@@ -4,8 +4,6 @@ An id never gets another definition, except for more labels of an enum. So a ses
 Only the row type of a table or a view may change, so each statement asks for it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -142,7 +142,7 @@ def _unpack_numeric(data: bytes) -> str:
     if sign not in (0, 0x4000) or max(digits, default=0) > 9999:
         raise ValueError("the sign or a digit is invalid")
     decimal_digits, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
-    if scale or exponent < 0:  # the last figure must be the last one that is shown
+    if scale or exponent < 0:  # the last digit must be the last one that is shown
         if (zeros := exponent + scale if digits else 0) > _MAX_ZEROS:
             raise NotSupported(f"a binary NUMERIC that ends in over {_MAX_ZEROS} zeros: send it as text")
         decimal_digits, exponent = decimal_digits + "0" * zeros if zeros >= 0 else decimal_digits[:zeros], -scale
@@ -151,9 +151,8 @@ def _unpack_numeric(data: bytes) -> str:
 
 def _pack_address(is_network: bool, text: str) -> bytes:
     found = ipaddress.ip_interface(text)
-    return (
-        bytes([2 if found.version == 4 else 3, found.network.prefixlen, is_network, len(found.packed)]) + found.packed
-    )
+    family = 2 if found.version == 4 else 3
+    return bytes([family, found.network.prefixlen, is_network, len(found.packed)]) + found.packed
 
 
 def _unpack_jsonb(encoding: Encoding, data: bytes) -> str:
@@ -223,12 +222,12 @@ def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
         elif token not in ("{", "}"):
             values.append(None if token == "NULL" else element.pack(token))
     sizes = [counts[at + 1] // counts[at] for at in range(_MAX_DIMENSIONS) if counts[at + 1]]
-    firsts = [int(each) for each in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
-    shape = b"".join([struct.pack(">ii", *each) for each in zip(sizes, firsts, strict=True)])
+    lbounds = [int(each) for each in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
+    shape = b"".join([struct.pack(">ii", *each) for each in zip(sizes, lbounds, strict=True)])
     return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
 
 
-def _differ(given: int, oid: int) -> bool:
+def _oid_mismatch(given: int, oid: int) -> bool:
     """As in PostgreSQL, only built-in types must match. asyncpg sends a domain under the id of its base type."""
     return given != oid and max(given, oid) < FIRST_TYPE_ID
 
@@ -236,7 +235,7 @@ def _differ(given: int, oid: int) -> bool:
 def _unpack_array(oid: int, element: BinaryCodec, data: bytes) -> str:
     fields = MessageReader(data, MALFORMED)
     dimensions, _, given = fields.integer(), fields.integer(), fields.integer()
-    if not 0 <= dimensions <= _MAX_DIMENSIONS or _differ(given, oid):
+    if not 0 <= dimensions <= _MAX_DIMENSIONS or _oid_mismatch(given, oid):
         raise ValueError("the dimensions or the type of the elements are wrong")
     shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
 
@@ -267,7 +266,7 @@ def _unpack_record(fields: Sequence[tuple[int, BinaryCodec]], data: bytes) -> st
         raise ValueError("the number of fields is wrong")
 
     def read(oid: int, codec: BinaryCodec) -> str:
-        if _differ(given.integer(), oid):
+        if _oid_mismatch(given.integer(), oid):
             raise ValueError("the type of a field is wrong")
         cell = given.cell()
         return "" if cell is None else _quoted(codec.unpack(cell))
@@ -356,10 +355,10 @@ class BinaryCodecs:
         if oid not in self._user_types or depth >= types.MAX_DEPTH:
             return _built_in(oid, self.encoding)
         if (oid, depth) not in self._cache:
-            self._cache[oid, depth] = self._of_user(self._user_types[oid], depth)
+            self._cache[oid, depth] = self._user_codec(self._user_types[oid], depth)
         return self._cache[oid, depth]
 
-    def _of_user(self, type: UserType, depth: int) -> BinaryCodec:
+    def _user_codec(self, type: UserType, depth: int) -> BinaryCodec:
         parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
         if type.kind == types.COMPOSITE:
             return BinaryCodec(partial(_pack_record, parts), partial(_unpack_record, parts))

@@ -3,8 +3,6 @@
 *Left out*: FORCE_QUOTE, FORCE_NULL, FORCE_NOT_NULL, DEFAULT, ON_ERROR, and an ESCAPE that differs from QUOTE.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 *Left out*: encodings with several bytes for a character, except UTF-8.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

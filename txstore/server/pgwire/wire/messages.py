@@ -3,8 +3,6 @@
 The source is the chapter "Message Formats" of PostgreSQL's manual.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

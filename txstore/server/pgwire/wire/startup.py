@@ -1,7 +1,5 @@
 """Takes a connection from its first byte, through TLS and SCRAM, to its authenticated user."""
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import math
@@ -70,9 +68,8 @@ async def negotiate(channel: FrontendChannel, tls: TlsConfig | None) -> dict[str
     if code == _CANCEL:
         return CancelRequest(body[4:])
     if code >> 16 != _VERSION >> 16:
-        raise FatalError(
-            f"unsupported frontend protocol {code >> 16}.{code & 0xFFFF}: the server supports 3.0", "0A000"
-        )
+        message = f"unsupported frontend protocol {code >> 16}.{code & 0xFFFF}: the server supports 3.0"
+        raise FatalError(message, "0A000")
     if tls is not None and not channel.is_encrypted and not ipaddress.ip_address(channel.address).is_loopback:
         raise FatalError("connections from other machines must use TLS", "28000", "Connect with sslmode=verify-full.")
     fields, parameters = MessageReader(body[4:]), dict[str, str]()
@@ -104,9 +101,8 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
     if (database := parameters.get("database") or name) != DATABASE:
         raise FatalError(f'database "{database:.80}" does not exist', "3D000", f'The only database is "{DATABASE}".')
     if not account.may_read:
-        raise FatalError(
-            f'the user "{name}" may not read the store', "28000", "That requires the group readers or writers."
-        )
+        message = f'the user "{name}" may not read the store'
+        raise FatalError(message, "28000", "That requires the group readers or writers.")
     return account
 
 

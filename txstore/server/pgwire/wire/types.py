@@ -3,8 +3,6 @@
 The nodes tell the ids of users' own types, and of row types.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 
