@@ -66,10 +66,10 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     report.PG_2PC: (lambda directory, _: postgres.TwoPhaseSubject(directory), PG_CLIENTS),
     "rest-txstore": (lambda directory, _: rest.RestSubject(directory), FIXED_CLIENTS),
     report.PG_REST: (
-        lambda directory, _: rest.RestPeer(directory, postgres.TwoPhaseSubject(directory / "servers")),
+        lambda directory, _: rest.RestBaseline(directory, postgres.TwoPhaseSubject(directory / "servers")),
         FIXED_CLIENTS,
     ),
-    "rest-nothing": (lambda directory, _: rest.RestPeer(directory, None), FIXED_CLIENTS),
+    "rest-nothing": (lambda directory, _: rest.RestBaseline(directory, None), FIXED_CLIENTS),
     "interactive-1": (lambda directory, _: store.ClusterSubject(directory, 1, False, "interactive"), FIXED_CLIENTS),
     "contended-1": (lambda directory, _: store.ClusterSubject(directory, 1, False, "contended"), FIXED_CLIENTS),
     "contended-3": (lambda directory, _: store.ClusterSubject(directory, 3, False, "contended"), FIXED_CLIENTS),
@@ -84,14 +84,14 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
     "standby-reads": (lambda directory, _: drivers.StandbySubject(directory, drivers.READS), FIXED_CLIENTS),
 }
 # These measurements return named figures instead of a rate.
-FIGURES: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
+METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "nodes": startup.measure,
     "queries": queries.measure,
     "up": footprint.measure,
     "loading": loading.measure,
     "connections": drivers.measure,
 }
-NAMES = [*SUBJECTS, *FIGURES]
+NAMES = [*SUBJECTS, *METRICS]
 # The key says whether the subject's nodes are compiled. Peers have None.
 BUILD_NOTES = {
     True: ", by compiled nodes",
@@ -101,59 +101,60 @@ BUILD_NOTES = {
 
 
 class BenchmarkRun:
-    """Runs all rounds and collects `points`, `pairs`, `figures`, and facts about the `running` processes."""
+    """Runs all rounds and collects `points`, `pairs`, `metrics`, and facts about the `running` processes."""
 
     def __init__(self, directory: Path, options: argparse.Namespace) -> None:
         self.directory, self.options = directory, options
         self.points: list[dict[str, Any]] = []
         self.pairs: list[dict[str, Any]] = []
-        self.figures: list[dict[str, Any]] = []
+        self.metrics: list[dict[str, Any]] = []
         self.running: dict[str, dict[str, Any]] = {}
 
     def run_rounds(self) -> None:
         only = self.options.only
-        for number in range(1, self.options.rounds + 1):
+        for round_no in range(1, self.options.rounds + 1):
             for name in only:
                 if name in SUBJECTS:
-                    self._measure(number, name)
+                    self._measure(round_no, name)
                 else:
-                    self._read_figures(number, name)
+                    self._read_metrics(round_no, name)
             for target in report.RATIO_TARGETS if self.options.pairs else ():
                 if target.subject in only and target.baseline in only:
-                    self._compare(number, target.subject, target.baseline)
+                    self._compare(round_no, target.subject, target.baseline)
 
-    def _read_figures(self, number: int, name: str) -> None:
-        with self._directory(f"{name}-{number}") as directory:
-            figures = FIGURES[name](directory, self.options)
-        self.figures.append({"round": number, "subject": name} | figures)
-        print(f"round {number} {name}: {figures}", flush=True)
+    def _read_metrics(self, round_no: int, name: str) -> None:
+        with self._directory(f"{name}-{round_no}") as directory:
+            metrics = METRICS[name](directory, self.options)
+        self.metrics.append({"round": round_no, "subject": name} | metrics)
+        print(f"round {round_no} {name}: {metrics}", flush=True)
 
-    def _measure(self, number: int, name: str) -> None:
+    def _measure(self, round_no: int, name: str) -> None:
         """Measures one subject with each number of clients."""
-        with self._loaded(name, f"{name}-{number}") as subject:
+        with self._loaded(name, f"{name}-{round_no}") as subject:
             for count in self.options.clients or SUBJECTS[name][1]:
-                self._point(number, subject, count)
+                self._measure_point(round_no, subject, count)
 
-    def _compare(self, number: int, name: str, baseline: str) -> None:
+    def _compare(self, round_no: int, name: str, baseline: str) -> None:
         """Measures both side by side, each with its best number of clients so far."""
         rates = report.medians(self.points)
         clients = report.best(rates[name])[0], report.best(rates[baseline])[0]
         with (
-            self._loaded(name, f"{name}-beside-{number}") as ours,
-            self._loaded(baseline, f"{baseline}-{number}") as theirs,
+            self._loaded(name, f"{name}-beside-{round_no}") as ours,
+            self._loaded(baseline, f"{baseline}-{round_no}") as theirs,
         ):
             sides = pairs.Side(ours, clients[0]), pairs.Side(theirs, clients[1])
             found = pairs.measure(sides, self.options.rows, self.options.pairs, self.options.window)
-        about = {"round": number, "subject": name, "peer": baseline, "clients": clients}
+        labels = {"round": round_no, "subject": name, "peer": baseline, "clients": clients}
         for pair in found:
             self.pairs.append(
-                about | {"per_second": [side.per_second for side in pair], "windows": [side._asdict() for side in pair]}
+                labels
+                | {"per_second": [side.per_second for side in pair], "windows": [side._asdict() for side in pair]}
             )
         value, error = report.ratio([(one.per_second, other.per_second) for one, other in found])
         resting = [f"{statistics.fmean(pair[side].resting for pair in found):.1%}" for side in (1, 0)]
         failures = [side.failures for pair in found for side in pair if side.failures]
         print(
-            f"round {number} {name} beside {baseline}: {value:.2f} x, standard error {error:.2f}; at rest they take"
+            f"round {round_no} {name} beside {baseline}: {value:.2f} x, standard error {error:.2f}; at rest they take"
             f" {resting[0]} and {resting[1]} of the processors  {failures or ''}",
             flush=True,
         )
@@ -170,9 +171,9 @@ class BenchmarkRun:
             subject = SUBJECTS[name][0](directory, self.options.multiplexed)
             try:
                 subject.start()
-                begun = time.monotonic()
+                started = time.monotonic()
                 subject.load(self.options.rows, BALANCE)
-                seconds = time.monotonic() - begun
+                seconds = time.monotonic() - started
                 self.running[name] = subject.facts()
                 code = BUILD_NOTES[self.running[name].get("compiled")]
                 print(f"{label}: loaded in {seconds:.1f} s{code}", flush=True)
@@ -184,16 +185,16 @@ class BenchmarkRun:
             finally:
                 subject.stop()
 
-    def _point(self, number: int, subject: Subject, count: int) -> None:
+    def _measure_point(self, round_no: int, subject: Subject, count: int) -> None:
         before = subject.counters()["fsyncs"]
         point = loadgen.measure(subject.arguments(), count, self.options.rows, self.options.seconds)
         syncs = _syncs_since(before, subject)
         self.points.append(
-            {"round": number, "subject": subject.name, "per_second": round(point.per_second, 1), "fsyncs": syncs}
+            {"round": round_no, "subject": subject.name, "per_second": round(point.per_second, 1), "fsyncs": syncs}
             | point._asdict()
         )
         print(
-            f"round {number} {subject.name} {count:>3} clients: {point.per_second:8.1f}/s  p50 {point.p50_ms} ms  "
+            f"round {round_no} {subject.name} {count:>3} clients: {point.per_second:8.1f}/s  p50 {point.p50_ms} ms  "
             f"p99 {point.p99_ms} ms  client cores {point.client_cpu}  fsyncs {syncs}"
             f"{f'  most attempts {point.most_attempts}' if point.most_attempts else ''}  {point.failures or ''}",
             flush=True,
@@ -243,12 +244,12 @@ def main() -> int:
         raise
     shutil.rmtree(directory, ignore_errors=True)
     rates = report.medians(run.points)
-    verdicts = report.verdicts(run.pairs, run.figures)
+    verdicts = report.verdicts(run.pairs, run.metrics)
     result |= {
         "rows": options.rows, "seconds": options.seconds, "rounds": options.rounds, "window": options.window,
         "multiplexed": options.multiplexed,
         "running": run.running,
-        "points": run.points, "pairs": run.pairs, "figures": run.figures, "medians": rates, "verdicts": verdicts,
+        "points": run.points, "pairs": run.pairs, "figures": run.metrics, "medians": rates, "verdicts": verdicts,
     }  # fmt: skip
     options.json.parent.mkdir(parents=True, exist_ok=True)
     options.json.write_text(json.dumps(result, indent=2) + "\n")

@@ -32,29 +32,31 @@ REQUEST = Request([Statement("UPDATE a SET b = b - $1 WHERE id = $2", [1, 2], 1)
 
 
 class FakeNode(asyncio.Protocol):
-    """Answers every call with Named and Done in two writes, as a node does."""
+    """Answers every call with AttemptStarted and ExecuteResponse in two writes, as a node does."""
 
     codec: Codec[FromClient] = Codec(FromClient)
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
         hello = PeerInfo(WIRE_VERSION, NODE, 1, b"", b"i", os.urandom(NONCE_BYTES))
-        self.handshake, self.splitter = Handshake({CLIENT: SECRET}, hello, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
+        self.handshake, self.decoder = Handshake({CLIENT: SECRET}, hello, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
 
     def data_received(self, data: bytes) -> None:
-        for body in self.splitter.feed(data):
+        for body in self.decoder.feed(data):
             if not self.handshake.is_done:
                 self.transport.writelines(encode_frame(answer) for answer in self.handshake.receive(body))
-                self.splitter.limit = MAX_CLIENT_BYTES
+                self.decoder.limit = MAX_CLIENT_BYTES
                 continue
             message = self.codec.decode(body)
             if isinstance(message, StatusRequest):
-                self._send(StatusResponse(message.number, {}))
+                self._send(StatusResponse(message.request_id, {}))
                 continue
-            self._send(AttemptStarted(message.number, TXN))
+            self._send(AttemptStarted(message.request_id, TXN))
             asyncio.get_running_loop().call_soon(
                 self._send,
-                ExecuteResponse(message.number, Reply(TXN, COMMITTED, 77, 1, ["s1", "s2"], [Result(row_count=1)] * 2)),
+                ExecuteResponse(
+                    message.request_id, Reply(TXN, COMMITTED, 77, 1, ["s1", "s2"], [Result(row_count=1)] * 2)
+                ),
             )
 
     def _send(self, message: Any) -> None:
@@ -73,13 +75,13 @@ def serve(pipe: Pipe) -> None:
     uvloop.run(run())
 
 
-def blocking(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
+def run_threads(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
     """Returns (calls, CPU seconds) for threads that share one client."""
     with Cluster.connect(addresses, secret=SECRET) as cluster:
-        counts, over = [0] * threads, threading.Event()
+        counts, stop = [0] * threads, threading.Event()
 
         def work(index: int) -> None:
-            while not over.is_set():
+            while not stop.is_set():
                 cluster.submit(REQUEST)
                 counts[index] += 1
 
@@ -90,23 +92,23 @@ def blocking(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
         calls, cpu = sum(counts), time.process_time()
         time.sleep(seconds)
         calls, cpu = sum(counts) - calls, time.process_time() - cpu
-        over.set()
+        stop.set()
         for worker in workers:
             worker.join()
         return calls, cpu
 
 
-def awaited(addresses: str, tasks: int, seconds: float) -> tuple[int, float]:
+def run_asyncio(addresses: str, tasks: int, seconds: float) -> tuple[int, float]:
     """Returns (calls, CPU seconds) for tasks on one event loop."""
     from txstore.client import aio
 
     async def run() -> tuple[int, float]:
         async with aio.AsyncCluster.connect(addresses, secret=SECRET) as cluster:
-            count, is_over = 0, False
+            count, is_stopped = 0, False
 
             async def work() -> None:
                 nonlocal count
-                while not is_over:
+                while not is_stopped:
                     await cluster.submit(REQUEST)
                     count += 1
 
@@ -117,7 +119,7 @@ def awaited(addresses: str, tasks: int, seconds: float) -> tuple[int, float]:
                 calls, cpu = count, time.process_time()
                 await asyncio.sleep(seconds)
                 calls, cpu = count - calls, time.process_time() - cpu
-                is_over = True
+                is_stopped = True
             return calls, cpu
 
     return asyncio.run(run())
@@ -134,8 +136,11 @@ def main() -> None:
     node = context.Process(target=serve, args=(theirs,), daemon=True)
     node.start()
     addresses = f"127.0.0.1:{ours.recv()}"
-    forms: dict[str, Callable[[str, int, float], tuple[int, float]]] = {"blocking": blocking, "awaited": awaited}
-    for name, form in forms.items():
+    runners: dict[str, Callable[[str, int, float], tuple[int, float]]] = {
+        "blocking": run_threads,
+        "awaited": run_asyncio,
+    }
+    for name, form in runners.items():
         for concurrency in map(int, options.threads.split(",")):
             if options.form in (name, "both"):
                 calls, cpu = form(addresses, concurrency, options.seconds)

@@ -15,7 +15,7 @@ import psycopg
 from psycopg.errors import DeadlockDetected, SerializationFailure
 
 from benchmarks import report
-from benchmarks.postgres import CREDIT, DEBIT, PostgresServer, fill, settings_of, syncs_of, total_balance
+from benchmarks.postgres import CREDIT, DEBIT, PostgresServer, fill, settings_of, total_balance, wal_syncs
 
 HOT_ACCOUNTS = 10
 
@@ -47,7 +47,7 @@ class PostgresSubject:
         return settings_of([self.server]) | {"isolation": "serializable"}
 
     def counters(self) -> dict[str, int]:
-        return syncs_of([self.server])
+        return wal_syncs([self.server])
 
     def pids(self) -> list[int]:
         return self.server.pids()

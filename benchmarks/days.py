@@ -33,7 +33,7 @@ from txstore.errors import StoreError
 from txstore.protocol.samples import sample
 
 KINDS = ("rate", "p99", "aborts", "lag")
-REQUESTS_A_SECOND = 60
+REQUESTS_PER_S = 60
 
 
 def load_at(minute: float) -> float:
@@ -65,8 +65,10 @@ def _poisson(mean: float, rng: Random) -> int:
 
 def score_synthetic(kind: str, count: int) -> backtest.Score:
     """Counts alarms on days 9 to 14 of `count` series, and doubles each at 10:00 on day 15."""
-    made = (synthetic(kind, Random()) for _ in range(count))
-    scores = (backtest.score(each, range(8 * DAY, 14 * DAY), min_change=0, trials=[14 * DAY + 600]) for each in made)
+    generated = (synthetic(kind, Random()) for _ in range(count))
+    scores = (
+        backtest.score(each, range(8 * DAY, 14 * DAY), min_change=0, trials=[14 * DAY + 600]) for each in generated
+    )
     return sum(scores, backtest.Score())
 
 
@@ -90,7 +92,7 @@ def _drive(client: Cluster, began: float, count: int, minute_s: float) -> None:
     with ThreadPoolExecutor(8) as pool:
         while (minute := (time.monotonic() - began) / minute_s) < count:
             pool.submit(_request, client, rng.random(), *rng.sample(range(1, ACCOUNTS + 1), 2))
-            time.sleep(rng.expovariate(REQUESTS_A_SECOND * load_at(minute)))
+            time.sleep(rng.expovariate(REQUESTS_PER_S * load_at(minute)))
 
 
 def _request(client: Cluster, roll: float, source: int, target: int) -> None:

@@ -28,11 +28,11 @@ _MODULES = {TRANSFERS: "drivers", READS: "queries"}  # these have the clients
 
 
 class PgwireSubject(store.ClusterSubject):
-    """This subject is a cluster with three replicas, and its SQL server. `work` is TRANSFERS or READS."""
+    """This subject is a cluster with three replicas, and its SQL server. `workload` is TRANSFERS or READS."""
 
-    def __init__(self, directory: Path, work: str) -> None:
+    def __init__(self, directory: Path, workload: str) -> None:
         super().__init__(directory, replicas=3, multiplexed=False)
-        self.name, self.is_durable, self._work = f"sql-{work}", work == TRANSFERS, work
+        self.name, self.is_durable, self._workload = f"sql-{workload}", workload == TRANSFERS, workload
         self._running = ExitStack()
 
     def start(self) -> None:
@@ -45,7 +45,7 @@ class PgwireSubject(store.ClusterSubject):
         return [*super().pids(), self.server.process.pid]
 
     def arguments(self) -> dict[str, Any]:
-        return {"module": _MODULES[self._work], "dsn": make_conninfo(**self.server.options())}
+        return {"module": _MODULES[self._workload], "dsn": make_conninfo(**self.server.options())}
 
     def stop(self) -> None:
         try:
@@ -59,9 +59,9 @@ class StandbySubject(contended.PostgresSubject):
 
     replicas = 2
 
-    def __init__(self, directory: Path, work: str) -> None:
+    def __init__(self, directory: Path, workload: str) -> None:
         super().__init__(directory)
-        self.name, self.is_durable, self._work = f"standby-{work}", work == TRANSFERS, work
+        self.name, self.is_durable, self._workload = f"standby-{workload}", workload == TRANSFERS, workload
         self.standby = Standby(directory / "p2", self.server)
 
     def start(self) -> None:
@@ -75,7 +75,7 @@ class StandbySubject(contended.PostgresSubject):
         return super().pids() + self.standby.pids()
 
     def arguments(self) -> dict[str, Any]:
-        return {"module": _MODULES[self._work], "dsn": self.server.dsn}
+        return {"module": _MODULES[self._workload], "dsn": self.server.dsn}
 
     def stop(self) -> None:
         super().stop()

@@ -45,15 +45,15 @@ class LauncherProcess:
 
     def start(self, command: list[str]) -> float:
         """Returns the seconds until `/readyz` answers 200."""
-        begun = time.monotonic()
+        started = time.monotonic()
         self._process = subprocess.Popen(
             command, cwd=ROOT, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
         )
         while not_ready_reason(self.web_port, timeout_s=2.0):
-            if self._process.poll() is not None or time.monotonic() - begun > TIMEOUT_S:
+            if self._process.poll() is not None or time.monotonic() - started > TIMEOUT_S:
                 raise RuntimeError(f"{' '.join(command)} is not ready; see {self.data_dir.path}")
             time.sleep(0.02)
-        return time.monotonic() - begun
+        return time.monotonic() - started
 
     def processes(self) -> dict[str, list[int]]:
         """Returns the pids of each program: supervisor, n1 …, web, pgwire, worker and beat."""
@@ -67,7 +67,7 @@ class LauncherProcess:
             found[str(name[name.lastindex or 0])] = processes.process_tree(child.pid)
         return found
 
-    def without_canary(self) -> None:
+    def disable_canary(self) -> None:
         """Disables the canary. All other checks keep running."""
         off = "from django_celery_beat.models import PeriodicTask as T; t = T.objects.get(name='Check: canary');"
         command = [sys.executable, "manage.py", "shell", "--no-imports", "-c", f"{off} t.enabled = False; t.save()"]
@@ -91,7 +91,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         found = up.processes()
         used: dict[str, float] = {name: sum(map(processes.pss_mb, pids)) for name, pids in found.items()}
         nodes = {name for name in used if re.fullmatch(r"n\d+", name)}
-        up.without_canary()
+        up.disable_canary()
         cpu = processes.cpu_percent((pid for name in nodes for pid in found[name]), options.cpu_seconds)
         up.stop()
         ready_s = up.start(["make", "--silent", "up"])

@@ -34,8 +34,8 @@ def fill(nodes: int, days: float) -> None:
     sizes = {name: 3 * series.chart_of(name).min_change or 1 for name in names}
     rng, now_s, span_s = Random(), int(time.time()), int(days * store.DAY)
     with transaction.atomic():
-        for width_s, kept_s in store.RETENTION_S.items():
-            for start_s in range((now_s - min(kept_s, span_s)) // width_s * width_s, now_s, width_s):
+        for width_s, retention_s in store.RETENTION_S.items():
+            for start_s in range((now_s - min(retention_s, span_s)) // width_s * width_s, now_s, width_s):
                 load = 1 + 0.5 * math.sin(2 * math.pi * start_s / store.DAY)
                 parts = (
                     {name: size * load * rng.gauss(share, 0.04) for name, size in sizes.items()}
@@ -69,12 +69,12 @@ def main() -> int:
             )
             window = Window(browser, web.address, 1440, "light")
             window.log_in(web.password)
-            took = {path: median(_load_s(window, path) for _ in range(5)) for path in paths}
+            load_times = {path: median(_load_s(window, path) for _ in range(5)) for path in paths}
         finally:
             web.stop()
-    for path, seconds in took.items():
+    for path, seconds in load_times.items():
         print(f"{seconds:5.2f} s  {path}")
-    return int(max(took.values()) >= LIMIT_S)
+    return int(max(load_times.values()) >= LIMIT_S)
 
 
 if __name__ == "__main__":

@@ -20,24 +20,24 @@ from tests.support import large_transactions
 from tests.support.cluster import LocalCluster, running_cluster
 from txstore.client import Cluster, Transaction
 
-EVERY_S = 0.05
+INTERVAL_S = 0.05
 COUNTERS = 100
 PROBES = {
     "reads": "SELECT amount FROM events WHERE id = $1",
     "writes": "UPDATE counters SET value = value + 1 WHERE id = $1",
 }
-LONG_S = 1_800  # a busy machine must not end the measurement
-CONSTANTS = {"txn_age_max_ms": 1_000 * LONG_S}
+TXN_TIMEOUT_S = 1_800  # a busy machine must not end the measurement
+CONSTANTS = {"txn_age_max_ms": 1_000 * TXN_TIMEOUT_S}
 
 
 def probe(cluster: LocalCluster, sql: str, pipe: Connection) -> None:
-    """Sends a request every EVERY_S until it is asked for the latencies, and for the memory of the largest node."""
+    """Sends a request every INTERVAL_S until it is asked for the latencies, and for the memory of the largest node."""
     latencies, max_mb, due = [], 0.0, time.monotonic()
     with cluster.client() as client:
         while not pipe.poll(max(0.0, due - time.monotonic())):
             client.execute(sql, [random.randrange(COUNTERS)])
             latencies.append(time.monotonic() - due)
-            due += EVERY_S
+            due += INTERVAL_S
             if len(latencies) % 100 == 1:
                 max_mb = max(max_mb, *(tree_pss_mb(process.pid) for process in cluster.processes.values()))
     pipe.send((sorted(latencies), max_mb))
@@ -47,9 +47,9 @@ def measure(cluster: LocalCluster, name: str, work: Callable[[], object]) -> Non
     pipes = {kind: multiprocessing.Pipe() for kind in PROBES}
     for kind, (_, theirs) in pipes.items():
         multiprocessing.Process(target=probe, args=(cluster, PROBES[kind], theirs), daemon=True).start()
-    begun = time.monotonic()
+    started = time.monotonic()
     work()
-    line, max_mb = f"{name:16} {time.monotonic() - begun:6.1f} s", 0.0
+    line, max_mb = f"{name:16} {time.monotonic() - started:6.1f} s", 0.0
     for kind, (ours, _) in pipes.items():
         ours.send(None)
         latencies, max_mb = ours.recv()
@@ -60,16 +60,18 @@ def measure(cluster: LocalCluster, name: str, work: Callable[[], object]) -> Non
 
 def run(cluster: LocalCluster, client: Cluster, rows: int) -> None:
     def commit(name: str, work: Callable[[Transaction], None]) -> None:
-        txn = client.transaction(timeout=LONG_S)
+        txn = client.transaction(timeout=TXN_TIMEOUT_S)
         measure(cluster, name, lambda: (txn.begin(), work(txn), txn.commit()))
 
     measure(cluster, "nothing", lambda: time.sleep(5))
     commit("insert", lambda txn: large_transactions.load(txn, range(rows)))
     commit("update", lambda txn: txn.execute(large_transactions.UPDATE))
-    txn = client.transaction(timeout=LONG_S)
+    txn = client.transaction(timeout=TXN_TIMEOUT_S)
     measure(cluster, "delete", lambda: (txn.begin(), txn.execute(large_transactions.DELETE)))
     waits_for_all_shards = "UPDATE events SET amount = 0 WHERE id < 0"
-    measure(cluster, "its rollback", lambda: (txn.rollback(), client.execute(waits_for_all_shards, timeout=LONG_S)))
+    measure(
+        cluster, "its rollback", lambda: (txn.rollback(), client.execute(waits_for_all_shards, timeout=TXN_TIMEOUT_S))
+    )
     assert client.query(large_transactions.TOTALS, timeout=60)[0] == [rows, str(2 * rows)]
     commit("delete, commit", lambda txn: txn.execute(large_transactions.DELETE))
     print(_loop_delays(client))

@@ -48,22 +48,22 @@ class LoadRecorder:
         self.done: list[tuple[float, float]] = []
         self.failures: list[tuple[float, str]] = []
         self._running, self._paused = threading.Event(), threading.Semaphore(0)
-        self._is_over = False
+        self._is_stopped = False
 
     @property
     def is_running(self) -> bool:
         """Returns whether a busy client may begin more transfers."""
-        return self._running.is_set() and not self._is_over
+        return self._running.is_set() and not self._is_stopped
 
     def wait_until_running(self) -> bool:
         """Blocks an idle client thread during a pause. Returns False when the measurement is over."""
         if not self._running.is_set():
             self._paused.release()
             self._running.wait()
-        return not self._is_over
+        return not self._is_stopped
 
-    def go(self, is_over: bool = False) -> None:
-        self._is_over = is_over
+    def go(self, is_stopped: bool = False) -> None:
+        self._is_stopped = is_stopped
         self._running.set()
 
     def pause(self, threads: int) -> None:
@@ -79,14 +79,14 @@ class LoadRecorder:
 
     def work(self, transfer: Callable[[], None]) -> None:
         while self.wait_until_running():
-            begun = time.monotonic()
+            started = time.monotonic()
             try:
                 transfer()
             except Exception as error:  # any failure is counted, and the client continues
                 self.failures.append((time.monotonic(), type(error).__name__))
                 continue
             ended = time.monotonic()
-            self.done.append((ended, ended - begun))
+            self.done.append((ended, ended - started))
 
 
 class LoadGenerator:
@@ -103,7 +103,7 @@ class LoadGenerator:
             process.start()
             self._pipes.append(ours)
             self._processes.append(process)
-        self._answers()
+        self._responses()
 
     def __enter__(self) -> LoadGenerator:
         return self
@@ -137,9 +137,9 @@ class LoadGenerator:
     def _broadcast(self, command: str) -> list[Any]:
         for pipe in self._pipes:
             pipe.send(command)
-        return self._answers()
+        return self._responses()
 
-    def _answers(self) -> list[Any]:
+    def _responses(self) -> list[Any]:
         for pipe in self._pipes:
             if not pipe.poll(TIMEOUT_S):
                 raise TimeoutError(f"a client process said nothing for {TIMEOUT_S:.0f} s")
@@ -154,9 +154,9 @@ class LoadResults:
         self._failures = [each for _, failures, _ in results for each in failures]
         self.most_attempts = max(attempts for _, _, attempts in results)
 
-    def took(self, start: float, end: float) -> list[float]:
+    def latencies(self, start: float, end: float) -> list[float]:
         """Returns the sorted durations, in seconds, of the transfers that ended in this window."""
-        return sorted(took for ended, took in self._done if start <= ended < end)
+        return sorted(latency for ended, latency in self._done if start <= ended < end)
 
     def failures(self, start: float, end: float) -> dict[str, int]:
         """Counts the failures in this window by kind."""
@@ -176,13 +176,13 @@ def measure(arguments: dict[str, Any], count: int, rows: int, seconds: float) ->
         time.sleep(seconds)
         end, cpu = time.monotonic(), clients.cpu_s() - cpu
         results = clients.end()
-    took = results.took(start, end)
-    p50, p99 = (round(took[int(len(took) * share)] * 1000, 2) if took else 0.0 for share in (0.5, 0.99))
+    latencies = results.latencies(start, end)
+    p50, p99 = (round(latencies[int(len(latencies) * share)] * 1000, 2) if latencies else 0.0 for share in (0.5, 0.99))
     failures = results.failures(start, end)
     return Measurement(
         clients=count,
         seconds=end - start,
-        transfers=len(took),
+        transfers=len(latencies),
         failures=failures,
         p50_ms=p50,
         p99_ms=p99,
@@ -207,7 +207,7 @@ def _process(arguments: dict[str, Any], clients: int, rows: int, number: int, pi
         elif command == "pause":
             recorder.pause(len(threads))
         pipe.send(time.process_time())
-    recorder.go(is_over=True)
+    recorder.go(is_stopped=True)
     for thread in threads:
         thread.join(TIMEOUT_S)
     pipe.send((recorder.done, recorder.failures, max(getattr(each, "most_attempts", 0) for each in connected)))

@@ -26,27 +26,27 @@ def payments(first: int, rows: int) -> io.BytesIO:
     return io.BytesIO(f"id,customer,amount,paid_at,note\n{''.join(lines)}".encode())
 
 
-def seconds(work: Callable[..., object], *arguments: object) -> float:
-    begun = time.monotonic()
+def timed_s(work: Callable[..., object], *arguments: object) -> float:
+    started = time.monotonic()
     work(*arguments, timeout=60)
-    return round(time.monotonic() - begun, 2)
+    return round(time.monotonic() - started, 2)
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns the seconds to load the first file (`load_s`) and to unload it (`unload_s`), and those of the first
     query for the revenue per day over all files (`revenue_s`)."""
     store, rows = ClusterSubject(directory, replicas=3, multiplexed=False), options.rows
-    figures: dict[str, Any] = {"rows": rows}
+    metrics: dict[str, Any] = {"rows": rows}
     try:
         store.start()
         with store.cluster.client() as client:
             client.execute(TABLE, timeout=60)
-            figures["load_s"] = seconds(client.load, "payments", payments(1, rows), "csv")
-            figures["unload_s"] = seconds(client.unload, "payments", io.BytesIO(), "csv")
+            metrics["load_s"] = timed_s(client.load, "payments", payments(1, rows), "csv")
+            metrics["unload_s"] = timed_s(client.unload, "payments", io.BytesIO(), "csv")
             client.load("payments", payments(1 + rows, (FILES - 1) * rows), "csv", timeout=60)
-            figures["revenue_s"] = seconds(client.query, REVENUE)
+            metrics["revenue_s"] = timed_s(client.query, REVENUE)
             if client.query("SELECT count(*) FROM payments", timeout=60)[0] != [FILES * rows]:
                 raise RuntimeError("the table has other rows than were loaded")
     finally:
         store.stop()
-    return figures
+    return metrics

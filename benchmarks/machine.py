@@ -39,10 +39,10 @@ def fdatasync_ms(directory: Path, rounds: int = 100) -> float:
     times = []
     with tempfile.NamedTemporaryFile(dir=directory) as file:
         for _ in range(rounds):
-            begun = time.perf_counter()
+            started = time.perf_counter()
             os.write(file.fileno(), b"\0" * 4096)
             os.fdatasync(file.fileno())
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - started)
     return round(statistics.median(times) * 1000, 3)
 
 

@@ -64,7 +64,7 @@ def measure(sides: tuple[Side, Side], rows: int, pairs: int, seconds: float) -> 
         done = ours.end(), theirs.end()
     counts = [
         [
-            WindowResult(len(results.took(start, end)), end - start, resting, results.failures(start, end))
+            WindowResult(len(results.latencies(start, end)), end - start, resting, results.failures(start, end))
             for start, end, resting in side
         ]
         for results, side in zip(done, windows, strict=True)

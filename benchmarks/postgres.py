@@ -35,7 +35,7 @@ SETTINGS = {
     "max_connections": "200",
     "shared_buffers": "128MB",
 }
-READ_BACK = ("server_version", "fsync", "synchronous_commit", "full_page_writes", "max_prepared_transactions",
+REPORTED_SETTINGS = ("server_version", "fsync", "synchronous_commit", "full_page_writes", "max_prepared_transactions",
              "wal_sync_method", "shared_buffers")  # fmt: skip
 DEBIT = "UPDATE accounts SET balance = balance - %s WHERE id = %s AND balance >= %s"
 CREDIT = "UPDATE accounts SET balance = balance + %s WHERE id = %s"
@@ -82,9 +82,9 @@ class PostgresServer:
             shutil.chown(self.directory, "postgres", "postgres")
         program, *options = self._init_command()
         command = [str(BINARIES / program), "-D", str(self.directory / "data"), *options]
-        ended = subprocess.run(as_postgres(command), capture_output=True, text=True, cwd=self.directory)
-        if ended.returncode != 0:
-            raise RuntimeError(f"{program} ended with {ended.returncode}: {ended.stderr[-2000:]}")
+        result = subprocess.run(as_postgres(command), capture_output=True, text=True, cwd=self.directory)
+        if result.returncode != 0:
+            raise RuntimeError(f"{program} ended with {result.returncode}: {result.stderr[-2000:]}")
         lines = "".join(f"{name} = {value}\n" for name, value in {**SETTINGS, "port": str(self.port)}.items())
         with (self.directory / "data" / "postgresql.conf").open("a") as file:
             file.write(lines)
@@ -112,7 +112,7 @@ class PostgresServer:
     def settings(self) -> dict[str, str]:
         """Reads the settings back from the running server."""
         with psycopg.connect(self.dsn) as connection:
-            return {name: _scalar(connection, f"SHOW {name}") for name in READ_BACK}
+            return {name: _scalar(connection, f"SHOW {name}") for name in REPORTED_SETTINGS}
 
     def stop(self) -> None:
         if self.process is None:
@@ -167,7 +167,7 @@ class TwoPhaseSubject:
         return settings_of(self.servers)
 
     def counters(self) -> dict[str, int]:
-        return syncs_of(self.servers)
+        return wal_syncs(self.servers)
 
     def pids(self) -> list[int]:
         return [pid for server in self.servers for pid in server.pids()]
@@ -199,7 +199,7 @@ def settings_of(servers: Iterable[PostgresServer]) -> dict[str, Any]:
     return {"servers": [server.settings() for server in servers], "replicas": 1}
 
 
-def syncs_of(servers: Iterable[PostgresServer]) -> dict[str, int]:
+def wal_syncs(servers: Iterable[PostgresServer]) -> dict[str, int]:
     """Counts the WAL syncs of all servers since they started."""
     return {"fsyncs": sum(_query_int(server, "SELECT wal_sync FROM pg_stat_wal") for server in servers)}
 

@@ -27,9 +27,9 @@ def cpu_s(pid: int) -> float:
 def cpu_percent(pids: Iterable[int], seconds: float) -> float:
     """Measures the processes' combined CPU use over the next `seconds`, in % of one core."""
     chosen = list(pids)
-    begun, before = time.monotonic(), sum(map(cpu_s, chosen))
+    started, before = time.monotonic(), sum(map(cpu_s, chosen))
     time.sleep(seconds)
-    return (sum(map(cpu_s, chosen)) - before) / (time.monotonic() - begun) * 100
+    return (sum(map(cpu_s, chosen)) - before) / (time.monotonic() - started) * 100
 
 
 def is_compiled(pid: int) -> bool:

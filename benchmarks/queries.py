@@ -52,13 +52,13 @@ class ReadClient:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[ReadClient]:
-    def of_peer(rng: Random) -> ReadClient:
+    def pg_client(rng: Random) -> ReadClient:
         connection, sql = psycopg.connect(arguments["dsn"], autocommit=True), READ.replace("$1", "%s").encode()
         return ReadClient(lambda id: connection.execute(sql, [id]).fetchall()[0], connection.close, rows, rng)
 
     rngs = [Random(f"{process}-{client}") for client in range(clients)]
     if "dsn" in arguments:
-        return [of_peer(rng) for rng in rngs]
+        return [pg_client(rng) for rng in rngs]
     cluster = Cluster.connect(arguments["endpoints"], secret=arguments["secret"])
     return [ReadClient(lambda id: cluster.query(READ, [id])[0], cluster.close, rows, rng) for rng in rngs]
 
@@ -69,12 +69,12 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     subject, ids = ReadSubject(directory), range(1, min(SAMPLES, options.rows) + 1)
 
     def median_ms(run: Callable[[int], object]) -> float:
-        took = []
+        latencies = []
         for id in ids:
-            begun = time.monotonic()
+            started = time.monotonic()
             run(id)
-            took.append(time.monotonic() - begun)
-        return round(statistics.median(took) * 1000, 2)
+            latencies.append(time.monotonic() - started)
+        return round(statistics.median(latencies) * 1000, 2)
 
     try:
         subject.start()

@@ -74,10 +74,10 @@ def medians(points: list[dict[str, Any]]) -> Rates:
     }
 
 
-def best(of_subject: dict[int, float]) -> tuple[int, float]:
+def best(by_clients: dict[int, float]) -> tuple[int, float]:
     """Returns (clients, transfers per second) for the subject's fastest point."""
-    clients = max(of_subject, key=lambda each: of_subject[each])
-    return clients, of_subject[clients]
+    clients = max(by_clients, key=lambda each: by_clients[each])
+    return clients, by_clients[clients]
 
 
 def ratio(pairs: list[tuple[float, float]]) -> tuple[float, float]:
@@ -91,7 +91,7 @@ def ratio(pairs: list[tuple[float, float]]) -> tuple[float, float]:
     return found, math.sqrt(squares / len(pairs) / max(1, len(pairs) - 1)) / theirs
 
 
-def verdicts(pairs: list[dict[str, Any]], figures: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def verdicts(pairs: list[dict[str, Any]], metrics: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Returns a description, the value and the verdict for each target that was measured."""
     found = []
     for each in RATIO_TARGETS:
@@ -99,7 +99,7 @@ def verdicts(pairs: list[dict[str, Any]], figures: list[dict[str, Any]]) -> list
         if measured:
             found.append(_ratio_verdict(each, measured))
     for target in LIMIT_TARGETS:
-        values = [each[target.metric] for each in figures if each["subject"] == target.subject]
+        values = [each[target.metric] for each in metrics if each["subject"] == target.subject]
         if values:
             worst = max(values)
             description = f"{target.description}: {worst:g} {target.unit}, at most {target.threshold:g}"

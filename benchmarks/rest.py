@@ -102,7 +102,7 @@ class RestSubject(ClusterSubject):
         super().stop()
 
 
-class RestPeer:
+class RestBaseline:
     """Runs a web server with the peers' views. Only the view that moves money needs `servers`."""
 
     def __init__(self, directory: Path, servers: postgres.TwoPhaseSubject | None) -> None:

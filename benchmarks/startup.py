@@ -14,17 +14,17 @@ BALANCE = 1_000
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns the seconds for a new cluster (`first_s`) and for a restart with the accounts on disk (`again_s`)."""
-    figures: dict[str, Any] = {"rows": options.rows}
+    metrics: dict[str, Any] = {"rows": options.rows}
     for name in ("first_s", "again_s"):
         store = ClusterSubject(directory, replicas=3, multiplexed=False)
-        begun = time.monotonic()
+        started = time.monotonic()
         try:
             store.start()
-            figures[name] = round(time.monotonic() - begun, 2)
+            metrics[name] = round(time.monotonic() - started, 2)
             if name == "first_s":
                 store.load(options.rows, BALANCE)
             elif store.total() != options.rows * BALANCE:
                 raise RuntimeError("the second start has lost money")
         finally:
             store.stop()
-    return figures
+    return metrics

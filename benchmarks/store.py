@@ -97,17 +97,19 @@ class ClusterSubject:
     def facts(self) -> dict[str, Any]:
         """Reads each group's number of replicas and the journals' statistics from the running nodes."""
         status = self.cluster.status()
-        counted = {group["group"]: len(group["replicas"]) for group in status["groups"]}
-        journals = {f"n{node}": self.cluster.statistics(node).get("journal") for node in self.cluster.numbers}
+        replica_counts = {group["group"]: len(group["replicas"]) for group in status["groups"]}
+        journals = {f"n{node}": self.cluster.node_status(node).get("journal") for node in self.cluster.node_ids}
         # The system shard, with the catalog, is on every node; a transfer never touches it.
-        if {count for group, count in counted.items() if group != "s0"} != {self.replicas}:
-            raise RuntimeError(f"{self.name} needs {self.replicas} replicas per group, but its status says {counted}")
+        if {count for group, count in replica_counts.items() if group != "s0"} != {self.replicas}:
+            raise RuntimeError(
+                f"{self.name} needs {self.replicas} replicas per group, but its status says {replica_counts}"
+            )
         compiled = all(map(processes.is_compiled, ClusterSubject.pids(self)))
-        return {"groups": counted, "replicas": self.replicas, "journals": journals, "compiled": compiled}
+        return {"groups": replica_counts, "replicas": self.replicas, "journals": journals, "compiled": compiled}
 
     def counters(self) -> dict[str, int]:
         """Counts the fdatasyncs of all journals since their nodes started."""
-        journals = [self.cluster.statistics(node)["journal"] for node in self.cluster.numbers]
+        journals = [self.cluster.node_status(node)["journal"] for node in self.cluster.node_ids]
         return {"fsyncs": sum(int(journal["fdatasync"]) for journal in journals)}
 
     def pids(self) -> list[int]:
@@ -120,8 +122,8 @@ class ClusterSubject:
 
     def stop(self) -> None:
         self.cluster.terminate()
-        if self.cluster.unexpected:
-            raise RuntimeError(f"{self.name}: {self.cluster.unexpected}")
+        if self.cluster.crashes:
+            raise RuntimeError(f"{self.name}: {self.cluster.crashes}")
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Any]:
@@ -190,29 +192,29 @@ class MultiplexedClient:
         self.connection = run(Connection.open(BlockingEnvironment(), (host, int(port)), secret, self.TIMEOUT_S))
         self.clients, self.rows, self.rng = clients, rows, rng
         self.encoder, self.decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(ToClient)
-        self.numbers, self.begun = count(1), dict[int, float]()
+        self.numbers, self.started = count(1), dict[int, float]()
 
     def work(self, recorder: LoadRecorder) -> None:
         """Runs until the measurement ends. It pauses only after every running transfer has been answered."""
         while recorder.wait_until_running():
             for _ in range(self.clients):
                 self._send()
-            self._answer(recorder)
+            self._receive_all(recorder)
 
-    def _answer(self, recorder: LoadRecorder) -> None:
-        while self.begun:
-            answer = self.decoder.decode(run(self.connection.receive(self.TIMEOUT_S)))
-            ended, begun = time.monotonic(), self.begun.pop(answer.number)
-            if isinstance(answer, ErrorResponse):
-                recorder.failures.append((ended, answer.error.code))
+    def _receive_all(self, recorder: LoadRecorder) -> None:
+        while self.started:
+            response = self.decoder.decode(run(self.connection.receive(self.TIMEOUT_S)))
+            ended, started = time.monotonic(), self.started.pop(response.request_id)
+            if isinstance(response, ErrorResponse):
+                recorder.failures.append((ended, response.error.code))
             else:
-                recorder.done.append((ended, ended - begun))
+                recorder.done.append((ended, ended - started))
             if recorder.is_running:
                 self._send()
 
     def _send(self) -> None:
         number = next(self.numbers)
-        self.begun[number] = time.monotonic()
+        self.started[number] = time.monotonic()
         call = ExecuteRequest(number, draw_transfer(self.rows, self.rng))
         run(self.connection.send(self.encoder.encode(call), self.TIMEOUT_S))
 

@@ -33,9 +33,9 @@ def fill(client: Cluster, count: int) -> None:
 
 
 def milliseconds(work: Callable[[], object]) -> float:
-    begun = time.monotonic()
+    started = time.monotonic()
     work()
-    return (time.monotonic() - begun) * 1_000
+    return (time.monotonic() - started) * 1_000
 
 
 def sample(client: Cluster) -> dict[str, float]:
@@ -48,9 +48,9 @@ def sample(client: Cluster) -> dict[str, float]:
 
 
 def restart(cluster: LocalCluster) -> None:
-    for node in cluster.numbers:
+    for node in cluster.node_ids:
         cluster.stop(node)
-    for node in cluster.numbers:
+    for node in cluster.node_ids:
         cluster.start(node)
     cluster.wait_ready(TIMEOUT_S)
 

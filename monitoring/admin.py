@@ -222,12 +222,12 @@ class PeriodicTaskForm(beat.PeriodicTaskForm):
 
 
 def _validate_check(args: str, kwargs: str) -> None:
-    listed, thresholds = json.loads(args), json.loads(kwargs)
-    if not isinstance(listed, list) or len(listed) != 1 or not isinstance(thresholds, dict):
+    parsed, thresholds = json.loads(args), json.loads(kwargs)
+    if not isinstance(parsed, list) or len(parsed) != 1 or not isinstance(thresholds, dict):
         message = 'A check has arguments like ["node_answers"] and keyword arguments like {"patience": 2}.'
         raise forms.ValidationError(message)
     try:
-        build_check(listed[0], thresholds)
+        build_check(parsed[0], thresholds)
     except ValueError as error:
         raise forms.ValidationError(f"The check cannot run with these settings: {error}.") from error
 

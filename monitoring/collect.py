@@ -75,12 +75,12 @@ def _fetch_samples() -> list[Sample]:
 
 def _fetch_status() -> StatusPoll:
     global _last, _answered_at
-    asked_at = time.monotonic()
+    requested_at = time.monotonic()
     try:
         status = cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
     except StoreError as error:
         return StatusPoll(None, str(error), time.monotonic() - _answered_at, _last)
-    _last, _answered_at = status, asked_at
+    _last, _answered_at = status, requested_at
     return StatusPoll(status, last=status)
 
 

@@ -132,7 +132,7 @@ PENDING, FIRING, RESOLVED = "pending", "firing", "resolved"
 
 
 class AlertQuerySet(models.QuerySet):
-    def own(self) -> AlertQuerySet:
+    def internal(self) -> AlertQuerySet:
         """Leaves out the alerts that Alertmanager has reported."""
         return self.filter(fingerprint="")
 

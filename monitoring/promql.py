@@ -70,29 +70,27 @@ class Window:
 
     def rates(self, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None) -> Vector:
         """Returns a counter's growth per second."""
-        return {labels: grown / self.seconds for labels, grown in self.increases(name, by, where).items()}
+        return {labels: delta / self.seconds for labels, delta in self.increases(name, by, where).items()}
 
-    def quantiles(
-        self, share: float, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None
-    ) -> Vector:
-        """Returns a histogram's quantile (`share` from 0 to 1) over the window, interpolated like `histogram_quantile`.
+    def quantiles(self, q: float, name: str, by: Sequence[str] = (), where: Mapping[str, str] | None = None) -> Vector:
+        """Returns a histogram's quantile (`q` from 0 to 1) over the window, interpolated like `histogram_quantile`.
         Series without observations are omitted."""
         groups = defaultdict[Labels, list[tuple[float, float]]](list)
-        for labels, grown in self.increases(f"{name}_bucket", (*by, "le"), where).items():
+        for labels, delta in self.increases(f"{name}_bucket", (*by, "le"), where).items():
             bound = dict(labels)["le"]
-            groups[_select(labels, by)].append((math.inf if bound == "+Inf" else float(bound), grown))
-        found = {labels: _quantile(share, sorted(buckets)) for labels, buckets in groups.items()}
+            groups[_select(labels, by)].append((math.inf if bound == "+Inf" else float(bound), delta))
+        found = {labels: _quantile(q, sorted(buckets)) for labels, buckets in groups.items()}
         return {labels: value for labels, value in found.items() if value is not None}
 
 
-def _quantile(share: float, buckets: Sequence[tuple[float, float]]) -> float | None:
+def _quantile(q: float, buckets: Sequence[tuple[float, float]]) -> float | None:
     total = buckets[-1][1]
     if total <= 0:
         return None
-    wanted, lower, below = share * total, 0.0, 0.0
+    rank, lower, below = q * total, 0.0, 0.0
     for bound, cumulative in buckets:
-        if cumulative >= wanted and cumulative > below:
-            return lower if bound == math.inf else lower + (bound - lower) * (wanted - below) / (cumulative - below)
+        if cumulative >= rank and cumulative > below:
+            return lower if bound == math.inf else lower + (bound - lower) * (rank - below) / (cumulative - below)
         lower, below = bound, cumulative
     return lower
 
@@ -182,10 +180,10 @@ def rate(name: str, seconds: int = LATEST, by: str = "", **where: str) -> Expres
     return Expression(promql, lambda at: _values(at(seconds).rates(name, [by], where)))
 
 
-def quantile(share: float, name: str, by: str = "", **where: str) -> Expression:
+def quantile(q: float, name: str, by: str = "", **where: str) -> Expression:
     """Returns a quantile of what a histogram has observed since the previous scrape."""
-    promql = f"histogram_quantile({share}, sum{_by(by, 'le')}({_rate(f'{name}_bucket', LATEST, where)}))"
-    return Expression(promql, lambda at: _values(at(LATEST).quantiles(share, name, [by], where)))
+    promql = f"histogram_quantile({q}, sum{_by(by, 'le')}({_rate(f'{name}_bucket', LATEST, where)}))"
+    return Expression(promql, lambda at: _values(at(LATEST).quantiles(q, name, [by], where)))
 
 
 def _rate(name: str, seconds: int, where: dict[str, str]) -> str:

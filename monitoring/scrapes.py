@@ -1,7 +1,7 @@
 """Keeps the scrapes of the last minutes in Django's database, so that every process can compute rates.
 
-    recent.window(60)             # the newest scrape, compared with the one a minute before it
-    recent.window(60, samples)    # samples that were just collected, compared in the same way
+    scrapes.window(60)             # the newest scrape, compared with the one a minute before it
+    scrapes.window(60, samples)    # samples that were just collected, compared in the same way
 
 *Invariant*: the time between two scrapes comes from the uptime of a node, so a wall clock that jumps changes no rate.
 """

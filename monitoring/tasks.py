@@ -48,8 +48,8 @@ def run_invariants() -> None:
 @shared_task(name="monitoring.scrape")
 def collect_metrics() -> None:
     """Stores the current samples of the cluster, and adds them to the history."""
-    kept = scrapes.save(collectors.cluster_samples())
-    rollup.add_scrape(int(kept.at.timestamp()), dashboard.cluster)
+    scrape = scrapes.save(collectors.cluster_samples())
+    rollup.add_scrape(int(scrape.at.timestamp()), dashboard.cluster)
 
 
 @shared_task(name="monitoring.copy_statistics")

@@ -47,13 +47,13 @@ def main() -> int:
 @contextmanager
 def pid_file_written(pid_file: Path) -> Iterator[None]:
     """Writes the pid file, and removes it afterwards unless another process has overwritten it."""
-    own = f"{os.getpid()}\n"
-    pid_file.write_text(own)
+    content = f"{os.getpid()}\n"
+    pid_file.write_text(content)
     try:
         yield
     finally:
         with suppress(FileNotFoundError):
-            if pid_file.read_text() == own:
+            if pid_file.read_text() == content:
                 pid_file.unlink()
 
 

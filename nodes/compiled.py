@@ -45,9 +45,9 @@ def use_sources() -> None:
     nodes.__path__ = [str(SOURCE_DIR)]
 
 
-def search_path(usual: list[str]) -> list[str]:
+def search_path(default: list[str]) -> list[str]:
     """Returns the package's `__path__`."""
     if os.environ.get(INTERPRETED) or not BUILD_DIR.is_dir():
-        return usual
+        return default
     copy = output_dir()
-    return [str(copy)] if copy.is_dir() else usual
+    return [str(copy)] if copy.is_dir() else default

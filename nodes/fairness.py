@@ -35,8 +35,8 @@ class UsageLedger:
 
     def repay(self, seconds: float, privileged: Set[Hashable] = frozenset()) -> None:
         """Shares `seconds` among the `privileged` users, and as many again among all others."""
-        apart = {user: self.debts.pop(user) for user in self.debts.keys() & privileged}
-        self.debts = repaid(self.debts, seconds) | repaid(apart, seconds)
+        privileged_debts = {user: self.debts.pop(user) for user in self.debts.keys() & privileged}
+        self.debts = repaid(self.debts, seconds) | repaid(privileged_debts, seconds)
 
 
 def repaid(debts: dict[Hashable, float], seconds: float) -> dict[Hashable, float]:

@@ -50,7 +50,7 @@ class SegmentBoundary(msgspec.Struct, array_like=True, frozen=True):
 class SegmentBoundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
     """This journal record lists all known boundaries, oldest first. It replaces earlier ones."""
 
-    known: list[SegmentBoundary]
+    boundaries: list[SegmentBoundary]
 
 
 class LogReset(msgspec.Struct, array_like=True, frozen=True, tag=195):
@@ -61,29 +61,29 @@ class LogReset(msgspec.Struct, array_like=True, frozen=True, tag=195):
 class NodeStatusRequest(msgspec.Struct, array_like=True, tag=65):
     """Asks another node for its status (nodes/reports/status.py)."""
 
-    number: int
+    request_id: int
 
 
 class NodeStatusResponse(msgspec.Struct, array_like=True, tag=66):
-    number: int
+    request_id: int
     status: dict[str, Any]
 
 
 class NodeMetricsRequest(msgspec.Struct, array_like=True, tag=67):
     """Asks another node for its samples (nodes/reports/metrics.py)."""
 
-    number: int
+    request_id: int
 
 
 class NodeMetricsResponse(msgspec.Struct, array_like=True, tag=68):
-    number: int
+    request_id: int
     samples: list[Sample]
 
 
 class NodeTransactionsRequest(msgspec.Struct, array_like=True, tag=70):
     """Asks another node for its recorded or in-doubt transactions (nodes/reports/transactions.py)."""
 
-    number: int
+    request_id: int
     filter: str
     limit: int
     after: str
@@ -93,7 +93,7 @@ class NodeTransactionsRequest(msgspec.Struct, array_like=True, tag=70):
 class NodeTransactionsResponse(msgspec.Struct, array_like=True, tag=71):
     """Holds one transaction more than `limit` if more follow."""
 
-    number: int
+    request_id: int
     transactions: list[TxnSummary]
     since_us: int
 
@@ -101,12 +101,12 @@ class NodeTransactionsResponse(msgspec.Struct, array_like=True, tag=71):
 class NodeTraceRequest(msgspec.Struct, array_like=True, tag=72):
     """Asks another node for its steps of a transaction."""
 
-    number: int
+    request_id: int
     txn: bytes
 
 
 class NodeTraceResponse(msgspec.Struct, array_like=True, tag=73):
-    number: int
+    request_id: int
     transaction: TxnSummary | None
     steps: list[TraceStep]
     since_us: int
@@ -115,7 +115,7 @@ class NodeTraceResponse(msgspec.Struct, array_like=True, tag=73):
 class NodeInDoubtRequest(msgspec.Struct, array_like=True, tag=87):
     """Asks another node what it knows about these transactions in doubt (nodes/reports/in_doubt.py)."""
 
-    number: int
+    request_id: int
     txns: list[bytes]
 
 
@@ -129,14 +129,14 @@ class InDoubtDetails(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NodeInDoubtResponse(msgspec.Struct, array_like=True, tag=88):
-    number: int
+    request_id: int
     details: list[InDoubtDetails]
 
 
 class NodeCommitsRequest(msgspec.Struct, array_like=True, tag=120):
     """Asks the leader of `commit_group` for one page of its commits (nodes/reports/commits.py)."""
 
-    number: int
+    request_id: int
     commit_group: str
     first_ts: int
     last_ts: int
@@ -146,7 +146,7 @@ class NodeCommitsRequest(msgspec.Struct, array_like=True, tag=120):
 class NodeCommitsResponse(msgspec.Struct, array_like=True, tag=121):
     """`page` is None unless the node leads the group, which it does in `epoch`."""
 
-    number: int
+    request_id: int
     epoch: int = 0
     page: CommitsPage | None = None
 
@@ -155,20 +155,20 @@ class MoveLeaderRequest(msgspec.Struct, array_like=True, tag=74):
     """Asks a group's leader to hand over to node `to`. The new leader answers `gateway` with MoveLeaderResponse, and so
     does a node that does not lead or refuses."""
 
-    number: int
+    request_id: int
     gateway: int
     to: int
 
 
 class MoveLeaderResponse(msgspec.Struct, array_like=True, tag=75):
-    """With `leads`, the sender is the requested leader in `epoch`. Otherwise `leader` is its hint, or 0. If the hint is
-    the sender itself, `refusal` says why it will not hand over."""
+    """With `is_leader`, the sender is the requested leader in `epoch`. Otherwise `leader` is its hint, or 0. If the
+    hint is the sender itself, `refusal` says why it will not hand over."""
 
-    number: int
+    request_id: int
     group: str
     leader: int
     epoch: int = 0
-    leads: bool = False
+    is_leader: bool = False
     refusal: str = ""
 
 
@@ -184,18 +184,18 @@ class MembersAnnouncement(msgspec.Struct, array_like=True, tag=76):
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
     """A gateway repeats an admin command to the leader of `s0` until it is answered."""
 
-    number: int
+    request_id: int
     gateway: int
-    order: MembershipCommand
+    command: MembershipCommand
 
 
 class AdminResponse(msgspec.Struct, array_like=True, tag=78):
-    """With `leads`, the chosen `membership` includes the command, or `error` refuses it. Otherwise `leader` is a
+    """With `is_leader`, the chosen `membership` includes the command, or `error` refuses it. Otherwise `leader` is a
     hint."""
 
-    number: int
+    request_id: int
     leader: int
-    leads: bool = False
+    is_leader: bool = False
     membership: ClusterMembership = ClusterMembership()
     error: ErrorInfo | None = None
 
@@ -203,15 +203,15 @@ class AdminResponse(msgspec.Struct, array_like=True, tag=78):
 class ForwardRequest(msgspec.Struct, array_like=True, tag=79):
     """`node` forwards a client's call to the node that holds the interactive transaction. It may be repeated."""
 
-    number: int
+    request_id: int
     node: int
-    call_request: TxnRequest
+    txn_request: TxnRequest
 
 
 class ForwardResponse(msgspec.Struct, array_like=True, tag=80):
     """Answers a ForwardRequest with an error, the reply to a commit, or results."""
 
-    number: int
+    request_id: int
     error: ErrorInfo | None = None
     reply: Reply | None = None
     results: list[Result] = []
@@ -221,7 +221,7 @@ class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):
     """`node` asks the gateway that generated `txn` for its state, possibly repeatedly. With `fenced`, that gateway also
     ends the transaction if it is open."""
 
-    number: int
+    request_id: int
     node: int
     txn: bytes
     fenced: bool = False
@@ -242,7 +242,7 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
     """`state` is ACTIVE, ABORTED (the commit group said so, or no commit will ever be proposed), COMMITTED (it changed
     nothing, so there may be no other record), or UNDECIDED if the gateway does not know."""
 
-    number: int
+    request_id: int
     state: str
     reason: str = ""
 

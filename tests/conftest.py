@@ -14,9 +14,9 @@ pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "post
 compiled.use_sources()  # subprocesses still run the compiled copy if there is one, as they do for a user
 
 # A shell makes background jobs ignore these signals, and the programs that tests start would inherit that.
-for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
-    if signal.getsignal(number) == signal.SIG_IGN:
-        signal.signal(number, usual)
+for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
+    if signal.getsignal(signum) == signal.SIG_IGN:
+        signal.signal(signum, default)
 
 # A real hash takes half a second, and hundreds of tests create a user. Subprocesses still compute real ones.
 PBKDF2PasswordHasher.iterations = 1_000

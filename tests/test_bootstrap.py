@@ -68,19 +68,19 @@ def test_a_newer_python_beside_an_old_one_is_found(project):
     assert run(project, "python").returncode == 0
 
 
-def named_by(python: str) -> str:
+def fake_python(python: str) -> str:
     """Returns the script of a fake Python that prints `python` as its version."""
     return f'case "$1" in -V) echo {python} ;; -m) exit 1 ;; esac'
 
 
 @pytest.mark.parametrize(
-    ("system", "taken"), [("", "system"), (TOO_OLD, "path"), (WITHOUT_VENV, "path"), (None, "path")]
+    ("system", "chosen"), [("", "system"), (TOO_OLD, "path"), (WITHOUT_VENV, "path"), (None, "path")]
 )
-def test_the_system_python_is_preferred_if_it_is_suitable(project, system, taken):
+def test_the_system_python_is_preferred_if_it_is_suitable(project, system, chosen):
     if system is not None:
-        fake(project, "python3", f"{system}\n{named_by('system')}", "system")
-    fake(project, "python3", named_by("path"))
-    assert f"Making .venv with {taken}\n" in run(project, "venv").stdout
+        fake(project, "python3", f"{system}\n{fake_python('system')}", "system")
+    fake(project, "python3", fake_python("path"))
+    assert f"Making .venv with {chosen}\n" in run(project, "venv").stdout
 
 
 @pytest.mark.parametrize("works", [True, False])

@@ -42,7 +42,7 @@ def test_a_snapshot_that_matches_the_results_satisfies_every_invariant() -> None
 
 
 @pytest.mark.parametrize(
-    ("balances", "ledger", "answers", "invariants"),
+    ("balances", "ledger", "results", "invariants"),
     [
         ({**BALANCES, 1: INITIAL_BALANCE}, TXNS, [result_of(each) for each in TXNS], [0, 1]),
         ({1: INITIAL_BALANCE - 5, 2: INITIAL_BALANCE + 4}, TXNS, [result_of(each) for each in TXNS], [0, 1]),
@@ -58,9 +58,9 @@ def test_a_snapshot_that_matches_the_results_satisfies_every_invariant() -> None
          "refused and there", "nobody asked", "unknown outcome"],
 )  # fmt: skip
 def test_each_discrepancy_breaks_its_invariant(
-    balances: dict[int, int], ledger: list[Transfer], answers: list[TransferResult], invariants: list[int]
+    balances: dict[int, int], ledger: list[Transfer], results: list[TransferResult], invariants: list[int]
 ) -> None:
-    assert broken(check_invariants(BankSnapshot(balances, ledger, 1), ACCOUNTS, answers, 0)) == invariants
+    assert broken(check_invariants(BankSnapshot(balances, ledger, 1), ACCOUNTS, results, 0)) == invariants
 
 
 def test_id_ranges_cover_every_number_once() -> None:
@@ -108,9 +108,9 @@ STATUS = {
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> DataDir:
-    made = DataDir(tmp_path / "home")
-    made.create(Topology(), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
-    return made
+    created = DataDir(tmp_path / "home")
+    created.create(Topology(), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
+    return created
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ def test_the_victim_is_the_child_of_up_that_leads_the_most_groups(data_dir: Data
         for node, process in nodes.items():
             write_pid(data_dir, node, process.pid)
         found = victim.find(data_dir, STATUS)
-        assert (found.node, found.pid, found.led) == (2, nodes[2].pid, 2)
+        assert (found.node, found.pid, found.leads) == (2, nodes[2].pid, 2)
         found.kill()
         assert nodes[2].wait(TIMEOUT_S) == -9
 

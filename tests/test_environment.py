@@ -113,11 +113,11 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
 def test_up_exits_with_2_and_one_message_and_changes_nothing(data_dir, wrong):
     command = [sys.executable, str(PROJECT / "manage.py"), "up"]
     variables = {**os.environ, "TXSTORE_HOME": str(data_dir.path), **ports(), **wrong}
-    ended = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert ended.returncode == 2, ended.stderr
-    assert "Traceback" not in ended.stderr
-    assert next(iter(wrong)) in ended.stderr
-    assert SECRET not in ended.stderr
+    result = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert result.returncode == 2, result.stderr
+    assert "Traceback" not in result.stderr
+    assert next(iter(wrong)) in result.stderr
+    assert SECRET not in result.stderr
     assert not data_dir.path.exists()
 
 

@@ -47,18 +47,18 @@ def test_messages_come_in_the_order_they_were_put(folder):
 
 def test_a_constantly_polling_reader_gets_every_message_whole(folder):
     """kombu's own transport loses some, because a reader can see a file before it is written."""
-    count, taken = 2_000, []
+    count, received = 2_000, []
     with connection(folder, polling_interval=0.001) as broker, broker.SimpleQueue("whole") as queue:
         writer = subprocess.Popen([sys.executable, "-c", WRITER, str(folder), str(count)], cwd=PROJECT)
         try:
-            while len(taken) < count:
+            while len(received) < count:
                 message = queue.get(timeout=TIMEOUT_S)
-                taken.append(message.payload["number"])
+                received.append(message.payload["number"])
                 message.ack()
         finally:
             writer.kill()
             writer.wait()
-    assert taken == list(range(count))
+    assert received == list(range(count))
     assert list((folder / "queue").iterdir()) == []
 
 
@@ -103,11 +103,11 @@ def test_a_message_is_synced_before_it_is_renamed(folder, monkeypatch):
     calls = []
     fsync, rename = os.fsync, Path.rename
 
-    def noted(fd):
+    def recording_fsync(fd):
         calls.append("folder" if stat.S_ISDIR(os.fstat(fd).st_mode) else "file")
         fsync(fd)
 
-    monkeypatch.setattr(os, "fsync", noted)
+    monkeypatch.setattr(os, "fsync", recording_fsync)
     monkeypatch.setattr(Path, "rename", lambda file, to: (calls.append("name"), rename(file, to))[1])
     with connection(folder) as broker, broker.SimpleQueue("durable") as queue:
         calls.clear()

@@ -18,7 +18,7 @@ from django.core.management import CommandError, call_command
 
 from nodes.__main__ import pid_file_written
 from tests.support.cluster import free_ports
-from tests.support.fake_api import FakeCluster, changing
+from tests.support.fake_api import FakeCluster, replacing_status
 from txstore.errors import Unavailable
 from txstore.server import store
 from txstore.server.config.data_dir import PROJECT, DataDir, DataDirError, Topology
@@ -152,7 +152,7 @@ def test_a_member_is_recognized_and_must_keep_its_port(
     data_dir: DataDir, cluster: FakeCluster, started: list[Any]
 ) -> None:
     (port,) = free_ports(1)
-    cluster.answers["status"] = reported = changing()
+    cluster.responses["status"] = reported = replacing_status()
     with pytest.raises(CommandError, match=r"the others dial it at 127\.0\.0\.1:7104: leave --port out"):
         node("n4", "--port", str(port))
     reported["nodes"][2]["address"] = f"127.0.0.1:{port}"
@@ -183,7 +183,7 @@ def test_a_pid_file_is_removed_at_exit_unless_another_process_took_it_over(tmp_p
 def test_a_node_starts_even_if_the_cluster_does_not_answer(
     data_dir: DataDir, cluster: FakeCluster, started: list[Any]
 ) -> None:
-    cluster.answers["status"] = Unavailable("no node answers")
+    cluster.responses["status"] = Unavailable("no node answers")
     assert "looks for the cluster, which does not answer now: no node answers" in node(
         "n4", "--port", str(*free_ports(1))
     )
@@ -202,7 +202,7 @@ def test_a_node_starts_even_if_the_cluster_does_not_answer(
 def test_invalid_arguments_are_refused_with_a_reason(
     data_dir: DataDir, cluster: FakeCluster, started: list[Any], arguments: list[str], message: str
 ) -> None:
-    cluster.answers["status"] = changing(gone=[3, 6])
+    cluster.responses["status"] = replacing_status(gone=[3, 6])
     with pytest.raises(CommandError, match=message):
         node(*arguments)
     assert started == []

@@ -29,30 +29,30 @@ def test_each_pin_of_the_product_fits_its_range_and_no_range_lacks_a_pin() -> No
 
 
 @pytest.fixture
-def foreign(settings: Any) -> Any:
+def app_settings(settings: Any) -> Any:
     """Returns the settings of another Django project."""
     del settings.STORE_CLIENT
     settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET = "127.0.0.1:1,127.0.0.1:2", "secret"
     return settings
 
 
-def test_a_project_has_one_client_until_its_settings_change(foreign: Any) -> None:
+def test_a_project_has_one_client_until_its_settings_change(app_settings: Any) -> None:
     first = get_cluster()
     assert first is get_cluster()
     assert check_settings() == []
-    foreign.TXSTORE_NODES_AT = "127.0.0.1:3"
+    app_settings.TXSTORE_NODES_AT = "127.0.0.1:3"
     assert first is not get_cluster()
 
 
 @pytest.mark.parametrize("name", ["TXSTORE_NODES_AT", "TXSTORE_SECRET"])
-def test_a_setting_that_is_missing_is_named(foreign: Any, name: str) -> None:
-    delattr(foreign, name)
+def test_a_setting_that_is_missing_is_named(app_settings: Any, name: str) -> None:
+    delattr(app_settings, name)
     (error,) = check_settings()
     assert f"{name} is missing" in error.msg
 
 
-def test_a_malformed_address_is_named(foreign: Any) -> None:
-    foreign.TXSTORE_NODES_AT = "127.0.0.1"
+def test_a_malformed_address_is_named(app_settings: Any) -> None:
+    app_settings.TXSTORE_NODES_AT = "127.0.0.1"
     (error,) = check_settings()
     assert "'127.0.0.1' is not host:port" in error.msg
 

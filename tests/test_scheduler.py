@@ -45,7 +45,7 @@ def test_after_a_clock_jump_each_task_is_due_within_its_interval(
     for entry in beat.schedule.values():
         entry.last_run_at += timedelta(seconds=ahead_s)
     beat._heap = [event._replace(time=event.time + ahead_s) for event in beat._heap]
-    beat._ahead_s += ahead_s
+    beat._offset_s += ahead_s
     tick(beat)
     assert f"the clock was set by {-ahead_s:+.0f} s" in caplog.text
     for event in beat._heap:

@@ -24,16 +24,16 @@ def data_dir(tmp_path):
     return DataDir(tmp_path / "home")
 
 
-def made(data_dir: DataDir, nodes: int = 3, shards: int = 6, replicas: int = 3) -> DataDir:
+def create(data_dir: DataDir, nodes: int = 3, shards: int = 6, replicas: int = 3) -> DataDir:
     topology = Topology(nodes, shards, replicas)
     data_dir.create(topology, {node: f"127.0.0.1:{7100 + node}" for node in range(1, nodes + 1)})
     return data_dir
 
 
 def test_the_defaults_are_three_nodes_six_shards_three_replicas(data_dir):
-    variables = up.options_from({}, data_dir)
-    assert variables == up.UpOptions(Topology(3, 6, 3, "sqlite"), 8000, 7101, 1.0, sql_port=variables.sql_port)
-    assert variables.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
+    options = up.options_from({}, data_dir)
+    assert options == up.UpOptions(Topology(3, 6, 3, "sqlite"), 8000, 7101, 1.0, sql_port=options.sql_port)
+    assert options.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
 
 
 @pytest.mark.parametrize(("taken", "chosen"), [((), 5433), ((5433, 5434), 5435)])
@@ -72,7 +72,7 @@ def test_an_invalid_variable_is_named_and_nothing_is_created(data_dir, name, tex
 
 
 def test_a_data_dir_keeps_its_shape(data_dir):
-    made(data_dir, nodes=1, shards=2, replicas=1)
+    create(data_dir, nodes=1, shards=2, replicas=1)
     assert up.options_from({}, data_dir).topology == Topology(1, 2, 1)
     for name, text in (("NODES", "3"), ("SHARDS", "6"), ("REPLICAS", "3")):
         with pytest.raises(DataDirError, match=f"TXSTORE_{name} is {text}, but the data directory .* was made with"):
@@ -80,7 +80,7 @@ def test_a_data_dir_keeps_its_shape(data_dir):
 
 
 def test_a_new_data_dir_has_private_and_stable_secrets(data_dir):
-    made(data_dir)
+    create(data_dir)
     files = [
         data_dir.api_token_file, data_dir.admin_password_file, data_dir.django_secret_file,
         data_dir.node_secret_file, data_dir.cluster_secret_file, data_dir.operator_secret_file,
@@ -90,22 +90,22 @@ def test_a_new_data_dir_has_private_and_stable_secrets(data_dir):
     assert min(map(len, before)) >= 32
     assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600] * len(files)
     assert stat.S_IMODE(data_dir.path.stat().st_mode) == 0o700
-    made(data_dir)
+    create(data_dir)
     assert [file.read_text() for file in files] == before
 
 
 def test_an_old_data_dir_with_a_single_secret_gets_the_other_secrets(data_dir):
-    made(data_dir)
+    create(data_dir)
     stored = data_dir.cluster_secret()
     for role in ("node", "operator"):
         data_dir.credential_file(role).unlink()
-    made(data_dir)
+    create(data_dir)
     assert data_dir.cluster_secret() == stored
     assert len({data_dir.credential_file(role).read_text() for role in ("node", "client", "operator")}) == 3
 
 
 def test_a_node_finds_itself_and_the_initial_nodes_in_its_configuration(data_dir):
-    made(data_dir)
+    create(data_dir)
     assert tomllib.loads(data_dir.node_config(2).read_text()) == {
         "node": 2,
         "listen": "127.0.0.1:7102",
@@ -120,7 +120,7 @@ def test_a_node_finds_itself_and_the_initial_nodes_in_its_configuration(data_dir
 
 
 def test_a_path_with_quotes_is_escaped_correctly(tmp_path):
-    data_dir = made(DataDir(tmp_path / 'a "b" \\c'))
+    data_dir = create(DataDir(tmp_path / 'a "b" \\c'))
     assert tomllib.loads(data_dir.node_config(1).read_text())["data"] == str(data_dir.path / "nodes/n1/data")
 
 
@@ -139,7 +139,7 @@ def test_a_partly_created_data_dir_is_accepted(data_dir):
 
 
 def test_a_damaged_data_dir_is_refused_with_the_name_of_the_file(data_dir):
-    made(data_dir)
+    create(data_dir)
     for text in ("nodes = ", "nodes = 3", "format = 2\nnodes = 3"):
         data_dir.topology_file.write_text(text)
         with pytest.raises(DataDirError, match=r"home\.toml"):
@@ -147,7 +147,7 @@ def test_a_damaged_data_dir_is_refused_with_the_name_of_the_file(data_dir):
 
 
 def test_a_second_up_names_the_first(data_dir):
-    made(data_dir)
+    create(data_dir)
     up.check_not_running(data_dir)
     with up.lock(data_dir):
         for second in (up.lock, up.check_not_running):
@@ -175,10 +175,10 @@ def test_a_port_that_is_configured_twice_is_named(data_dir):
 def test_the_welcome_is_printed_once_with_a_command_to_paste(data_dir):
     output = io.StringIO()
     not_ready_reason = ["3 of 10 groups have a leader", "9 of 10 groups have a leader", "", ""]
-    welcome = up.ReadinessReporter(
+    reporter = up.ReadinessReporter(
         data_dir, up.options_from({}, data_dir), lambda: not_ready_reason.pop(0), ProgressDisplay(output)
     )
-    waits = [welcome.on_poll() for _ in range(4)]
+    waits = [reporter.on_poll() for _ in range(4)]
     assert waits == [0.2, 0.2, 0.2, 3600.0]
     text = output.getvalue()
     assert "3 of 10 groups have a leader\n" in text
@@ -235,7 +235,7 @@ def reset(data_dir, monkeypatch):
 
 
 def test_reset_deletes_the_data_dir_after_a_yes(data_dir, reset):
-    made(data_dir)
+    create(data_dir)
     with pytest.raises(CommandError, match="Nothing was deleted"):
         reset("no")
     assert data_dir.exists()
@@ -246,7 +246,7 @@ def test_reset_deletes_the_data_dir_after_a_yes(data_dir, reset):
 def test_reset_deletes_neither_a_foreign_directory_nor_a_running_data_dir(data_dir, reset):
     data_dir.path.mkdir()
     assert "There is no data directory" in reset("yes")
-    made(data_dir)
+    create(data_dir)
     with up.lock(data_dir), pytest.raises(CommandError, match="already runs"):
         reset("yes")
     assert data_dir.exists()

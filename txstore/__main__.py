@@ -14,7 +14,7 @@ from django.core.management import execute_from_command_line
 from txstore.server.config.data_dir import DataDirError
 from txstore.version import VERSION
 
-OWN = ("nodes", "txstore", "monitoring")
+PACKAGES = ("nodes", "txstore", "monitoring")
 
 
 def main() -> None:
@@ -30,14 +30,14 @@ def run() -> None:
     try:
         execute_from_command_line(sys.argv)
     except (ImproperlyConfigured, DataDirError) as error:
-        _refuse(str(error))
+        _fail(str(error))
     except ModuleNotFoundError as error:
-        if error.name is None or error.name.partition(".")[0] in OWN:
+        if error.name is None or error.name.partition(".")[0] in PACKAGES:
             raise
-        _refuse(f"The module {error.name} is missing. The server's packages come with: pip install 'txstore[server]'")
+        _fail(f"The module {error.name} is missing. The server's packages come with: pip install 'txstore[server]'")
 
 
-def _refuse(message: str) -> None:
+def _fail(message: str) -> None:
     sys.stderr.write(f"{message}\n")
     sys.exit(2)
 

@@ -74,8 +74,8 @@ class ErrorInfo(msgspec.Struct, array_like=True):
 
 def truncate_message(message: str) -> str:
     """Cuts the middle out of a long message. A message may quote a huge value, and several nodes keep a copy."""
-    left_out = len(message) - MAX_CHARACTERS
-    return message if left_out <= 0 else f"{message[: MAX_CHARACTERS - 200]} … {left_out} more … {message[-200:]}"
+    excess = len(message) - MAX_CHARACTERS
+    return message if excess <= 0 else f"{message[: MAX_CHARACTERS - 200]} … {excess} more … {message[-200:]}"
 
 
 class StoreError(Exception):

@@ -44,11 +44,11 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
             if transactions.in_transaction():
                 raise RuntimeError("take the lock before the transaction begins: put @locked above @transactional")
-            given = signature.bind(*args, **kwargs)
-            given.apply_defaults()
-            lock = get_cluster().lock(full_name := name.format_map({**kwargs, **given.arguments}), ttl, **options)
+            bound = signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            lock = get_cluster().lock(full_name := name.format_map({**kwargs, **bound.arguments}), ttl, **options)
             if lock.acquire():
-                with _held(lock):
+                with _holding(lock):
                     return function(*args, **kwargs)
             error = LockNotAvailable(f"another holds the lock {full_name!r}, or waits for it")
             if not any(map(_is_request, args[:2])):
@@ -61,7 +61,7 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
 
 
 @contextmanager
-def _held(lock: Lock) -> Iterator[None]:
+def _holding(lock: Lock) -> Iterator[None]:
     """A loss must not turn a function whose transaction has committed into a failure."""
     token = transactions.fences.set((*transactions.fences.get(), lock))
     try:

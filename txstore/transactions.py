@@ -1,7 +1,7 @@
 """Runs a function or a block in an interactive transaction.
 
     @transactional                          # or @transactional(timeout=3.0)
-    def take_back(order_id):
+    def return_order(order_id):
         txn = current_transaction()
         …
 
@@ -73,15 +73,15 @@ class TransactionDecorator(ABC, Generic[T]):
         return wrapper
 
     def __enter__(self) -> T:
-        entered = self._begin()
-        found = entered.__enter__()
-        _open_blocks.set((*_open_blocks.get(), entered))
+        block = self._begin()
+        found = block.__enter__()
+        _open_blocks.set((*_open_blocks.get(), block))
         return found
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        *outer, entered = _open_blocks.get()
+        *outer, block = _open_blocks.get()
         _open_blocks.set(tuple(outer))
-        entered.__exit__(kind, error, at)
+        block.__exit__(kind, error, at)
 
 
 class TxnScope:
@@ -156,8 +156,8 @@ def transactional(
     """Works as a decorator, with or without arguments, and as a context manager. `timeout` is in seconds, and covers
     all runs of a function together, or each call in a block. It defaults to the client's. A nested use gets the
     time-out of the outermost one."""
-    made = Transactional(timeout)
-    return made if function is None else made(function)
+    decorator = Transactional(timeout)
+    return decorator if function is None else decorator(function)
 
 
 class Transactional(TransactionDecorator[Transaction]):
@@ -181,13 +181,13 @@ def _run(function: Callable[[], T], timeout: float | None) -> T:
     """Runs the function in a new transaction, and retries it after retryable errors."""
     scope: TxnScope | None = None
 
-    def once(txn: Transaction) -> T:
+    def attempt(txn: Transaction) -> T:
         nonlocal scope
         scope = TxnScope(txn)
         with activate(scope):
             return function()
 
-    found = get_cluster().run(once, timeout=timeout, fence=fences.get())
+    found = get_cluster().run(attempt, timeout=timeout, fence=fences.get())
     assert scope is not None, "what was committed has run"
     run_commit_hooks(scope)
     return found
@@ -217,13 +217,13 @@ def activate(scope: TxnScope) -> Iterator[None]:
 @contextmanager
 def _savepoint(scope: TxnScope) -> Iterator[Transaction]:
     """Runs a nested block behind a savepoint, and rolls back to it after an exception."""
-    name, registered = SAVEPOINT.format(scope.depth + 1), len(scope.commit_hooks)
+    name, hook_count = SAVEPOINT.format(scope.depth + 1), len(scope.commit_hooks)
     scope.txn.savepoint(name)  # stays outside `try`, which could roll back to an older savepoint of this name
     scope.depth += 1
     try:
         yield scope.txn
     except BaseException:
-        del scope.commit_hooks[registered:]
+        del scope.commit_hooks[hook_count:]
         _undo(scope, name)
         raise
     finally:
@@ -237,11 +237,11 @@ def nested_block(scope: TxnScope) -> Iterator[None]:
         with _savepoint(scope):
             yield
         return
-    registered = len(scope.commit_hooks)
+    hook_count = len(scope.commit_hooks)
     try:
         yield
     except BaseException:
-        del scope.commit_hooks[registered:]
+        del scope.commit_hooks[hook_count:]
         scope.rollback()
         raise
 

@@ -48,7 +48,7 @@ def main() -> int:
             "ZooKeeper": partial(systems.ZooKeeper, stack.enter_context(systems.zookeeper(directory))),
         }
         is_met = compare(connect, options.rounds, options.count)
-        serve_many(server)
+        measure_fan_out(server)
     return int(not is_met)
 
 
@@ -62,11 +62,11 @@ def compare(connect: dict[str, Callable[[], CoordinationClient]], rounds: int, c
 
     def notified(client: CoordinationClient) -> float:
         time.sleep(PAUSE_S)
-        text, begun = next(numbers), time.perf_counter()
+        text, started = next(numbers), time.perf_counter()
         client.notify(text)
         while (arrival := received.get(timeout=TIMEOUT_S))[0] != text:
             pass
-        return arrival[1] - begun
+        return arrival[1] - started
 
     for number in range(rounds + 1):
         for name, client in clients.items():
@@ -86,9 +86,9 @@ def compare(connect: dict[str, Callable[[], CoordinationClient]], rounds: int, c
 
 
 def _timed(work: Callable[[], object]) -> float:
-    begun = time.perf_counter()
+    started = time.perf_counter()
     work()
-    return time.perf_counter() - begun
+    return time.perf_counter() - started
 
 
 def _show(title: str, seconds: dict[str, list[float]], percentile: int) -> float:
@@ -109,7 +109,7 @@ def _load(connect: Callable[[], CoordinationClient]) -> ExitStack:
     return stack
 
 
-def serve_many(server: SqlServer) -> None:
+def measure_fan_out(server: SqlServer) -> None:
     """Times one notification to many SQL sessions, and one change to many streams."""
     server.add_users()
     server.web.start()
@@ -120,13 +120,13 @@ def serve_many(server: SqlServer) -> None:
             session.execute("LISTEN many")
         streams = [stack.enter_context(_stream(server)) for _ in range(LISTENERS)]
         for number in range(-1, -4, -1):
-            begun = time.perf_counter()
+            started = time.perf_counter()
             sender.execute("NOTIFY many")
             assert all(list(each.notifies(timeout=TIMEOUT_S, stop_after=1)) for each in sessions)
             notified = time.perf_counter()
             sender.execute("INSERT INTO counters VALUES (%s, 0)", [number])
             assert all(any(b'"id":%d' % number in line for line in each) for each in streams)
-            times = f"{1_000 * (notified - begun):.0f} ms, {1_000 * (time.perf_counter() - notified):.0f} ms"
+            times = f"{1_000 * (notified - started):.0f} ms, {1_000 * (time.perf_counter() - notified):.0f} ms"
             print(f"until the last of {LISTENERS} SQL listeners has it, and the last of {LISTENERS} streams: {times}")
 
 

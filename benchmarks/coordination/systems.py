@@ -23,7 +23,7 @@ from tests.support.processes import die_with_parent
 from txstore.client import Cluster
 
 START_S = 60.0
-WRITERS, WRITES_A_SECOND, KEYS = 4, 200, 100
+WRITERS, WRITES_PER_S, KEYS = 4, 200, 100
 ZOOKEEPER = ["java", "-Xmx256m", "-cp", "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-nop.jar"]
 
 Listener = Callable[[str], None]
@@ -131,8 +131,8 @@ def write_steadily(connect: Callable[[], CoordinationClient], ready: Any) -> Non
     """Runs one of the WRITERS for ever, once all have passed the barrier `ready`."""
     client = connect()
     ready.wait(START_S)
-    for due in itertools.count(time.monotonic(), WRITERS / WRITES_A_SECOND):
-        time.sleep(max(0.0, due - time.monotonic() + random.uniform(0, WRITERS / WRITES_A_SECOND)))
+    for due in itertools.count(time.monotonic(), WRITERS / WRITES_PER_S):
+        time.sleep(max(0.0, due - time.monotonic() + random.uniform(0, WRITERS / WRITES_PER_S)))
         client.write(random.randint(1, KEYS))
 
 
@@ -181,9 +181,9 @@ def zookeeper(directory: Path) -> Iterator[int]:
     for n in range(3):
         (data := directory / f"zookeeper{n}").mkdir()
         (data / "myid").write_text(str(n + 1))
-        own = f"dataDir={data}\nclientPort={ports[n]}\nclientPortAddress={HOST}\n"
+        settings = f"dataDir={data}\nclientPort={ports[n]}\nclientPortAddress={HOST}\n"
         (data / "zoo.cfg").write_text(
-            f"tickTime=1000\ninitLimit=30\nsyncLimit=5\nadmin.enableServer=false\n{own}{members}"
+            f"tickTime=1000\ninitLimit=30\nsyncLimit=5\nadmin.enableServer=false\n{settings}{members}"
         )
         commands.append([*ZOOKEEPER, "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(data / "zoo.cfg")])
     with _running(commands):

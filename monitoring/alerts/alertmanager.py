@@ -27,10 +27,10 @@ MAX_RECEIVED = 1_000
 
 def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts that fire or have just been resolved. Alertmanager expects them again and again."""
-    alerts = Alert.objects.own()
+    alerts = Alert.objects.internal()
     found = alerts.filter(state=FIRING) | alerts.filter(state=RESOLVED, changed_at__range=(now - ALERT_TTL, now))
     newest = {(each.check_name, each.subject): each for each in found.order_by("id")}
-    return [each for each in newest.values() if not muter.of(each)]
+    return [each for each in newest.values() if not muter.reason_for(each)]
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
@@ -75,12 +75,12 @@ def receive(report: WebhookPayload, now: datetime) -> None:
 
 
 def _store(reported: WebhookAlert, now: datetime) -> None:
-    known, labels = Alert.objects.open().filter(fingerprint=reported.fingerprint), reported.labels
+    existing, labels = Alert.objects.open().filter(fingerprint=reported.fingerprint), reported.labels
     message = _text(reported.annotations.get("summary") or reported.annotations.get("description", ""), 1_000)
     if reported.status == RESOLVED:
-        for alert in known:
+        for alert in existing:
             lifecycle.resolve(alert, "Alertmanager has reported its end", now)
-    elif not known.update(message=message, changed_at=now):
+    elif not existing.update(message=message, changed_at=now):
         alert = Alert(
             check_name=_text(labels.get("check") or labels.get("alertname") or "unnamed", 80),
             subject=_text(labels.get("subject") or labels.get("instance") or CLUSTER, 80),

@@ -19,7 +19,7 @@ RETENTION = timedelta(days=365)
 
 def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime) -> None:
     """Updates the alerts of a check, in the transaction that has recorded its `subject_states`."""
-    alerts = {each.subject: each for each in Alert.objects.own().open().filter(check_name=check)}
+    alerts = {each.subject: each for each in Alert.objects.internal().open().filter(check_name=check)}
     for subject, current in subject_states.items():
         alert, latest = alerts.pop(subject, None), current.recent[-1]
         if is_bad(current.state):
@@ -60,7 +60,7 @@ def resolve(alert: Alert, resolution: str, at: datetime) -> None:
 
 def resolve_disabled(enabled: Collection[str], now: datetime) -> None:
     """Resolves the alerts of checks that are switched off. As in the verdict, an anomaly of a self-check stays."""
-    for alert in Alert.objects.own().open().exclude(check_name__in=enabled):
+    for alert in Alert.objects.internal().open().exclude(check_name__in=enabled):
         if not is_anomaly(alert.check_name, alert.severity):
             resolve(alert, "its check is switched off", now)
 

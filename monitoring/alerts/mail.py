@@ -24,10 +24,10 @@ MAX_LISTED = 50
 
 def due(muter: Muter, now: datetime) -> list[Alert]:
     """Returns the alerts for the next mail, the worst first, or [] if it is not time for one."""
-    alerts = Alert.objects.own()
-    found = [each for each in alerts.filter(state=FIRING) if _needs_mail(each, now) and not muter.of(each)]
+    alerts = Alert.objects.internal()
+    found = [each for each in alerts.filter(state=FIRING) if _needs_mail(each, now) and not muter.reason_for(each)]
     for alert in alerts.filter(state=RESOLVED, changed_at__gt=now - MAX_AGE).exclude(mailed=RESOLVED):
-        if alert.mailed or not muter.of(alert):
+        if alert.mailed or not muter.reason_for(alert):
             found.append(alert)
         else:  # Nobody has heard of its beginning.
             alerts.filter(pk=alert.pk).update(mailed=RESOLVED)

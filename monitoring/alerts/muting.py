@@ -15,7 +15,7 @@ class Muter:
     GRACE_PERIOD after it was resolved."""
 
     def __init__(self, now: datetime) -> None:
-        alerts = Alert.objects.own()
+        alerts = Alert.objects.internal()
         self.silences = list(Silence.objects.filter(until__gt=now))
         self._causes = list(alerts.open() | alerts.filter(changed_at__range=(now - GRACE_PERIOD, now)))
 
@@ -30,6 +30,6 @@ class Muter:
                     return f'inhibited by the alert "{cause}"'
         return ""
 
-    def of(self, alert: Alert) -> str:
+    def reason_for(self, alert: Alert) -> str:
         """Returns the same for an alert. Alertmanager mutes its own alerts itself."""
         return "" if alert.fingerprint else self.reason(alert.check_name, alert.subject)

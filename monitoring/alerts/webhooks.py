@@ -56,7 +56,7 @@ def _is_muted(event: HealthEvent, now: datetime) -> bool:
 
 def due(muter: Muter, now: datetime) -> list[HealthEvent]:
     """Returns the events that were kept back, of alerts that still fire and are not muted any more."""
-    firing = [each for each in Alert.objects.own().filter(state=FIRING) if not muter.of(each)]
+    firing = [each for each in Alert.objects.internal().filter(state=FIRING) if not muter.reason_for(each)]
     latest = [HealthEvent.objects.filter(check_name=each.check_name, subject=each.subject).first() for each in firing]
     return [event for event in latest if event and event.is_muted and is_bad(event.after)]
 

@@ -18,8 +18,8 @@ Status = dict[str, Any]
 
 @dataclass(frozen=True)
 class StatusPoll:
-    """Holds the cluster's status (nodes/reports/status.py), or `error` there is none. `silent_s` is the time since this
-    process last got an answer, and `last` is that answer."""
+    """Holds the cluster's status (nodes/reports/status.py), or an `error` if there is none. `silent_s` is the time
+    since this process last got an answer, and `last` is that answer."""
 
     status: Status | None
     error: str = ""
@@ -76,7 +76,9 @@ def missing_node_sample(node: dict[str, Any]) -> CheckSample:
 
 def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckSample]:
     """Returns an `ok` sample for each removed node that still has another state."""
-    message, gone = "{} was removed from the cluster", map(node_name, status["gone"])
+    message, removed = "{} was removed from the cluster", map(node_name, status["gone"])
     return [
-        CheckSample(name, OK, message.format(name)) for name in gone if name in previous and previous[name].state != OK
+        CheckSample(name, OK, message.format(name))
+        for name in removed
+        if name in previous and previous[name].state != OK
     ]

@@ -101,8 +101,8 @@ class Canary:
         self.pair = None
 
     def _submit(self, statements: Sequence[tuple[str, list[Any], int]]) -> Reply:
-        listed = [Statement(sql, params, expect_rows) for sql, params, expect_rows in statements]
-        return self._cluster.submit(Request(listed, max(1, round(self._step_s() * 1000))))
+        batch = [Statement(sql, params, expect_rows) for sql, params, expect_rows in statements]
+        return self._cluster.submit(Request(batch, max(1, round(self._step_s() * 1000))))
 
     def _step_s(self) -> float:
         return max(0.001, min(STEP_S, self._ends_at - time.monotonic()))

@@ -92,7 +92,7 @@ class NodeAnswers(StatusCheck):
                 yield CheckSample(name, FAIL, f"{name} ({node['address']}) {node['error']}", before)
             elif subject_state and before not in (None, boot) and subject_state.state != FAIL:
                 # The node restarted between two runs. After a recorded failure, a restart needs no warning.
-                yield CheckSample(name, WARN, f"{name} restarted (boot {boot})", boot, certain=True)
+                yield CheckSample(name, WARN, f"{name} restarted (boot {boot})", boot, conclusive=True)
             else:
                 yield CheckSample(name, OK, f"{name} answers", boot)
 
@@ -432,6 +432,6 @@ def build_check(name: Any, thresholds: Mapping[str, Any]) -> Check:
     kind = CHECKS[name]
     unknown = [key for key in thresholds if key not in {each.name for each in fields(kind)}]
     if unknown:
-        has = ", ".join(each.name for each in fields(kind))
-        raise ValueError(f"{name} has no threshold {unknown[0]!r}; it has {has}")
+        valid = ", ".join(each.name for each in fields(kind))
+        raise ValueError(f"{name} has no threshold {unknown[0]!r}; it has {valid}")
     return kind(**thresholds)

@@ -14,8 +14,8 @@ STALE_RUNS, STALE_MIN = 4, timedelta(seconds=30)
 def schedules() -> dict[str, PeriodicTask]:
     """Returns the periodic task of each enabled check."""
     found: dict[str, PeriodicTask] = {}
-    wanted = PeriodicTask.objects.filter(task__in=[CHECK_TASK, SELFCHECK_TASK], enabled=True)
-    for row in wanted.select_related("interval", "crontab"):
+    tasks = PeriodicTask.objects.filter(task__in=[CHECK_TASK, SELFCHECK_TASK], enabled=True)
+    for row in tasks.select_related("interval", "crontab"):
         for name in [SELF_CHECK] if row.task == SELFCHECK_TASK else _names(row.args):
             found[name] = row
     return found
@@ -24,10 +24,10 @@ def schedules() -> dict[str, PeriodicTask]:
 def _names(args: str) -> list[str]:
     """Returns the check names in a task's arguments, and ignores malformed ones."""
     try:
-        listed = json.loads(args)
+        parsed = json.loads(args)
     except ValueError:
         return []
-    return [name for name in listed if isinstance(name, str)] if isinstance(listed, list) else []
+    return [name for name in parsed if isinstance(name, str)] if isinstance(parsed, list) else []
 
 
 def stale_at(at: datetime, row: PeriodicTask) -> datetime | None:

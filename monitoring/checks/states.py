@@ -1,12 +1,12 @@
 """Defines health states and their hysteresis, with pure functions.
 
 A check gives one *sample* per *subject* (a node, a group or the cluster). A single sample may be noise, so a state
-moves only as far as the last samples agree: it worsens to the best of them, or improves to the worst. A *certain*
+moves only as far as the last samples agree: it worsens to the best of them, or improves to the worst. A *conclusive*
 sample, such as a restart or a proven anomaly, worsens the state at once and never improves it.
 
-*Invariants*: fewer than `consecutive` samples in a row never change a state, unless one is certain. `consecutive` equal
-ordinary samples always determine it. Each change of state gives one event. A subject's first sample gives none, unless
-it is certain and bad, which counts as a change from UNKNOWN.
+*Invariants*: fewer than `consecutive` samples in a row never change a state, unless one is conclusive. `consecutive`
+equal ordinary samples always determine it. Each change of state gives one event. A subject's first sample gives none,
+unless it is conclusive and bad, which counts as a change from UNKNOWN.
 
 `rules.py` produces the samples, and `record.py` stores the states.
 """
@@ -28,7 +28,7 @@ class CheckSample:
     state: str
     message: str
     value: float | None = None
-    certain: bool = False
+    conclusive: bool = False
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ def apply_sample(
     if before is None:
         return _first(sample, now, consecutive)
     recent = (*before.recent, sample.state)[-consecutive:]
-    if sample.certain:
+    if sample.conclusive:
         state = worst([before.state, sample.state])
     else:
         state = debounce(before.state, recent, consecutive)
@@ -70,8 +70,8 @@ def apply_sample(
 
 
 def _first(sample: CheckSample, now: datetime, consecutive: int) -> tuple[SubjectState, Transition | None]:
-    """A bad first sample gives UNKNOWN until later ones confirm it, unless it is certain."""
-    is_event = sample.certain and SEVERITY[sample.state] > SEVERITY[UNKNOWN]
+    """A bad first sample gives UNKNOWN until later ones confirm it, unless it is conclusive."""
+    is_event = sample.conclusive and SEVERITY[sample.state] > SEVERITY[UNKNOWN]
     state = sample.state if is_event or sample.state == OK or consecutive == 1 else UNKNOWN
     change = Transition(sample.subject, UNKNOWN, state, sample.message) if is_event else None
     return SubjectState(state, now, sample.message, sample.value, (sample.state,)), change

@@ -92,7 +92,7 @@ def _health_samples(poll: StatusPoll) -> Iterator[Sample]:
     for program, at in Heartbeat.objects.values_list("program", "at"):
         silent_s = overall.ages.age_s(program, at, (timezone.now() - at).total_seconds())
         yield sample("txstore_celery_silent_seconds", silent_s, program=program)
-    firing = list(Alert.objects.own().filter(state=FIRING).values_list("severity", flat=True))
+    firing = list(Alert.objects.internal().filter(state=FIRING).values_list("severity", flat=True))
     for state, severity in SEVERITIES.items():
         yield sample("txstore_alerts_firing", firing.count(state), severity=severity)
 
@@ -102,8 +102,8 @@ def workload_samples(now: datetime) -> Iterator[Sample]:
     until = start_of(now - COPY_DELAY, MINUTE)
     minute = usage.Interval(until - timedelta(seconds=MINUTE), until, MINUTE)
     for row in {each["fingerprint"]: each for each in usage.statements(minute, limit=TOP_N)}.values():
-        for name, figure in STATEMENT_METRICS.items():
-            yield sample(name, row[figure] / MINUTE, fingerprint=row["fingerprint"])
+        for name, field in STATEMENT_METRICS.items():
+            yield sample(name, row[field] / MINUTE, fingerprint=row["fingerprint"])
     for table in usage.tables(minute, sizes=[])[:TOP_N]:
         for kind in ("read", "write"):
             rate = table["total"][f"{kind}s"] / MINUTE

@@ -26,12 +26,12 @@ def _rate(name: str, by: str = "node") -> str:
     return f"sum by ({by}) (rate({name}[$__rate_interval]))"
 
 
-def _quantile(share: float, name: str, by: str = "node") -> str:
-    return f"histogram_quantile({share}, {_rate(f'{name}_bucket', f'le, {by}')})"
+def _quantile(q: float, name: str, by: str = "node") -> str:
+    return f"histogram_quantile({q}, {_rate(f'{name}_bucket', f'le, {by}')})"
 
 
-def _statements(figure: str) -> str:
-    return _max(f"txstore_statement_{figure}", "fingerprint")
+def _statements(field: str) -> str:
+    return _max(f"txstore_statement_{field}", "fingerprint")
 
 
 def _of_nodes(name: str) -> str:

@@ -73,8 +73,8 @@ class Finding:
         """Describes the problem in a phrase that "since 12:03:05" can follow."""
         if (self.check, self.subject) == (WATCHDOG, OVERDUE):
             return "Some checks have had no result"
-        if known := HEADLINES.get((self.check, self.state)):
-            return known.format(NAMES.get(self.subject, self.subject))
+        if template := HEADLINES.get((self.check, self.state)):
+            return template.format(NAMES.get(self.subject, self.subject))
         of = "" if self.subject == CLUSTER else f" of {self.subject}"
         return f"{TITLES[self.check]}{of}: {self.state}"
 
@@ -106,12 +106,12 @@ class CheckHealth:
 
 @dataclass(frozen=True)
 class HealthVerdict:
-    """Holds the overall state, its start and its reasons, worst first. `serves` means that the store answers and every
-    group has a leader."""
+    """Holds the overall state, its start and its reasons, worst first. `is_serving` means that the store answers and
+    every group has a leader."""
 
     state: str
     since: datetime
-    serves: bool
+    is_serving: bool
     reasons: Sequence[Finding]
     checks: Mapping[str, CheckHealth]
 
@@ -143,7 +143,7 @@ def diagnose(
     return HealthVerdict(
         state=reasons[0].state if reasons else OK,
         since=reasons[0].since if reasons else max(changes),
-        serves=outage is None and all(each.sample.state == OK for each in leaders),
+        is_serving=outage is None and all(each.sample.state == OK for each in leaders),
         reasons=reasons,
         checks=checks,
     )
@@ -157,8 +157,8 @@ def _findings(record: CheckRecord, live: Sequence[LiveSample], now: datetime) ->
         if subject in record.subject_states:
             found.append(_stored_finding(record, subject, record.subject_states[subject], now))
         state = worst(each.state for each in found)
-        alike = [each for each in found if each.state == state]
-        yield min(alike, key=lambda each: each.since)
+        matching = [each for each in found if each.state == state]
+        yield min(matching, key=lambda each: each.since)
 
 
 def _live_finding(check: str, live: LiveSample, now: datetime) -> Finding:

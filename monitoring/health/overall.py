@@ -43,17 +43,17 @@ class AgeTracker:
         self._now = now
         self._began_at = now()
         self._lock = threading.Lock()
-        self._known: dict[Hashable, tuple[Hashable, float, float]] = {}  # key -> value, since when, last call
+        self._entries: dict[Hashable, tuple[Hashable, float, float]] = {}  # key -> value, since when, last call
 
     def age_s(self, key: Hashable, value: Hashable, wall_s: float = 0.0) -> float:
         """Returns how long `key` has had this value. `wall_s` is that age according to the wall clock."""
         with self._lock:
             now = self._now()
             changed_at = now - max(0.0, wall_s)
-            before, since, checked_at = self._known.get(key, (None, changed_at, changed_at))
+            before, since, checked_at = self._entries.get(key, (None, changed_at, changed_at))
             if before != value:
                 since = max(changed_at, checked_at)
-            self._known[key] = (value, since, now)
+            self._entries[key] = (value, since, now)
             return now - since
 
     def uptime_s(self) -> float:
@@ -76,7 +76,7 @@ def health() -> dict[str, Any]:
     return {
         "state": found.state,
         "since": found.since,
-        "serves": found.serves,
+        "serves": found.is_serving,
         "reasons": [_as_json(reason) | {"check": reason.check, "advice": reason.advice} for reason in found.reasons],
         "checks": [_check_as_json(name, found, rows.get(name), last.get(name)) for name in rules.TITLES],
     }
@@ -109,31 +109,31 @@ def _check_record(
         age_s = ages.age_s(name, last.pk, (now - last.at).total_seconds())
         limit = stale_at(last.at, row) if row else None if name == rules.SELF_CHECK else last.at + STALE_MIN
         limit_s = (limit - last.at).total_seconds() if limit else None
-    known = CheckRecord(name, row is not None, age_s, limit_s, 0.0, subject_states)
-    is_late = known.is_enabled and known.is_stale
+    stored = CheckRecord(name, row is not None, age_s, limit_s, 0.0, subject_states)
+    is_late = stored.is_enabled and stored.is_stale
     late_s = ages.age_s((name, "is late"), is_late)
-    return replace(known, late_s=late_s) if is_late else known
+    return replace(stored, late_s=late_s) if is_late else stored
 
 
-def _live_samples(known: CheckRecord, poll: rules.StatusPoll) -> Iterator[LiveSample]:
+def _live_samples(stored: CheckRecord, poll: rules.StatusPoll) -> Iterator[LiveSample]:
     """Yields the current samples of a check's subjects from the status."""
     duration_s: dict[str, float] = {}
     if poll.status is not None:
         clock_ms = poll.status["clock_ms"]
         duration_s = {node["name"]: (clock_ms - node["since_ms"]) / 1_000 for node in poll.status["nodes"]}
-    for sample in rules.CHECKS[known.check]().evaluate(poll, known.subject_states):
+    for sample in rules.CHECKS[stored.check]().evaluate(poll, stored.subject_states):
         wall_s = duration_s.get(sample.subject, poll.silent_s)
-        yield LiveSample(sample, max(wall_s, ages.age_s((known.check, sample.subject), sample.state, wall_s)))
+        yield LiveSample(sample, max(wall_s, ages.age_s((stored.check, sample.subject), sample.state, wall_s)))
 
 
-def _heartbeat_samples(known: rules.SubjectStates, now: datetime) -> Iterator[LiveSample]:
+def _heartbeat_samples(states: rules.SubjectStates, now: datetime) -> Iterator[LiveSample]:
     heartbeats = dict(Heartbeat.objects.values_list("program", "at"))
     for program in rules.PROGRAMS:
         at = heartbeats.get(program)
         silent_s = ages.age_s(program, at, (now - at).total_seconds()) if at else None
         sample = rules.heartbeat_sample(program, silent_s, ages.uptime_s())
-        is_known = program in known and known[program].state == sample.state
-        wall_s = (now - known[program].since).total_seconds() if is_known else 0.0
+        is_known = program in states and states[program].state == sample.state
+        wall_s = (now - states[program].since).total_seconds() if is_known else 0.0
         in_state_s = ages.age_s((rules.WATCHDOG, program), sample.state, wall_s)
         yield LiveSample(sample, in_state_s if sample.state == OK or silent_s is None else silent_s)
 
@@ -143,8 +143,8 @@ def list_events(limit: int, after: int | None = None, check: str = "", subject: 
     rows = HealthEvent.objects.order_by("-id")
     if after is not None:
         rows = rows.filter(id__lt=after)
-    wanted = {"check_name": check, "subject": subject}
-    rows = rows.filter(**{name: value for name, value in wanted.items() if value})
+    filters = {"check_name": check, "subject": subject}
+    rows = rows.filter(**{name: value for name, value in filters.items() if value})
     return [
         {
             "id": row.pk,

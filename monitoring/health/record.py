@@ -2,7 +2,7 @@
 
 *Invariants*:
 - A run is recorded atomically and once, however often its message is delivered.
-- States follow the order in which facts were gathered. A superseded run changes them only with a certain failure.
+- States follow the order in which facts were gathered. A superseded run changes them only with a conclusive failure.
 - Pruning is idempotent, and never deletes the event of a self-check's anomaly.
 """
 
@@ -80,7 +80,7 @@ def record(
             return []
         before = load_states(run.check, for_update=True)  # locks the rows against concurrent runs
         if _is_superseded(run):
-            samples, is_partial = [sample for sample in samples if sample.certain and sample.state == FAIL], True
+            samples, is_partial = [sample for sample in samples if sample.conclusive and sample.state == FAIL], True
         after, changes = states.apply_samples(before, samples, run.at, consecutive)
         after = before | after if is_partial else after
         _save_states(run.check, before, after)
@@ -117,8 +117,8 @@ def _save_states(check: str, before: dict[str, states.SubjectState], after: dict
         if before.get(subject) != subject_state:
             fields = asdict(subject_state) | {"recent": " ".join(subject_state.recent)}
             CheckState.objects.update_or_create(check_name=check, subject=subject, defaults=fields)
-    if gone := before.keys() - after.keys():
-        CheckState.objects.filter(check_name=check, subject__in=gone).delete()
+    if removed := before.keys() - after.keys():
+        CheckState.objects.filter(check_name=check, subject__in=removed).delete()
 
 
 def _save_event(run: CheckRun, change: Transition) -> HealthEvent:
@@ -137,24 +137,24 @@ def prune(now: datetime) -> int:
     number of deleted rows."""
     old = CheckResult.objects.filter(at__lt=now - HOURLY_RESULT_RETENTION)
     events = HealthEvent.objects.filter(at__lt=now - EVENT_RETENTION).exclude(check_name=SELF_CHECK, after=FAIL)
-    gone = old.delete()[0] + events.delete()[0]
+    removed = old.delete()[0] + events.delete()[0]
     aged = CheckResult.objects.filter(at__lt=_hour(now - RESULT_RETENTION)).order_by("check_name", "at", "id")
-    return gone + _delete(redundant_ids(aged.values_list("check_name", "at", "id", "state").iterator()))
+    return removed + _delete(redundant_ids(aged.values_list("check_name", "at", "id", "state").iterator()))
 
 
 def redundant_ids(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
     """Takes ordered (check, at, id, state), and returns all ids except the first worst one per check and hour."""
-    kept: dict[tuple[str, datetime], tuple[int, int]] = {}
-    gone = []
+    worst: dict[tuple[str, datetime], tuple[int, int]] = {}
+    removed = []
     for check, at, id, state in rows:
         hour, severity = (check, _hour(at)), SEVERITY[state]
-        if hour in kept and kept[hour][0] >= severity:
-            gone.append(id)
+        if hour in worst and worst[hour][0] >= severity:
+            removed.append(id)
             continue
-        if hour in kept:
-            gone.append(kept[hour][1])
-        kept[hour] = (severity, id)
-    return gone
+        if hour in worst:
+            removed.append(worst[hour][1])
+        worst[hour] = (severity, id)
+    return removed
 
 
 def _hour(at: datetime) -> datetime:

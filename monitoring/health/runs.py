@@ -31,9 +31,9 @@ def run_check(run_id: str, name: str, thresholds: Mapping[str, Any]) -> list[Hea
     """Returns the resulting events. Raises ValueError for an unknown check."""
     after = record.last_id(name)
     at, began = timezone.now(), time.monotonic()
-    samples, patience = _evaluate(name, thresholds, record.load_states(name))
+    samples, consecutive = _evaluate(name, thresholds, record.load_states(name))
     took_ms = round((time.monotonic() - began) * 1000)
-    events = record.record(record.CheckRun(run_id, name, at, took_ms, after), samples, patience)
+    events = record.record(record.CheckRun(run_id, name, at, took_ms, after), samples, consecutive)
     for event in events:
         logger.warning("%s: %s", event, event.cause)
     return events

@@ -77,7 +77,7 @@ def poll() -> None:
 
 def notify() -> None:
     """Sends the notifications that the worker may be unable to send, including those that failed before."""
-    if Alert.objects.own().open().filter(check_name=WATCHDOG).exists():
+    if Alert.objects.internal().open().filter(check_name=WATCHDOG).exists():
         dispatch.run(timezone.now())
     undelivered = HealthEvent.objects.filter(
         check_name=WATCHDOG, notified_at=None, at__gt=timezone.now() - RETRY_WINDOW

@@ -61,9 +61,9 @@ def _row(anomaly: SeriesAnomaly) -> dict[str, Any]:
     value, low, high = (
         series.format_value(anomaly.series, each) for each in (anomaly.value, anomaly.low, anomaly.high)
     )
-    verb = "rose" if anomaly.value > anomaly.high else "fell"
+    direction = "rose" if anomaly.value > anomaly.high else "fell"
     return {
         "since": datetime.fromtimestamp(anomaly.since_s, UTC),
         "title": series.title_of(anomaly.series),
-        "message": f"{verb} to {value}; the usual range is {low} to {high}",
+        "message": f"{direction} to {value}; the usual range is {low} to {high}",
     }

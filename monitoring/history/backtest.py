@@ -36,9 +36,9 @@ def score(series: dict[int, float], window: range, min_change: float, trials: It
     """Counts the alarms in the minutes `window`, and doubles the series for two hours from each minute of `trials`.
 
     A trial is skipped if the series is unusual already, or has values in under half of the minutes."""
-    known = [at for at in window if at in series]
-    unusual = {at for at in known if _is_unusual(series, at, min_change)}
-    found = Score(len(known), sum(unusual.isdisjoint(range(at - baseline.RECOVERY_POINTS, at)) for at in unusual))
+    sampled = [at for at in window if at in series]
+    unusual = {at for at in sampled if _is_unusual(series, at, min_change)}
+    found = Score(len(sampled), sum(unusual.isdisjoint(range(at - baseline.RECOVERY_POINTS, at)) for at in unusual))
     for start in trials:
         doubled = {at: 2 * series[at] for at in range(start, start + DOUBLED_MINUTES) if at in series}
         before = range(start - baseline.RECOVERY_POINTS, start + 1)

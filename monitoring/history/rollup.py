@@ -43,8 +43,8 @@ def _close_minute(minute: int, is_on_time: bool) -> None:
 
 def add_minute(minute: int, values: series.Values) -> None:
     """Stores the values of a minute since 1970, and updates the longer periods that contain it."""
-    known = {at: each for needed in baseline.periods_needed(minute) for at, each in store.minutes(needed).items()}
-    period = anomalies.detect(known | {minute: values}, minute, MINUTE, lambda at: at * MINUTE)
+    stored = {at: each for needed in baseline.periods_needed(minute) for at, each in store.minutes(needed).items()}
+    period = anomalies.detect(stored | {minute: values}, minute, MINUTE, lambda at: at * MINUTE)
     store.write(MINUTE, minute * MINUTE, period)
     for width_s in (TEN_MINUTES, HOUR):
         start_s = minute * MINUTE // width_s * width_s

@@ -71,9 +71,9 @@ def is_pruned(width_s: int, at_s: int) -> bool:
 
 def prune() -> None:
     """Deletes the oldest rows beyond those that are kept."""
-    for width_s, kept_s in RETENTION_S.items():
+    for width_s, retention_s in RETENTION_S.items():
         for model in (Rollup, ClusterSnapshot):
-            _keep_newest(model.objects.filter(width_s=width_s), kept_s // width_s)
+            _keep_newest(model.objects.filter(width_s=width_s), retention_s // width_s)
     _keep_newest(SeriesAnomaly.objects.all(), MAX_ANOMALIES)
 
 

@@ -112,13 +112,13 @@ def _search(violation: Violation) -> dict[str, Any]:
 def _evidence(snapshots: SnapshotReader, ts: int) -> dict[str, Any]:
     """Copies the statements, because the gateway keeps them in memory only."""
     id = snapshots.transaction_at(ts)
-    known = collect.cluster().trace(id).transaction if id else None
+    summary = collect.cluster().trace(id).transaction if id else None
     return {
         "ts": ts,
         "transaction": id,
         "before": snapshots.at(ts - 1).result,
         "after": snapshots.at(ts).result,
-        "statements": [each.sql for each in known.statements] if known else [],
+        "statements": [each.sql for each in summary.statements] if summary else [],
     }
 
 
@@ -128,9 +128,11 @@ def conclusion(found: SearchResult, held_ts: int) -> str:
         return "No transaction can be named: the store no longer had the history of that time when the search ran."
     sentences = [] if found.breaks else ["No transaction can be named."]
     if found.since_ts != held_ts:
-        why = "The last good check is older" if held_ts else "No check has seen the invariant hold"
+        reason = "The last good check is older" if held_ts else "No check has seen the invariant hold"
         since = f"{ids.time_at(found.since_ts):%Y-%m-%d %H:%M:%S} UTC"
-        sentences.append(f"The table's history reached back only to {since}. {why}, so it may have broken before that.")
+        sentences.append(
+            f"The table's history reached back only to {since}. {reason}, so it may have broken before that."
+        )
     if len(found.breaks) > 1:
         sentences.append("The invariant broke, healed and broke again.")
     if found.is_exhaustive:
@@ -156,7 +158,7 @@ def sample(invariant: Invariant) -> CheckSample:
     """Evaluates one of `invariants()`. A violation counts even while the query cannot run."""
     name = invariant.name
     if invariant.is_broken:
-        return CheckSample(name, FAIL, "its query does not return the expected result", certain=True)
+        return CheckSample(name, FAIL, "its query does not return the expected result", conclusive=True)
     if invariant.checked_at is None:
         return CheckSample(name, UNKNOWN, f"{name} has not been checked yet")
     if invariant.error:

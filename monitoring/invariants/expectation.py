@@ -45,5 +45,5 @@ def describe(rows: Rows) -> str:
     is_single = len(rows) == 1 and len(rows[0]) == 1
     text = json.dumps(rows[0][0] if is_single else rows[:ROWS_SHOWN], ensure_ascii=False)
     text = text.strip('"') if is_single else text
-    is_cut = len(rows) > ROWS_SHOWN or len(text) > CHARACTERS_SHOWN
-    return f"{text[:CHARACTERS_SHOWN]} … ({len(rows)} rows)" if is_cut else text
+    is_truncated = len(rows) > ROWS_SHOWN or len(text) > CHARACTERS_SHOWN
+    return f"{text[:CHARACTERS_SHOWN]} … ({len(rows)} rows)" if is_truncated else text

@@ -23,7 +23,7 @@ def list_context() -> dict[str, Any]:
     """Returns the verdict, the alerts in sections with the worst first, the silences, and the receivers."""
     muter, active = Muter(timezone.now()), Alert.objects.open().order_by("severity", "id")
     sections = {
-        "Firing": active.own().filter(state=FIRING)[:MAX_OPEN],
+        "Firing": active.internal().filter(state=FIRING)[:MAX_OPEN],
         "Pending": active.filter(state=PENDING)[:MAX_OPEN],
         "Reported by Alertmanager": active.exclude(fingerprint="")[:MAX_OPEN],
         "Recently resolved": Alert.objects.filter(state=RESOLVED).order_by("-changed_at")[:MAX_RESOLVED],
@@ -53,7 +53,7 @@ def describe(alert: Alert, muter: Muter) -> dict[str, Any]:
     return {
         "alert": alert,
         "kind": CSS_CLASSES[alert.status],
-        "muted": muter.of(alert) if is_open else "",
+        "muted": muter.reason_for(alert) if is_open else "",
         "acknowledged": acknowledged and f"{acknowledged}: {alert.acknowledged_reason}",
         **(links(alert.check_name) if alert.check_name in TITLES else {}),
     }

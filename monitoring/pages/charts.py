@@ -39,10 +39,10 @@ def columns(per_second: list[list[int]]) -> list[list[int]]:
     """Returns the lists [seconds, committed, read, aborted] for the last SHOWN_SECONDS, without gaps."""
     if not per_second:
         return [[], [], [], []]
-    known = {entry[0]: entry[1:] for entry in per_second}
+    by_second = {entry[0]: entry[1:] for entry in per_second}
     last = per_second[-1][0]
     seconds = list(range(max(per_second[0][0], last - SHOWN_SECONDS + 1), last + 1))
-    rows = [known.get(second, [0, 0, 0]) for second in seconds]
+    rows = [by_second.get(second, [0, 0, 0]) for second in seconds]
     return [seconds, [row[0] for row in rows], [row[2] for row in rows], [row[1] for row in rows]]
 
 

@@ -96,19 +96,19 @@ def verdict(found: HealthVerdict) -> dict[str, Any]:
 def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
     """Returns one page of the list. An unknown filter shows the newest, and an invalid cursor gives an error.
     Statements are included only with `may_read`."""
-    which = query.get("filter", NEWEST)
-    which = which if which in FILTERS else NEWEST
+    filter_name = query.get("filter", NEWEST)
+    filter_name = filter_name if filter_name in FILTERS else NEWEST
     after = query.get("after", "")
     terms = {name: query[name].strip() for name in TxnSearch.__struct_fields__ if may_read and query.get(name)}
-    frame = {"filter": which, "is_first": not after, "query": urlencode({"filter": which, **terms})}
+    frame = {"filter": filter_name, "is_first": not after, "query": urlencode({"filter": filter_name, **terms})}
     frame |= {"terms": terms, "search": urlencode(terms)}
     try:
-        page = collect.cluster().transactions(which, PAGE_SIZE, after, search=TxnSearch(**terms))
+        page = collect.cluster().transactions(filter_name, PAGE_SIZE, after, search=TxnSearch(**terms))
     except BadRequest as error:
         return frame | {"error": str(error), "is_refused": True, "rows": []}
     except StoreError as error:
         return frame | {"error": str(error), "rows": []}
-    return frame | list_context(page if may_read else redact(page), which, time.time_ns() // 1_000)
+    return frame | list_context(page if may_read else redact(page), filter_name, time.time_ns() // 1_000)
 
 
 def transaction(id: str) -> dict[str, Any]:
@@ -159,8 +159,8 @@ def _tiles(status: dict[str, Any]) -> list[dict[str, str]]:
 def _causes(status: dict[str, Any]) -> str:
     """Lists the causes of all aborts since the nodes started, most frequent first."""
     counts = sorted(status.get("aborts", {}).items(), key=lambda item: (-item[1], item[0]))
-    list_context = ", ".join(f"{count} {cause.replace('_', ' ')}" for cause, count in counts)
-    return f"; since the nodes started: {list_context}" if list_context else ""
+    causes = ", ".join(f"{count} {cause.replace('_', ' ')}" for cause, count in counts)
+    return f"; since the nodes started: {causes}" if causes else ""
 
 
 def _tile(name: str, value: str, message: str, kind: str) -> dict[str, str]:
@@ -181,11 +181,11 @@ def _node(node: dict[str, Any], status: dict[str, Any], now_ms: int) -> dict[str
     }
 
 
-def _clock(ahead_ms: int | None, is_asked: bool) -> str:
+def _clock(ahead_ms: int | None, is_reference: bool) -> str:
     """Describes a node's clock relative to the answering node, or returns "" if it is unknown."""
     if ahead_ms is None:
         return ""
-    if is_asked:
+    if is_reference:
         return "reference for the others"
     return f"{abs(ahead_ms)} ms {'ahead' if ahead_ms >= 0 else 'behind'}"
 

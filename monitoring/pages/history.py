@@ -70,7 +70,9 @@ def _anomalous_points(times: list[int], width_s: int, since_s: int, until_s: int
 def _chart(name: str, names: list[str], periods: dict[int, Period], anomalous: dict[str, set[int]]) -> dict[str, Any]:
     """Prefers the series that were unusual for longest if there are too many."""
     chart, values = series.CHARTS[name], {at: period.values for at, period in periods.items()}
-    own = sorted((each for each in names if series.chart_of(each) is chart), key=lambda each: -len(anomalous[each]))
+    chart_series = sorted(
+        (each for each in names if series.chart_of(each) is chart), key=lambda each: -len(anomalous[each])
+    )
     lines = [
         {
             "label": series.label_of(each) or ("other tables" if chart.by == "table" else "all"),
@@ -79,9 +81,15 @@ def _chart(name: str, names: list[str], periods: dict[int, Period], anomalous: d
             "highs": [period.highs.get(each) for period in periods.values()],
             "unusual": sorted(anomalous[each]),
         }
-        for each in sorted(own[:MAX_LINES])
+        for each in sorted(chart_series[:MAX_LINES])
     ]
-    return {"name": name, "title": chart.title, "unit": chart.unit, "lines": lines, "left_out": len(own) - len(lines)}
+    return {
+        "name": name,
+        "title": chart.title,
+        "unit": chart.unit,
+        "lines": lines,
+        "left_out": len(chart_series) - len(lines),
+    }
 
 
 def minute(at_s: int) -> dict[str, Any]:

@@ -19,7 +19,7 @@ def list_context(page: TxnSummaryPage) -> dict[str, Any]:
     return {
         "rows": [_row(each) for each in page.transactions],
         "next": page.next,
-        "silent": [node_name(node) for node in page.silent],
+        "silent": [node_name(node) for node in page.unreachable],
     }
 
 
@@ -48,7 +48,7 @@ def _ms(at: datetime) -> int:
 
 def _row(transaction: TxnSummary) -> dict[str, Any]:
     commit_group = commit_group_of(from_text(transaction.id))
-    held = {doubt.shard: doubt for doubt in transaction.doubts}
+    prepared = {participant.shard: participant for participant in transaction.prepared}
     return {
         "id": transaction.id,
         "short": short_id(transaction.id),
@@ -59,19 +59,19 @@ def _row(transaction: TxnSummary) -> dict[str, Any]:
             ("Participants", ", ".join(transaction.shards)),
             ("Decision", _decision(transaction.decision, commit_group)),
         ],
-        "shards": [_shard(doubt) for _, doubt in sorted(held.items())],
-        "others": [{"name": name, "message": NOT_IN_DOUBT} for name in transaction.shards if name not in held],
+        "shards": [_shard(participant) for _, participant in sorted(prepared.items())],
+        "others": [{"name": name, "message": NOT_IN_DOUBT} for name in transaction.shards if name not in prepared],
     }
 
 
-def _shard(doubt: InDoubtParticipant) -> dict[str, Any]:
+def _shard(participant: InDoubtParticipant) -> dict[str, Any]:
     return {
-        "name": doubt.shard,
-        "node": node_name(doubt.node),
-        "vote": f"yes, {charts.format_age(doubt.for_ms)} ago",
-        "locks": "; ".join(map(_locks, doubt.locks)) or "none",
-        "waiting": [{"id": id, "short": short_id(id)} for id in doubt.waiting],
-        "more": max(0, doubt.waiting_count - len(doubt.waiting)),
+        "name": participant.shard,
+        "node": node_name(participant.node),
+        "vote": f"yes, {charts.format_age(participant.for_ms)} ago",
+        "locks": "; ".join(map(_locks, participant.locks)) or "none",
+        "waiting": [{"id": id, "short": short_id(id)} for id in participant.waiting],
+        "more": max(0, participant.waiting_count - len(participant.waiting)),
     }
 
 
@@ -89,5 +89,5 @@ def _decision(decision: DecisionInfo | None, commit_group: str) -> str:
     where = (
         f"in ballot {decision.ballot}, slot {decision.slot}" if decision.slot else "its ballot and slot are forgotten"
     )
-    held, members = (", ".join(map(node_name, nodes)) for nodes in (decision.held_by, decision.members))
-    return f"{what}, by {decision.commit_group}, {where}; applied by {held}, of {members}"
+    applied, members = (", ".join(map(node_name, nodes)) for nodes in (decision.held_by, decision.members))
+    return f"{what}, by {decision.commit_group}, {where}; applied by {applied}, of {members}"

@@ -11,8 +11,8 @@ from txstore.protocol.requests import DecisionInfo, InDoubtParticipant, TxnSumma
 def redact(page: TxnSummaryPage, keep_ids: bool = False) -> TxnSummaryPage:
     """Keeps only times, states, shards, locks and error codes. `keep_ids` is for the in-doubt page, which shows ids
     only to operators, who need them to resolve a transaction."""
-    outlines = [_transaction(each, each.id if keep_ids else "") for each in page.transactions]
-    return TxnSummaryPage(outlines, "", page.since_us, page.silent)
+    redacted = [_transaction(each, each.id if keep_ids else "") for each in page.transactions]
+    return TxnSummaryPage(redacted, "", page.since_us, page.unreachable)
 
 
 def _transaction(full: TxnSummary, id: str) -> TxnSummary:
@@ -27,12 +27,12 @@ def _transaction(full: TxnSummary, id: str) -> TxnSummary:
         code=full.code,
         cause=full.code.replace("_", " "),
         in_doubt=full.in_doubt,
-        doubts=[_doubt(each) for each in full.doubts],
+        prepared=[_participant(each) for each in full.prepared],
         decision=_decision(full.decision) if full.decision else None,
     )
 
 
-def _doubt(full: InDoubtParticipant) -> InDoubtParticipant:
+def _participant(full: InDoubtParticipant) -> InDoubtParticipant:
     return InDoubtParticipant(full.shard, full.node, full.for_ms, full.locks, [], full.waiting_count)
 
 

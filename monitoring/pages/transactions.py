@@ -34,21 +34,23 @@ MAX_SQL_LENGTH = 90
 NOT_KNOWN = "not known yet"
 
 
-def list_context(page: TxnSummaryPage, which: str, now_us: int) -> dict[str, Any]:
+def list_context(page: TxnSummaryPage, filter_name: str, now_us: int) -> dict[str, Any]:
     """Returns a page's rows, the text for an empty list, and the nodes that did not answer."""
     return {
         "rows": [_row(one, now_us) for one in page.transactions],
-        "tabs": [{"filter": name, "title": FILTER_LABELS[name][0], "is_current": name == which} for name in FILTERS],
-        "nothing": FILTER_LABELS[which][1],
-        "next": urlencode({"filter": which, "after": page.next}) if page.next else "",
-        "silent": [node_name(node) for node in page.silent],
+        "tabs": [
+            {"filter": name, "title": FILTER_LABELS[name][0], "is_current": name == filter_name} for name in FILTERS
+        ],
+        "nothing": FILTER_LABELS[filter_name][1],
+        "next": urlencode({"filter": filter_name, "after": page.next}) if page.next else "",
+        "silent": [node_name(node) for node in page.unreachable],
         "since": _time(max(page.since_us.values(), default=0)),
     }
 
 
 def _row(transaction: TxnSummary, now_us: int) -> dict[str, Any]:
     sql = transaction.statements[0].sql if transaction.statements else ""
-    more = len(transaction.statements) + transaction.left_out - 1
+    more = len(transaction.statements) + transaction.omitted - 1
     waiting = [f"{shard} for {charts.format_age(ms)}" for shard, ms in sorted(transaction.in_doubt.items())]
     return {
         "id": transaction.id,
@@ -72,15 +74,15 @@ def _row(transaction: TxnSummary, now_us: int) -> dict[str, Any]:
 def detail_context(trace: Trace) -> dict[str, Any]:
     """Returns everything that the page of one transaction shows."""
     transaction = trace.transaction
-    own = [step for step in trace.steps if step.node]
-    state, shards = _state(trace.status, transaction), _shards(own)
+    node_steps = [step for step in trace.steps if step.node]
+    state, shards = _state(trace.status, transaction), _shards(node_steps)
     first = min((step.at_us for step in trace.steps), default=0)
     return {
         "short": short_id(trace.id),
         "state": state,
         "kind": CSS_CLASSES.get(state, "none"),
         "facts": _facts(trace.status, transaction),
-        "decision": _decision(own, trace.status),
+        "decision": _decision(node_steps, trace.status),
         "shards": shards,
         "databases": _databases([step for step in trace.steps if not step.node], state),
         "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
@@ -88,12 +90,12 @@ def detail_context(trace: Trace) -> dict[str, Any]:
             {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params)}
             for one in (transaction.statements if transaction else [])
         ],
-        "left_out": transaction.left_out if transaction else 0,
+        "left_out": transaction.omitted if transaction else 0,
         "timeline": charts.timeline(trace.steps),
         "steps": _steps(trace.steps, first),
         "retried_as": transaction.retried_as if transaction else "",
         "since": _time(max(trace.since_us.values(), default=0)),
-        "silent": [node_name(node) for node in trace.silent],
+        "silent": [node_name(node) for node in trace.unreachable],
     }
 
 
@@ -145,8 +147,8 @@ def _decision(steps: list[TraceStep], status: TxnStatus | None) -> str:
 def _was_never_proposed(steps: list[TraceStep]) -> bool:
     """Returns whether the gateway's steps show that it never asked the commit group to commit. A shard that is itself
     the commit group gets that request together with the statements."""
-    own = {step.step: step.detail for step in steps if not step.group}
-    return "decision asked" not in own and str(own.get("begun", {}).get("home", "")).startswith("c")
+    gateway_steps = {step.step: step.detail for step in steps if not step.group}
+    return "decision asked" not in gateway_steps and str(gateway_steps.get("begun", {}).get("home", "")).startswith("c")
 
 
 def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:

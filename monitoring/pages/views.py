@@ -66,9 +66,9 @@ def cluster_live(request: HttpRequest) -> HttpResponse:
 
 @staff_page
 def transactions(request: HttpRequest) -> HttpResponse:
-    wanted = request.GET.get("id", "").replace("/", "").strip()
-    if wanted:
-        return redirect("monitoring:transaction", id=wanted)
+    txn_id = request.GET.get("id", "").replace("/", "").strip()
+    if txn_id:
+        return redirect("monitoring:transaction", id=txn_id)
     txns = dashboard.transactions(request.GET, may_read(request))
     return render_page(request, "monitoring/transactions", "Transactions", {"txns": txns})
 

@@ -60,11 +60,11 @@ def tables_live(request: HttpRequest) -> HttpResponse:
 
 def _running() -> dict[str, Any]:
     try:
-        trees, answer = running.wait_trees()
+        trees, response = running.wait_trees()
     except StoreError as error:
         return {"error": str(error)}
     others = [tree[0] for tree in trees if len(tree) == 1]
-    return {"trees": [tree for tree in trees if len(tree) > 1], "others": others, "answer": answer}
+    return {"trees": [tree for tree in trees if len(tree) > 1], "others": others, "answer": response}
 
 
 def _tables(request: HttpRequest) -> dict[str, Any]:

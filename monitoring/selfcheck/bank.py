@@ -78,7 +78,7 @@ class Bank(Workload):
         super().__init__(scratch)
         rows = ", ".join(f"({{0}}, {account}, {INITIAL_BALANCE})" for account in range(ACCOUNTS))
         self.books = RowSeeder(scratch, "accounts", "book, id, balance", rows, 100)
-        self.wrong: list[Anomaly] = []
+        self.anomalies: list[Anomaly] = []
 
     def seed(self, end: int) -> None:
         self.books.seed(end)
@@ -102,7 +102,7 @@ class Bank(Workload):
             balances = {row[0]: row[1] for row in results[0].rows}
             ledger = results[1].rows
             message = audit_book(balances, ledger)
-            self.wrong += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {each}", ()) for each in message]
+            self.anomalies += [Anomaly(BROKEN_INVARIANT, f"{operations[0].key}: {each}", ()) for each in message]
             return [operations[0]._replace(value=frozenset(row[0] for row in ledger)), *operations[1:]]
 
         return session.one_shot(operations, [statement for _, statement in steps], to_operations)
@@ -132,10 +132,10 @@ class Bank(Workload):
         ]
 
     def violations(self) -> list[Anomaly]:
-        return self.wrong
+        return self.anomalies
 
 
 def audit_book(balances: dict[int, int], ledger: list[list[int]]) -> list[str]:
     """Describes the wrong balances of one book, each with the ledger that was read with it."""
-    wrong = wrong_balances(dict.fromkeys(range(ACCOUNTS), INITIAL_BALANCE), balances, ledger)
-    return [f"{each}: {sorted(ledger)}" for each in wrong]
+    anomalies = wrong_balances(dict.fromkeys(range(ACCOUNTS), INITIAL_BALANCE), balances, ledger)
+    return [f"{each}: {sorted(ledger)}" for each in anomalies]

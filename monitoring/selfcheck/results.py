@@ -1,7 +1,7 @@
 """Runs a self-check, stores its results, and converts them to one health sample per workload.
 
-An anomaly is a certain FAIL, because it comes with a proof. A run that could not be made is WARN: it says nothing about
-the store, but no other check would report that nothing was tested.
+An anomaly is a conclusive FAIL, because it comes with a proof. A run that could not be made is WARN: it says nothing
+about the store, but no other check would report that nothing was tested.
 
 *Invariants*: a run stores one row per requested workload, whatever happens, and changes only the states of those
 workloads. Only a later clean run of the same workload ends a failure. A row with an anomaly is never deleted.
@@ -79,8 +79,8 @@ def _run_safely(cluster: Callable[[], Cluster], options: SelfCheckOptions, progr
         return _unknown_results(options.workloads, f"{type(error).__name__}: {error}")
 
 
-def _unknown_results(workloads: Iterable[str], why: Exception | str) -> list[WorkloadResult]:
-    return [WorkloadResult(name, UNKNOWN, f"was not carried out: {why}") for name in workloads]
+def _unknown_results(workloads: Iterable[str], reason: Exception | str) -> list[WorkloadResult]:
+    return [WorkloadResult(name, UNKNOWN, f"was not carried out: {reason}") for name in workloads]
 
 
 def save(results: list[WorkloadResult], at: datetime, took_ms: int, run_id: str, after: int = 0) -> list[HealthEvent]:
@@ -115,12 +115,12 @@ def _sample(result: WorkloadResult, has_failed: bool) -> CheckSample:
     name = result.workload
     if result.state == FAIL:
         message = f"{name} was not strictly serializable: {result.message}; the proof is among the self-checks"
-        return CheckSample(name, FAIL, message, len(result.anomalies), certain=True)
+        return CheckSample(name, FAIL, message, len(result.anomalies), conclusive=True)
     if result.state == OK:
         before = "; the anomaly that was found before stays among the self-checks" if has_failed else ""
         return CheckSample(name, OK, f"{name}: {result.message}, {result.happened} transactions happened{before}", 0)
     before = "; the anomaly that was found before still stands" if has_failed else ""
-    return CheckSample(name, WARN, f"{name}: {result.message}; nothing was judged{before}", certain=True)
+    return CheckSample(name, WARN, f"{name}: {result.message}; nothing was judged{before}", conclusive=True)
 
 
 def prune(now: datetime) -> int:

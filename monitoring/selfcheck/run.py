@@ -152,7 +152,7 @@ def run(cluster: Cluster, options: SelfCheckOptions, progress: Progress = no_pro
         scratch.drop_orphans()
         runners = []
         for name in options.workloads:
-            scratch.make(WORKLOADS[name].tables)
+            scratch.create(WORKLOADS[name].tables)
             runners.append(WorkloadRunner(cluster, scratch, WORKLOADS[name](scratch), options.clients))
         _run_clients(runners, options.seconds, progress)
         for runner in runners:

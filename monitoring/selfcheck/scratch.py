@@ -61,21 +61,21 @@ class ScratchTables:
     def __init__(self, cluster: Cluster, now_s: float | None = None) -> None:
         self.cluster = cluster
         self.run = f"{PREFIX}{int(time.time() if now_s is None else now_s):08x}{secrets.token_hex(2)}_"
-        self._made: list[str] = []
+        self._created: list[str] = []
 
     def name(self, table: str) -> str:
         return self.run + table
 
-    def make(self, tables: dict[str, str]) -> None:
+    def create(self, tables: dict[str, str]) -> None:
         """Creates tables, given as a mapping from name to a key of SCHEMAS."""
         for table, schema in tables.items():
             columns = SCHEMAS[schema].format(run=self.run)
             sharding = " SHARD BY (id)" if schema in SHARDED_BY_ID else ""
-            self._made.append(table)
+            self._created.append(table)
             execute_with_retries(self.cluster, f"CREATE TABLE IF NOT EXISTS {self.name(table)} ({columns}){sharding}")
 
     def drop(self) -> None:
-        for table in reversed(self._made):
+        for table in reversed(self._created):
             execute_with_retries(self.cluster, f"DROP TABLE IF EXISTS {self.name(table)}")
 
     def drop_orphans(self) -> None:

@@ -139,7 +139,7 @@ class RecordingTxn:
         self.recorded = session.recorder.begin(session.process, [])
         self.commit_requested = False
 
-    def do(self, *operations: MicroOp) -> list[Any]:
+    def execute(self, *operations: MicroOp) -> list[Any]:
         """Runs the operations in one round trip, and returns the values that they read or wrote."""
         scratch, start = self._session.scratch, len(self.recorded.operations)
         self.recorded.operations += [

@@ -29,11 +29,11 @@ class Workload(ABC):
     def __init__(self, scratch: ScratchTables) -> None:
         self.scratch = scratch
         self.group = -1  # the newest group whose rows exist
-        self._drawn = count()
+        self._txn_counter = count()
 
     def step(self, session: RecordingSession) -> None:
         """Runs one transaction or a few. After a StoreError the rows do not exist yet, and the caller retries."""
-        group = next(self._drawn) // self.txns_per_group
+        group = next(self._txn_counter) // self.txns_per_group
         self.seed(group + 1)
         self.group = max(self.group, group)
         self.run_transaction(session, group)
@@ -59,13 +59,13 @@ class RowWorkload(Workload):
     """Works on lists or registers, with `size` of them per group."""
 
     size = 3
-    columns, first = "id, value", "({0}, NULL)"
+    columns, initial_row = "id, value", "({0}, NULL)"
     READ, WRITE = VALUE, WRITE
 
     def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
         (self.table,) = self.tables
-        self.rows = RowSeeder(scratch, self.table, self.columns, self.first)
+        self.rows = RowSeeder(scratch, self.table, self.columns, self.initial_row)
 
     def seed(self, end: int) -> None:
         self.rows.seed(end * self.size)
@@ -94,7 +94,7 @@ class ListAppend(RowWorkload):
     """Runs up to four appends and reads per one-shot or interactive transaction."""
 
     name, tables = "list-append", {"lists": "lists"}
-    columns, first = "id, items", "({0}, '')"
+    columns, initial_row = "id, items", "({0}, '')"
     READ, WRITE = LIST, APPEND
 
     def run_transaction(self, session: RecordingSession, group: int) -> None:
@@ -108,7 +108,7 @@ class ListAppend(RowWorkload):
 
         def one_by_one(txn: RecordingTxn) -> None:
             for operation in operations():
-                txn.do(operation)
+                txn.execute(operation)
 
         if session.rng.random() < 0.3:
             session.interactive(one_by_one)
@@ -120,7 +120,7 @@ class Register(ListAppend):
     """Works like ListAppend on registers, and adds compare-and-set."""
 
     name, tables = "register", {"registers": "registers"}
-    columns, first = RowWorkload.columns, RowWorkload.first
+    columns, initial_row = RowWorkload.columns, RowWorkload.initial_row
     READ, WRITE = RowWorkload.READ, RowWorkload.WRITE
 
     def run_transaction(self, session: RecordingSession, group: int) -> None:
@@ -160,8 +160,8 @@ class WriteSkew(RowWorkload):
         keys = self.keys(group)
 
         def both_then_one(txn: RecordingTxn) -> None:
-            txn.do(*(MicroOp(VALUE, key) for key in keys))
-            txn.do(MicroOp(WRITE, session.rng.choice(keys), session.value()))
+            txn.execute(*(MicroOp(VALUE, key) for key in keys))
+            txn.execute(MicroOp(WRITE, session.rng.choice(keys), session.value()))
 
         session.interactive(both_then_one)
 
@@ -191,9 +191,9 @@ class Predicate(SetWorkload):
         keys = self.keys(group)
 
         def insert_if_none(txn: RecordingTxn) -> None:
-            found = txn.do(*(MicroOp(SCAN, key) for key in keys))
+            found = txn.execute(*(MicroOp(SCAN, key) for key in keys))
             if not any(found):
-                txn.do(MicroOp(INSERT, session.rng.choice(keys), session.value()))
+                txn.execute(MicroOp(INSERT, session.rng.choice(keys), session.value()))
 
         session.interactive(insert_if_none)
 

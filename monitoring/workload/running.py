@@ -37,20 +37,20 @@ class WaitNode:
 
 def wait_trees() -> tuple[list[list[WaitNode]], Workload]:
     """Returns the trees, and the answer that they come from. Raises a StoreError if no node answers."""
-    answer = _running.get(FRESH_S)
-    found = trees(answer)
+    response = _running.get(FRESH_S)
+    found = trees(response)
     owners = {work.id: owner_of(work.id) for tree in found for work in tree}
     names = dict(get_user_model().objects.filter(pk__in=set(owners.values())).values_list("pk", "username"))
     for work in (work for tree in found for work in tree):
         owner = owners[work.id]
         work.user = names.get(owner, f"user {owner}" if owner else "a program")
-    return found, answer
+    return found, response
 
 
-def trees(answer: Workload) -> list[list[WaitNode]]:
+def trees(response: Workload) -> list[list[WaitNode]]:
     """Returns each tree with its root cause first, and each waiter below the blocker of its longest wait.
     The largest tree comes first. Work that neither waits nor blocks is a tree of its own."""
-    remaining = _wait_nodes(answer)
+    remaining = _wait_nodes(response)
     waiters = defaultdict[str, list[str]](list)
     for work in remaining.values():
         if work.waits:
@@ -71,13 +71,13 @@ def trees(answer: Workload) -> list[list[WaitNode]]:
     return sorted(filter(None, found), key=len, reverse=True)
 
 
-def _wait_nodes(answer: Workload) -> dict[str, WaitNode]:
+def _wait_nodes(response: Workload) -> dict[str, WaitNode]:
     found = {
         each.id: WaitNode(each.id, ids.node_name(each.node), each.state, each.age_ms, each.statements)
-        for each in answer.running
+        for each in response.running
     }
-    blockers = {each.blocker for each in answer.locks}
-    for locks in answer.locks:
+    blockers = {each.blocker for each in response.locks}
+    for locks in response.locks:
         if locks.id in found or locks.id in blockers or locks.blocker:
             work = found.setdefault(locks.id, WaitNode(locks.id, ids.node_name(ids.node_of(ids.from_text(locks.id)))))
             work.locks.append(locks)

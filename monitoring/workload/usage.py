@@ -58,8 +58,8 @@ def copy(cluster: Cluster, now: datetime) -> None:
 
 def prune(now: datetime) -> None:
     for model in PARTS:
-        for span_s, kept in USAGE_RETENTION.items():
-            model.objects.filter(span_s=span_s, at__lt=start_of(now - kept, span_s)).delete()
+        for span_s, retention in USAGE_RETENTION.items():
+            model.objects.filter(span_s=span_s, at__lt=start_of(now - retention, span_s)).delete()
 
 
 def start_of(time: datetime, span_s: int) -> datetime:

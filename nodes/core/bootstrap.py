@@ -48,7 +48,7 @@ class Bootstrapped(msgspec.Struct, array_like=True, frozen=True, tag=192):
 class BootCount(msgspec.Struct, array_like=True, frozen=True, tag=193):
     """Records how often the node has started. It is durable before the node creates any transaction id."""
 
-    number: int
+    count: int
 
 
 class Announce(msgspec.Struct, array_like=True, tag=60):
@@ -110,7 +110,7 @@ class Bootstrapper:
     ) -> None:
         self.me = me
         self.nodes = nodes
-        self.known = nodes + contacts
+        self.seeds = nodes + contacts
         self.waiting: dict[int, NodeDescriptor] = {}
         self.cluster_identity = cluster_identity
         self.is_complete = is_complete
@@ -135,14 +135,14 @@ class Bootstrapper:
         if self.me == min(self.nodes):
             self._coordinate()
         durable = self.cluster_identity if self._is_durable else None  # sending the cluster identity acknowledges it
-        for node in self.known:
+        for node in self.seeds:
             if node != self.me:
                 self._send(node, Announce(self._incarnation, durable, *self._address))
 
     def receive(self, sender: int, message: Any) -> None:
         if isinstance(message, Announce):
             (self._on_announce if sender in self.nodes else self._on_join_request)(sender, message)
-        elif sender not in self.known:
+        elif sender not in self.seeds:
             return
         elif isinstance(message, BootstrapRequest):
             self._on_bootstrap_request(sender, message)
@@ -170,11 +170,11 @@ class Bootstrapper:
             return
         membership = self._cluster_membership()
         descriptor = NodeDescriptor(sender, message.incarnation, message.host, message.port)
-        known = descriptor_of(membership, sender)
-        if known is not None and known.incarnation == message.incarnation:
+        member = descriptor_of(membership, sender)
+        if member is not None and member.incarnation == message.incarnation:
             self.waiting.pop(sender, None)
             self._send(sender, BootstrapComplete(self.cluster_identity, membership))
-        elif known is not None:
+        elif member is not None:
             self._send(sender, _unknown_member(sender))
         elif sender in membership.removed:
             self._send(sender, UnknownMember(f"{node_name(sender)} was removed from this cluster"))

@@ -27,20 +27,20 @@ class DigestRows(msgspec.Struct, array_like=True, tag="digest"):
 class DigestRequest(msgspec.Struct, array_like=True, tag=93):
     """The leader asks each voter, itself included, for a digest. `rows.ts` is closed as of `slot`."""
 
-    number: int
+    request_id: int
     slot: int
     rows: DigestRows
 
 
 class DigestResponse(msgspec.Struct, array_like=True, tag=94):
-    number: int
+    request_id: int
     digest: Digest
 
 
 class DigestMismatch(msgspec.Struct, array_like=True, tag=95):
     """The leader reports to a replica that its digest differs from the majority's."""
 
-    number: int
+    request_id: int
 
 
 Message = DigestRequest | DigestResponse | DigestMismatch

@@ -165,7 +165,7 @@ class DecisionStore(Store, Protocol):
     def put(
         self,
         decided: Iterable[tuple[bytes, bytes]],
-        begun: Iterable[bytes],
+        unacked: Iterable[bytes],
         done: Iterable[bytes],
         watermarks: CoordinatorWatermarks,
     ) -> None: ...

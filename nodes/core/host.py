@@ -47,7 +47,7 @@ class Host(Protocol):
     def propose(self, data: bytes) -> bool:
         """Appends an entry in the served epoch. Returns False if this replica no longer leads in that epoch."""
 
-    def confirm(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
+    def read_index(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
         """Calls `callback(True)` after a new quorum round, or `callback(False)` if the leadership is lost. With
         `is_read`, it also waits until the read index is applied."""
 
@@ -60,7 +60,7 @@ class Host(Protocol):
     def to_leader(self, group: str, message: Any) -> None:
         """Sends a message to the group's presumed leader, or drops it if no leader is known."""
 
-    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         """Runs `job` in a thread, and calls `callback(result, error)` on the event loop."""
 
     def work(self, work: Work, user: int, timeout_ms: int, callback: WorkCallback) -> Callable[[], None]:
@@ -77,7 +77,7 @@ class StateMachine(Protocol):
     def apply(self, entries: list[Entry]) -> None:
         """Applies chosen entries in order. After a restart, some may arrive a second time."""
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Starts serving, now that an entry of this leader's own epoch is applied."""
 
     def flush_proposals(self) -> None:

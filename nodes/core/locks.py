@@ -36,15 +36,15 @@ JOIN = tuple(tuple(_join(a, b) for b in range(5)) for a in range(5))
 
 
 class Waiter:
-    """A transaction waits for `need`, a list of (node, mode). A client may begin several transactions with the same
-    priority, so the id breaks ties. Otherwise they could wait for each other."""
+    """A transaction waits for `requested`, a list of (node, mode). A client may begin several transactions with the
+    same priority, so the id breaks ties. Otherwise they could wait for each other."""
 
-    __slots__ = ("priority", "need", "txn")
+    __slots__ = ("priority", "requested", "txn")
 
-    def __init__(self, txn: bytes, priority: bytes, need: list[tuple[Resource, int]]) -> None:
+    def __init__(self, txn: bytes, priority: bytes, requested: list[tuple[Resource, int]]) -> None:
         self.txn = txn
         self.priority = priority + txn
-        self.need = need
+        self.requested = requested
 
 
 class LockTable:
@@ -57,21 +57,21 @@ class LockTable:
 
     # -- acquiring and releasing
 
-    def request(self, txn: bytes, priority: bytes, need: Iterable[tuple[Resource, int]]) -> bool:
+    def request(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, int]]) -> bool:
         """Grants all locks and returns True, or queues `txn` and returns False. `victims_of` then names its victims."""
         assert txn not in self._waiters, "a transaction waits for one request at a time"
-        waiter = Waiter(txn, priority, list(need))
+        waiter = Waiter(txn, priority, list(requested))
         if not self._is_blocked(waiter):
             self._grant(waiter)
             return True
         self._waiters[txn] = waiter
-        for resource, _ in waiter.need:
+        for resource, _ in waiter.requested:
             self._queues.setdefault(resource, {})[txn] = waiter
         return False
 
-    def is_free(self, txn: bytes, priority: bytes, need: Iterable[tuple[Resource, int]]) -> bool:
+    def is_free(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, int]]) -> bool:
         """Returns whether `request` would grant all these locks at once."""
-        return not self._is_blocked(Waiter(txn, priority, list(need)))
+        return not self._is_blocked(Waiter(txn, priority, list(requested)))
 
     def release(self, txn: bytes) -> list[bytes]:
         """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, oldest first."""
@@ -84,9 +84,9 @@ class LockTable:
     def keep_only(self, txn: bytes, resources: Iterable[Resource]) -> list[bytes]:
         """Works like `release`, but keeps the locks on `resources`. Everybody waits for those, whatever their
         priority."""
-        kept = Waiter(txn, HIGHEST_PRIORITY, [(resource, self._held[txn][resource]) for resource in resources])
+        retained = Waiter(txn, HIGHEST_PRIORITY, [(resource, self._held[txn][resource]) for resource in resources])
         touched = self._drop(txn)
-        self._grant(kept)
+        self._grant(retained)
         return self._grant_waiters(touched)
 
     def raise_priority(self, txn: bytes, priority: bytes) -> list[bytes]:
@@ -97,7 +97,7 @@ class LockTable:
         if waiter is None:
             return []
         waiter.priority = priority
-        return self._grant_waiters([resource for resource, _ in waiter.need])
+        return self._grant_waiters([resource for resource, _ in waiter.requested])
 
     def rebuild(self, txn: bytes, priority: bytes, held: Iterable[tuple[Resource, int]]) -> None:
         """Restores the locks of a prepared transaction on a new leader."""
@@ -114,7 +114,7 @@ class LockTable:
         """Maps each younger holder that blocks `txn` to a node on which they conflict."""
         waiter = self._waiters[txn]
         found: dict[bytes, Resource] = {}
-        for resource, mode in waiter.need:
+        for resource, mode in waiter.requested:
             target = self._target(txn, resource, mode)
             for other, held in self._holders.get(resource, {}).items():
                 if other != txn and CONFLICT[held][target] and self._priorities[other] > waiter.priority:
@@ -132,10 +132,10 @@ class LockTable:
         """Returns all waiting transactions, oldest first."""
         return [w.txn for w in sorted(self._waiters.values(), key=lambda w: w.priority)]
 
-    def conflicting(self, need: Iterable[tuple[Resource, int]]) -> dict[bytes, None]:
-        """Returns the holders that conflict with `need`. Snapshot reads take no locks, but may wait for these."""
+    def conflicting(self, requested: Iterable[tuple[Resource, int]]) -> dict[bytes, None]:
+        """Returns the holders that conflict with `requested`. Snapshot reads take no locks, but may wait for these."""
         found: dict[bytes, None] = {}
-        for resource, mode in need:
+        for resource, mode in requested:
             for other, held in self._holders.get(resource, {}).items():
                 if CONFLICT[held][mode]:
                     found[other] = None
@@ -147,12 +147,12 @@ class LockTable:
         waiter = self._waiters.get(txn)
         if waiter is None:
             return None
-        for resource, mode in waiter.need:
+        for resource, mode in waiter.requested:
             target = self._target(txn, resource, mode)
             for other, held in self._holders.get(resource, {}).items():
                 if other != txn and CONFLICT[held][target]:
                     return other, resource
-        for resource, mode in waiter.need:
+        for resource, mode in waiter.requested:
             others = (other for other in self._queues[resource].values() if other.priority < waiter.priority)
             older = self._conflicting_waiter(others, resource, self._target(txn, resource, mode))
             if older is not None:
@@ -175,7 +175,7 @@ class LockTable:
 
     def _is_blocked(self, waiter: Waiter) -> bool:
         txn = waiter.txn
-        for resource, mode in waiter.need:
+        for resource, mode in waiter.requested:
             holders = self._holders.get(resource)
             queue = self._queues.get(resource)
             if holders is None and queue is None:
@@ -196,7 +196,7 @@ class LockTable:
     def _conflicting_waiter(self, others: Iterable[Waiter], resource: Resource, target: int) -> Waiter | None:
         """Returns one of `others` that waits for `resource` in a mode that conflicts with `target`."""
         for other in others:
-            for wanted, mode in other.need:
+            for wanted, mode in other.requested:
                 if wanted == resource and CONFLICT[self._target(other.txn, resource, mode)][target]:
                     return other
         return None
@@ -205,7 +205,7 @@ class LockTable:
         txn = waiter.txn
         held = self._held.setdefault(txn, {})
         self._priorities[txn] = waiter.priority
-        for resource, mode in waiter.need:
+        for resource, mode in waiter.requested:
             current = held.get(resource)
             target = mode if current is None else JOIN[current][mode]
             held[resource] = target
@@ -231,13 +231,13 @@ class LockTable:
         waiter = self._waiters.pop(txn, None)
         if waiter is None:
             return []
-        for resource, _ in waiter.need:
+        for resource, _ in waiter.requested:
             queue = self._queues.get(resource)
             if queue is not None:
                 queue.pop(txn, None)
                 if not queue:
                     del self._queues[resource]
-        return [resource for resource, _ in waiter.need]
+        return [resource for resource, _ in waiter.requested]
 
     def _grant_waiters(self, touched: list[Resource]) -> list[bytes]:
         candidates: dict[bytes, Waiter] = {}

@@ -27,7 +27,7 @@ CONFIG_CHANGE_PREFIX = b"\xc1"  # starts an entry that changes the members; Mess
 class NodeDescriptor(msgspec.Struct, array_like=True, frozen=True):
     """Holds the identity and address of a node that joined after the bootstrap."""
 
-    number: int
+    node: int
     incarnation: bytes
     host: str
     port: int
@@ -75,7 +75,7 @@ class Configuration(NamedTuple):
 
 
 def descriptor_of(membership: ClusterMembership, node: int) -> NodeDescriptor | None:
-    return next((descriptor for descriptor in membership.joined if descriptor.number == node), None)
+    return next((descriptor for descriptor in membership.joined if descriptor.node == node), None)
 
 
 def initial_configuration(*voters: int) -> Configuration:
@@ -165,17 +165,17 @@ def next_step(
 
 
 def next_membership_step(
-    members: Members, max_voters: int, is_caught_up: Callable[[int], bool], is_free: Callable[[int], bool]
+    members: Members, max_voters: int, is_caught_up: Callable[[int], bool], is_drained: Callable[[int], bool]
 ) -> Members | None:
     """Works like `next_step` for `s0`, where every node is a voter or a learner. A node leaves `s0`, and with it the
-    cluster, only when it `is_free` of all other groups."""
+    cluster, only when it `is_drained` of all other groups."""
     leaving = members.membership.leaving
     for node in leaving:
         is_spare = node not in members.voters or len(members.voters) > max_voters
         successor = 0 if is_spare else _successor(members, leaving, node, lambda: 0)
         if successor and is_caught_up(successor):
             return promoted(members, successor, node)
-        if not successor and len(members.all) > 1 and is_free(node):
+        if not successor and len(members.all) > 1 and is_drained(node):
             return _remove_from_cluster(without(members, node), node)
     caught_up = (node for node in members.learners if node not in leaving and is_caught_up(node))
     learner = next(caught_up, 0) if len(members.voters) < max_voters else 0
@@ -214,7 +214,7 @@ def without(members: Members, outgoing: int) -> Members:
 
 def _remove_from_cluster(members: Members, node: int) -> Members:
     membership = members.membership
-    joined = tuple(descriptor for descriptor in membership.joined if descriptor.number != node)
+    joined = tuple(descriptor for descriptor in membership.joined if descriptor.node != node)
     leaving = {each: successor * (successor != node) for each, successor in membership.leaving.items() if each != node}
     return replace(members, membership=ClusterMembership(joined, leaving, (*membership.removed, node)))
 
@@ -238,15 +238,15 @@ def apply_command(members: Members, command: MembershipCommand, nodes: Iterable[
     """Returns the members of `s0` after the command, or None if they already reflect it. `nodes` lists all nodes of the
     cluster. An impossible command raises BadRequest or NotFound. The numbers of removed nodes are remembered
     forever."""
-    known = set(nodes)
+    cluster_nodes = set(nodes)
     if command.action == ADD:
-        return _added(members, command, known)
+        return _apply_add(members, command, cluster_nodes)
     if command.action not in ACTIONS:
         raise BadRequest(f"{command.action!r} is not a valid action: use one of {', '.join(ACTIONS)}")
-    return _leaving(members, command, known, replicas)
+    return _apply_remove(members, command, cluster_nodes, replicas)
 
 
-def _added(members: Members, command: MembershipCommand, known: set[int]) -> Members | None:
+def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[int]) -> Members | None:
     descriptor, membership, name = command.descriptor, members.membership, node_name(command.node)
     if not 1 <= command.node <= MAX_NODE:
         raise BadRequest(f"a node has a number from 1 to {MAX_NODE}, not {command.node}")
@@ -255,7 +255,7 @@ def _added(members: Members, command: MembershipCommand, known: set[int]) -> Mem
     joined = descriptor_of(membership, command.node)
     if joined is not None and descriptor in (None, joined):
         return None
-    if command.node in known:
+    if command.node in cluster_nodes:
         raise BadRequest(f"there is a node {name}; give the new one a number of its own, and replace {name} by it")
     if descriptor is None:
         message = f"{name} has not asked to join: start it, with this cluster's founders as [nodes] in its"
@@ -264,14 +264,16 @@ def _added(members: Members, command: MembershipCommand, known: set[int]) -> Mem
     return replace(with_learner(members, command.node), membership=updated)
 
 
-def _leaving(members: Members, command: MembershipCommand, known: set[int], replicas: int) -> Members | None:
+def _apply_remove(
+    members: Members, command: MembershipCommand, cluster_nodes: set[int], replicas: int
+) -> Members | None:
     node, membership = command.node, members.membership
     successor = command.successor if command.action == REPLACE else 0
     if node in membership.removed or membership.leaving.get(node) == successor:
         return None
-    if node not in known:
+    if node not in cluster_nodes:
         raise NotFound(f"there is no node {node_name(node)}")
-    staying = known - set(membership.leaving) - {node}
+    staying = cluster_nodes - set(membership.leaving) - {node}
     if command.action == REPLACE and successor not in staying:
         raise NotFound(f"{node_name(successor)} cannot take the place of {node_name(node)}: add it first")
     has_replicas = command.action == REMOVE or successor in members.voters  # a voter cannot take a second replica

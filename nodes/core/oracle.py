@@ -25,11 +25,11 @@ def at_ms(clock_ms: int) -> int:
 
 
 class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
-    """Requests `count` timestamps. (boot, number) identifies the request, and stays the same when it is resent."""
+    """Requests `count` timestamps. (boot, request_id) identifies the request, and stays the same when it is resent."""
 
     node: int
     boot: int
-    number: int
+    request_id: int
     count: int
 
 
@@ -37,7 +37,7 @@ class TimestampResponse(msgspec.Struct, array_like=True, tag=18):
     """Grants consecutive timestamps, starting at `first`."""
 
     boot: int
-    number: int
+    request_id: int
     first: int
 
 
@@ -50,7 +50,7 @@ class Oracle:
         self.limit = 0
         self.proposed = 0
 
-    def lead(self, reserved: int) -> None:
+    def become_leader(self, reserved: int) -> None:
         """Starts a leadership, which issues nothing until a reservation of its own epoch is applied."""
         self.last_issued = self.limit = self.proposed = reserved
 
@@ -75,9 +75,12 @@ class Oracle:
         reservation, so a full margin would push them another `ahead_ms` away from the clock.
         """
 
-        def target(part: int) -> int:
+        def target(divisor: int) -> int:
             return (
-                max(at_ms(clock_ms) + at_ms(ahead_ms) // part, self.last_issued + at_ms(MIN_RESERVATION_MS) // part)
+                max(
+                    at_ms(clock_ms) + at_ms(ahead_ms) // divisor,
+                    self.last_issued + at_ms(MIN_RESERVATION_MS) // divisor,
+                )
                 + extra
             )
 
@@ -93,7 +96,7 @@ class TimestampBatcher:
     def __init__(self, node: int, boot: int) -> None:
         self._node = node
         self._boot = boot
-        self._number = 0
+        self._request_id = 0
         self._queued: list[Callable[[int], None]] = []
         self._waiting: dict[int, tuple[int, list[Callable[[int], None]]]] = {}
 
@@ -104,25 +107,25 @@ class TimestampBatcher:
         """Returns one request for all calls of `enqueue` since the last flush."""
         if not self._queued:
             return None
-        self._number += 1
-        self._waiting[self._number] = (tick, self._queued)
+        self._request_id += 1
+        self._waiting[self._request_id] = (tick, self._queued)
         self._queued = []
-        return self._request(self._number)
+        return self._request(self._request_id)
 
     def overdue(self, tick: int, after_ticks: int) -> list[TimestampRequest]:
         """Returns the oldest overdue request for resending, with its original callers. The callers of other overdue
         requests join the next batch, because a later timestamp is always correct and one resend is enough."""
-        due = [number for number, (sent, _) in self._waiting.items() if tick - sent >= after_ticks]
-        for number in due[1:]:
-            self._queued.extend(self._waiting.pop(number)[1])
-        for number in due[:1]:
-            self._waiting[number] = (tick, self._waiting[number][1])
-        return [self._request(number) for number in due[:1]]
+        due = [request_id for request_id, (sent, _) in self._waiting.items() if tick - sent >= after_ticks]
+        for request_id in due[1:]:
+            self._queued.extend(self._waiting.pop(request_id)[1])
+        for request_id in due[:1]:
+            self._waiting[request_id] = (tick, self._waiting[request_id][1])
+        return [self._request(request_id) for request_id in due[:1]]
 
     def on_response(self, message: TimestampResponse) -> None:
-        if message.boot != self._boot or message.number not in self._waiting:
+        if message.boot != self._boot or message.request_id not in self._waiting:
             return  # the reply is a duplicate, or answers a request from before a restart
-        _, waiting = self._waiting.pop(message.number)
+        _, waiting = self._waiting.pop(message.request_id)
         for offset, callback in enumerate(waiting):
             callback(message.first + offset)
 
@@ -130,5 +133,5 @@ class TimestampBatcher:
     def has_queued(self) -> bool:
         return bool(self._queued)
 
-    def _request(self, number: int) -> TimestampRequest:
-        return TimestampRequest(self._node, self._boot, number, len(self._waiting[number][1]))
+    def _request(self, request_id: int) -> TimestampRequest:
+        return TimestampRequest(self._node, self._boot, request_id, len(self._waiting[request_id][1]))

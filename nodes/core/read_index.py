@@ -44,20 +44,20 @@ class ReadIndexQueue:
                 self._running.append((self.round, slot, tokens))
         self._reads, self._leadership_checks = [], []
 
-    def is_ready(self, answered_round: int, delivered_slot: int) -> bool:
+    def is_ready(self, acked_round: int, delivered_slot: int) -> bool:
         """Returns whether `confirmed` would return any token."""
         for number, slot, _ in self._running:
-            if number > answered_round:
+            if number > acked_round:
                 break
             if slot <= delivered_slot:
                 return True
         return False
 
-    def confirmed(self, answered_round: int, delivered_slot: int) -> list[int]:
+    def confirmed(self, acked_round: int, delivered_slot: int) -> list[int]:
         """Removes and returns the tokens of answered rounds. A read stays until its index is delivered."""
         tokens: list[int] = []
         early = []
-        while self._running and self._running[0][0] <= answered_round:
+        while self._running and self._running[0][0] <= acked_round:
             batch = self._running.popleft()
             if batch[1] <= delivered_slot:
                 tokens += batch[2]

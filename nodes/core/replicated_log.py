@@ -1,7 +1,7 @@
 """Defines the interface of a replicated log, which Raft (`raft/`) and Multi-Paxos (`paxos/`) implement.
 
 A log is a pure state machine. It takes events (`receive`, `tick`, `on_durable`, `on_peer_lost`) and requests
-(`propose`, `confirm`), and `drain()` returns the resulting effects. It reads no clock, does no I/O, and takes all
+(`propose`, `read_index`), and `drain()` returns the resulting effects. It reads no clock, does no I/O, and takes all
 randomness from its `rng`. It recovers by being constructed from its saved records. It accepts any well-formed message
 in any state. Time passes in ticks of TICK_MS.
 
@@ -12,16 +12,16 @@ Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
 - `propose(data, epoch)` raises `NotLeader` unless this replica leads in exactly that epoch. A proposed entry guarantees
   nothing until it is applied.
 - An entry that follows an entry of a newer epoch is delivered as a no-op (`data == b""`). A leader's first entry is a
-  no-op that follows all recovered entries. The leader must not serve before it is delivered, even if `leads` is true.
-- After `confirm(token)`, `reads` contains (token, True) once a quorum round that *began after the call* has confirmed
+  no-op that follows all recovered entries. The leader must not serve before it is delivered, even if it `is_leader`.
+- After `read_index(token)`, `reads` has (token, True) once a quorum round that *began after the call* has confirmed
   the leadership in this epoch. A read also waits for every entry that was delivered on any replica before the call.
   `reads` contains (token, False) as soon as the confirmation becomes impossible.
 - Delivery starts after the slot that the store has applied. `compact` drops entries that the store holds durably. A
   peer that needs dropped entries appears in the leader's `lagging_peers`, gets a copy of the store, and calls
   `install`.
 - A replica that has lost its store starts with an empty one. If the log is complete, it is delivered again. Otherwise
-  the replica `lacks_store` until `install`. It still votes and acknowledges, because its promises are in the journal,
-  but it delivers nothing, does not stand for election and does not lead.
+  the replica `needs_snapshot` until `install`. It still votes and acknowledges, because its promises are in the
+  journal, but it delivers nothing, does not stand for election and does not lead.
 - Members change one voter at a time, through entries that are delivered like all others (nodes/core/membership.py).
   `reconfigure` is refused until the previous change and an entry of the leader's own epoch are chosen.
 - `sends` may be sent at once, but `sends_after_sync` only when the records of the same drain are durable. A replica
@@ -116,7 +116,7 @@ class ReplicatedLog(ABC):
         """Appends nonempty `data` and returns its slot. Raises NotLeader unless this replica leads in `epoch`."""
 
     @abstractmethod
-    def confirm(self, token: int, is_read: bool = True) -> None:
+    def read_index(self, token: int, is_read: bool = True) -> None:
         """Requests a read index, or only a proof of leadership. All requests between two drains share one round."""
 
     @abstractmethod
@@ -150,7 +150,7 @@ class ReplicatedLog(ABC):
     # -- queries
     @property
     @abstractmethod
-    def leads(self) -> bool: ...
+    def is_leader(self) -> bool: ...
 
     @property
     @abstractmethod
@@ -165,7 +165,7 @@ class ReplicatedLog(ABC):
 
     @property
     @abstractmethod
-    def handed_over(self) -> bool:
+    def was_transferred(self) -> bool:
         """Returns whether this replica's leadership, or its last candidacy, began with a handover."""
 
     @abstractmethod
@@ -202,12 +202,12 @@ class ReplicatedLog(ABC):
         """Returns an upper bound for the slots in all records of this replica, including truncated entries."""
 
     @abstractmethod
-    def held_bytes(self) -> int:
+    def size_bytes(self) -> int:
         """Returns the size of the data in all retained entries. Takes linear time."""
 
     @property
     @abstractmethod
-    def lacks_store(self) -> bool:
+    def needs_snapshot(self) -> bool:
         """Returns whether the log has dropped entries that the store does not contain."""
 
     @property
@@ -254,6 +254,6 @@ class LogFactory(Protocol):
         """Builds the replica of node `me` from the group's journal records, oldest first ([] for a new group).
 
         `applied` must already be durable in the store. `config` holds the members in the store, or else the initial
-        members, which also suffice for a replica that `lacks_store`. `preferred` marks the preferred leader, whose
+        members, which also suffice for a replica that `needs_snapshot`. `preferred` marks the preferred leader, whose
         first election timeout is 1 to 3 ticks (pre-vote still applies). Raises Corrupt if the records are inconsistent.
         """

@@ -1,11 +1,11 @@
 """Sends a snapshot of a store, in chunks, to a replica that is too far behind for the log (the Raft paper, section 7).
 
     leader                                              lagging replica
-      │ SnapshotChunk(number, slot, size, offset, data)    writes the chunks in order
-      │ <───────────────────────── ChunkAck(number, offset)
+      │ SnapshotChunk(id, slot, size, offset, data)        writes the chunks in order
+      │ <───────────────────────────── ChunkAck(id, offset)
       │                                     the last one is answered when the store is installed
 
-Messages may be lost, duplicated, reordered or delayed, so each carries the transfer's `number` and an offset. A lagging
+Messages may be lost, duplicated, reordered or delayed, so each carries the `transfer_id` and an offset. A lagging
 replica that has overtaken the copy, or now leads, acknowledges the whole copy. One that has restarted or switched to
 another transfer answers NOT_STARTED, and the leader resumes at the reported offset. Chunks of an older transfer are
 ignored.
@@ -30,7 +30,7 @@ REQUEST_TICKS = 10
 class SnapshotChunk(msgspec.Struct, array_like=True, tag=90):
     """Carries part of a store of `size` bytes that has applied at least `slot`. The leader of `epoch` copied it."""
 
-    number: int
+    transfer_id: int
     epoch: int
     slot: int
     size: int
@@ -42,7 +42,7 @@ class ChunkAck(msgspec.Struct, array_like=True, tag=91):
     """Acknowledges all bytes before `offset`. The full size means that the copy is installed or not needed. NOT_STARTED
     means that the replica got a later chunk of a transfer whose first chunk it does not have."""
 
-    number: int
+    transfer_id: int
     offset: int
 
 
@@ -58,8 +58,8 @@ Message = SnapshotChunk | ChunkAck | SnapshotRequest
 class SnapshotSender:
     """Decides when the leader sends which chunk."""
 
-    def __init__(self, number: int, size: int, chunk_bytes: int) -> None:
-        self.number = number
+    def __init__(self, transfer_id: int, size: int, chunk_bytes: int) -> None:
+        self.transfer_id = transfer_id
         self.size = size
         self.chunk_bytes = chunk_bytes
         self.acknowledged = 0
@@ -78,7 +78,7 @@ class SnapshotSender:
             self._sent += self.chunk_bytes
 
     def on_ack(self, message: ChunkAck) -> None:
-        if message.number != self.number:
+        if message.transfer_id != self.transfer_id:
             return
         self._reported = max(0, message.offset)
         if message.offset > self.acknowledged:
@@ -99,18 +99,18 @@ class SnapshotReceiver:
 
     def __init__(self, sender: int, first: SnapshotChunk) -> None:
         self.sender = sender
-        self.number = first.number
+        self.transfer_id = first.transfer_id
         self.epoch = first.epoch
         self.slot = first.slot
         self.size = first.size
         self.received = 0
 
     def matches(self, sender: int, message: SnapshotChunk) -> bool:
-        return (self.sender, self.number) == (sender, message.number)
+        return (self.sender, self.transfer_id) == (sender, message.transfer_id)
 
     def is_newer_than(self, message: SnapshotChunk) -> bool:
         """Returns whether the chunk belongs to an earlier transfer. An epoch has one leader, whose numbers rise."""
-        return (message.epoch, message.number) < (self.epoch, self.number)
+        return (message.epoch, message.transfer_id) < (self.epoch, self.transfer_id)
 
     def accept(self, message: SnapshotChunk) -> bool:
         """Accepts the chunk if it is the next one. The caller must then write it at its offset."""

@@ -70,13 +70,13 @@ class Evaluate(msgspec.Struct, array_like=True, tag="evaluate"):
 
     def run(self, evaluator: Evaluator) -> Evaluation:
         """The event loop evaluates only short rows, so the limit of a row is enforced here, for every kind of write."""
-        found = evaluator.evaluate(self.fragments, self.staged)
-        size = len(_encode(found.images))
+        evaluation = evaluator.evaluate(self.fragments, self.staged)
+        size = len(_encode(evaluation.images))
         try:
-            for image in found.images if size > SAFE_BYTES else ():
+            for image in evaluation.images if size > SAFE_BYTES else ():
                 check_row(image.row or ())
         except TooLarge as refusal:
             refusal.info.detail = {"changes": 0}  # an UPDATE in pages may succeed, because it empties dropped columns
             return Evaluation([], [], refusal.info)
         error = check_step_size(size - len(_encode(self.staged)))
-        return found if error is None else Evaluation([], [], error)
+        return evaluation if error is None else Evaluation([], [], error)

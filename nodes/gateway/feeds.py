@@ -33,15 +33,15 @@ class FeedServer:
         self._gateway, self._catalog = gateway, gateway.catalog
         self._open: Counter[int] = Counter()  # by user
 
-    def ask(self, request: ChangesRequest, callback: Callable[[Any], None]) -> Canceller:
+    def handle(self, request: ChangesRequest, callback: Callable[[Any], None]) -> Canceller:
         """Calls `callback` once, with a page or a StoreError. Returns the function to call if the client goes away."""
 
-        def ended(end: Any) -> None:
+        def on_done(outcome: Any) -> None:
             self._open[request.user] -= 1
-            callback(end)
+            callback(outcome)
 
         self._open[request.user] += 1
-        task = Task(self._page(request), ended)
+        task = Task(self._page(request), on_done)
         return lambda: task.cancel(Unavailable("the client has gone"))
 
     async def _page(self, request: ChangesRequest) -> Any:
@@ -49,11 +49,11 @@ class FeedServer:
         self._admit(request)
         deadline = deadline_after(host.now, request.timeout_ms)
         waits_until = min(deadline, host.now + request.wait_ms // TICK_MS)
-        given = feed.read_position(request.after)
-        table = await self._table(request.table, given, deadline)
-        start = AsOf(ts=given.ts) if given else as_of.parse(request.after) or AsOf()
+        cursor = feed.read_position(request.after)
+        table = await self._table(request.table, cursor, deadline)
+        start = AsOf(ts=cursor.ts) if cursor else as_of.parse(request.after) or AsOf()
         after = await self._timestamp(start, deadline)
-        position, until = given or FeedPosition(after, table.id), None
+        position, until = cursor or FeedPosition(after, table.id), None
         if (end := as_of.parse(request.until)) is not None:
             until = await self._timestamp(end, deadline)
             if until <= after:
@@ -97,7 +97,7 @@ class FeedServer:
         if table is None or position is None or table.id != position.table:
             await self._gateway.statements.refresh_catalog(deadline)
             table = self._catalog.table(name)
-        if table is None or table.kind != TABLE or table.builder or table.id == CATALOG_TABLE:
+        if table is None or table.kind != TABLE or table.job_id or table.id == CATALOG_TABLE:
             raise NotFound(f'table "{name[:200]}" does not exist', sqlstate="42P01")
         return table
 
@@ -125,5 +125,5 @@ class FeedServer:
             snapshot = AsOf(ts=stream.ts, is_recent=until is None)
             _, rows = await gateway.reads.read(parts, deadline, snapshot, None, request.user)
             for number, shard in enumerate(parts, stream.first_shard(shards)):
-                merge.answers.append(ShardChanges(stream.table.id, number, stream.identity, rows[shard]))
+                merge.responses.append(ShardChanges(stream.table.id, number, stream.identity, rows[shard]))
         return await gateway.statements.compute(merge, request.user, deadline)

@@ -43,8 +43,8 @@ from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, UNDECIDED, Reply
 
 MAX_STATEMENTS = 1_000
 MAX_TEXT = 1_000_000  # characters of different statements
-MAX_LIVE = 4_096
-MAX_LIVE_PER_USER = 256  # user 0, a program that holds the cluster secret, has no limit of its own
+MAX_IN_FLIGHT = 4_096
+MAX_IN_FLIGHT_PER_USER = 256  # user 0, a program that holds the cluster secret, has no limit of its own
 
 
 class Gateway(Services):
@@ -55,7 +55,7 @@ class Gateway(Services):
         self.catalog = catalog
         self.requests: dict[OneShotRequest, Callable[[Reply | StoreError], None]] = {}  # their clients still wait
         self._deadlines = Deadlines(host)
-        self._live: Counter[int] = Counter()  # the number of `requests` by user
+        self._in_flight: Counter[int] = Counter()  # the number of `requests` by user
         self._request_count = 0
         self.attempts = attempts = AttemptRegistry(host, catalog, self._deadlines)
         self.rpc = RpcClient(host, catalog, self._next_request_id)
@@ -74,7 +74,7 @@ class Gateway(Services):
             StepResponse: self._on_step_response,
             ForwardRequest: lambda sender, message: self.interactive.forwarder.on_request(message),
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
-            LockWaited: lambda sender, message: self.statistics.waited(message),
+            LockWaited: lambda sender, message: self.statistics.record_wait(message),
             InDoubt: self._on_in_doubt,
             GatewayStatusRequest: self._on_status_request,
         }
@@ -96,15 +96,17 @@ class Gateway(Services):
         except Exception as error:  # an earlier request under the same key would have failed here, too
             on_end(error if isinstance(error, StoreError) else internal_error(error))
             return lambda: None
-        self._live[user] += 1
+        self._in_flight[user] += 1
         self.requests[one_shot] = on_end
-        one_shot.task = Task(one_shot.run(), partial(self._answer, one_shot))
+        one_shot.task = Task(one_shot.run(), partial(self._respond, one_shot))
         return partial(self._abandon, one_shot)
 
     def admit(self, request: Request, user: int = 0) -> None:
         """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""
-        if user and self._live[user] > MAX_LIVE_PER_USER:
-            message = f"has {MAX_LIVE_PER_USER} requests of this user under way, which is the limit; nothing happened"
+        if user and self._in_flight[user] > MAX_IN_FLIGHT_PER_USER:
+            message = (
+                f"has {MAX_IN_FLIGHT_PER_USER} requests of this user under way, which is the limit; nothing happened"
+            )
             raise TooManyRequests(f"n{self.host.node} {message}")
         if not request.statements:
             raise BadRequest("a request needs at least one statement", sqlstate="42601")
@@ -119,25 +121,25 @@ class Gateway(Services):
             raise BadRequest(f"max_staleness_ms must lie between 1 and {MAX_STALENESS_MS}, or be left out")
         if request.session_token < 0:
             raise BadRequest("session_token must come from a reply")
-        if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_LIVE:
+        if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_IN_FLIGHT:
             raise Unavailable(f"n{self.host.node} has too many requests under way; nothing happened")
 
-    def _answer(self, one_shot: OneShotRequest, end: Reply | StoreError) -> None:
+    def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
-        outcome = end.info.code if isinstance(end, StoreError) else end.state
+        outcome = result.info.code if isinstance(result, StoreError) else result.state
         self.host.counts.finished(one_shot.kind, outcome, seconds)
-        self.statistics.ran(one_shot.bounds, one_shot.user, seconds, is_failed=isinstance(end, StoreError))
+        self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, is_failed=isinstance(result, StoreError))
         if (on_end := self.requests.pop(one_shot, None)) is not None:
-            self._live[one_shot.user] -= 1
-            on_end(end)
+            self._in_flight[one_shot.user] -= 1
+            on_end(result)
 
     def _abandon(self, one_shot: OneShotRequest) -> None:
         if self.requests.pop(one_shot, None) is not None:
-            self._live[one_shot.user] -= 1
+            self._in_flight[one_shot.user] -= 1
             one_shot.cancel(TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"), is_awaited=False)
 
     def _next_request_id(self) -> int:
-        """Returns a number for a request or a read. It is unique across restarts of this node."""
+        """Returns an id for a request or a read. It is unique across restarts of this node."""
         self._request_count += 1
         return self.host.boot << 40 | self._request_count
 
@@ -182,16 +184,16 @@ class Gateway(Services):
         if message.fenced:
             self.interactive.on_fenced(message.txn)
         gateway_status = self._state_of(message.txn)
-        gateway_status.number = message.number
+        gateway_status.request_id = message.request_id
         self.host.send(message.node, GATEWAY, gateway_status)
 
     def _state_of(self, txn: bytes) -> GatewayStatusResponse:
-        here = ids.node_name(self.host.node)
+        local_node = ids.node_name(self.host.node)
         if (gateway_status := self.interactive.state_of(txn)) is not None:
             return gateway_status
         if txn in self.attempts.running or txn in self.attempts.sessions:
-            return GatewayStatusResponse(0, ACTIVE, f"it is under way at {here}")
+            return GatewayStatusResponse(0, ACTIVE, f"it is under way at {local_node}")
         if txn in self.attempts.outcomes:
             return GatewayStatusResponse(0, *self.attempts.outcomes[txn])
-        reason = f"no decision is known, and {here}, which minted the id, knows nothing more"
+        reason = f"no decision is known, and {local_node}, which minted the id, knows nothing more"
         return GatewayStatusResponse(0, UNDECIDED, reason)

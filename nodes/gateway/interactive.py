@@ -71,12 +71,12 @@ CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
 MAX_OPEN = 1_000
 MAX_OPEN_PER_USER = 50  # user 0, a program that holds the cluster secret, has no limit of its own
-OUTCOMES_KEPT = 1_000
+MAX_OUTCOMES = 1_000
 BEGIN_MS = 10_000
 
 
 class InteractiveTxn:
-    """Runs one call of its client at a time. `seq` and `verb` belong to the last call that the client numbered."""
+    """Runs one call of its client at a time. `seq` and `op` belong to the last call that the client numbered."""
 
     def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes) -> None:
         self._registry = registry
@@ -86,15 +86,15 @@ class InteractiveTxn:
             txn, priority, DEFAULT_COMMIT_GROUP, host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
         )
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
-        self._steps = LockingAccess(self.session, self.record)
+        self._access = LockingAccess(self.session, self.record)
         self.begun_at = self.used_at = host.now
         self.last: list[Statement] = []  # the beginning of its current or last statements
-        self.seq, self.verb = 0, RUN
-        self.is_busy = self.is_over = False
+        self.seq, self.op = 0, RUN
+        self.is_busy = self.is_done = False
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._task: Task | None = None
-        self._last_answer: CallResult | None = None
+        self._last_response: CallResult | None = None
         self._waiting: list[Respond] = []
 
     # -- calls of the client
@@ -107,24 +107,24 @@ class InteractiveTxn:
 
     def call(self, message: TxnRequest, callback: Respond) -> None:
         if self.is_busy:  # the client rolls back because a statement takes too long
-            self._answer(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
+            self._respond(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
         self.is_busy, self._is_numbered, self._waiting = True, message.seq > 0, [callback]
         if message.seq:
-            self.seq, self.verb, self._last_answer = message.seq, message.verb, None
+            self.seq, self.op, self._last_response = message.seq, message.op, None
         try:
             self._dispatch(message, deadline_after(self._host.now, message.timeout_ms))
         except StoreError as error:
-            self._answer(error)
+            self._respond(error)
 
     def repeat_call(self, callback: Respond) -> None:
         """Answers a repeat of the last numbered call, without running it again."""
-        if self._last_answer is not None:
-            callback(self._last_answer)
+        if self._last_response is not None:
+            callback(self._last_response)
         else:
             self._waiting.append(callback)
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
-        if message.verb == RUN:
+        if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
@@ -132,75 +132,75 @@ class InteractiveTxn:
             begun_us = self._host.env.clock_us()
             for each in message.statements:
                 each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
-            on_ran = partial(self._on_ran, begun_us)
-            steps = self._execution(deadline).in_steps(message.statements, self._now_us, self._on_planned)
-            self._task = Task(steps, on_ran)
-        elif message.verb == COMMIT:
+            on_executed = partial(self._on_executed, begun_us)
+            steps = self._execution(deadline).run_with_locks(message.statements, self._now_us, self._on_planned)
+            self._task = Task(steps, on_executed)
+        elif message.op == COMMIT:
             self._check_and_commit(message.statements, deadline)
-        elif message.verb == ROLLBACK:
-            self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, answer=[])
-        elif message.verb == SAVEPOINT:
-            self._save(message.name)
-        elif message.verb == ROLLBACK_TO:
+        elif message.op == ROLLBACK:
+            self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, response=[])
+        elif message.op == SAVEPOINT:
+            self._savepoint(message.name)
+        elif message.op == ROLLBACK_TO:
             self._rollback_to(message.name)
         else:
-            raise BadRequest(f"{message.verb} is not a known operation of a transaction")
+            raise BadRequest(f"{message.op} is not a known operation of a transaction")
 
     def _refuse_if_failed(self, advice: str) -> None:
         if self._is_failed:
             raise TransactionAborted(f"a statement of the transaction failed: {advice}", sqlstate="25P02")
 
-    def _answer(self, answer: CallResult) -> None:
-        if isinstance(answer, StoreError):
-            answer.info.transaction = answer.info.transaction or self.id
+    def _respond(self, response: CallResult) -> None:
+        if isinstance(response, StoreError):
+            response.info.transaction = response.info.transaction or self.id
         self.is_busy = False
         if self._is_numbered:
-            self._last_answer, self._is_numbered = answer, False
+            self._last_response, self._is_numbered = response, False
         self.used_at = self._host.now
         waiting, self._waiting = self._waiting, []
         for callback in waiting:
-            callback(answer)
+            callback(response)
 
     # -- statements
 
     def _execution(self, deadline: int) -> Executor:
-        return Executor(self._registry.gateway, self._steps, self.user, deadline)
+        return Executor(self._registry.gateway, self._access, self.user, deadline)
 
     def _on_planned(self, bounds: list[BoundStatement]) -> None:
         _refuse_catalog_locks(bounds)
         refuse_locks_on_system_tables(bounds, self.user)
         self._registry.gateway.statistics.current[self.txn] = bounds
 
-    def _on_ran(self, begun_us: int, results: Results | StoreError) -> None:
+    def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """After a failure, only a rollback can follow, so the statements have changed nothing."""
         statistics = self._registry.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
-        statistics.ran(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
+        statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
-            statistics.aborted(bounds, self.user)
-        if self.is_over:
+            statistics.record_abort(bounds, self.user)
+        if self.is_done:
             return
         if isinstance(results, StoreError):
             self._is_failed, results.info.retryable = not _may_ask_for_pages(results, bounds), False
-        self._answer(results)
+        self._respond(results)
 
     # -- savepoints
 
-    def _save(self, name: str) -> None:
+    def _savepoint(self, name: str) -> None:
         self._refuse_if_failed("no savepoint is made")
         if not name or len(name) > 63:
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
         if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
-        self._steps.savepoint(name)
-        self._answer([])
+        self._access.savepoint(name)
+        self._respond([])
 
     def _rollback_to(self, name: str) -> None:
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
-        self._steps.rollback_to(name)
+        self._access.rollback_to(name)
         self._is_failed = False
-        self._answer([])
+        self._respond([])
 
     # -- the end
 
@@ -208,14 +208,14 @@ class InteractiveTxn:
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
-        elif conditions or self._steps.deferred:
+        elif conditions or self._access.deferred:
             checking = self._execution(deadline).check(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:
             self._commit(deadline)
 
     def _on_checked(self, deadline: int, error: StoreError | None) -> None:
-        if not self.is_over:
+        if not self.is_done:
             self._commit(deadline) if error is None else self._roll_back(error, ROLLED_BACK)
 
     def _commit(self, deadline: int) -> None:
@@ -236,49 +236,49 @@ class InteractiveTxn:
         )
         attempts.begin(attempt)
 
-    def _on_outcome(self, end: Committed | Aborted | Unknown | Unreachable) -> None:
-        if isinstance(end, Committed):
+    def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
+        if isinstance(result, Committed):
             self._host.counts.add(activity.COMMITTED)
-            self._end(Reply(self.id, COMMITTED, end.commit_ts, 1, self.record.shards, results=[], ts=end.seen_ts))
+            self._end(Reply(self.id, COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts))
             return
-        error, cause = self._registry.attempts.failure(end)
+        error, cause = self._registry.attempts.failure(result)
         if error.info.outcome == DID_NOT_HAPPEN and cause != FENCED:  # a retry can keep this priority
             error.info.detail = {**error.info.detail, "age": self.priority.hex()}
         self._end(error, cause)
 
-    def expire(self, why: str, sqlstate: str = "25P03") -> None:
+    def expire(self, reason: str, sqlstate: str = "25P03") -> None:
         assert self.may_roll_back, "a commit has a deadline of its own"
-        self._roll_back(TransactionAborted(f"the transaction was rolled back: {why}", sqlstate=sqlstate), IDLE)
+        self._roll_back(TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate=sqlstate), IDLE)
 
     def end_fenced(self) -> None:
         assert self.may_roll_back, "a commit learns of a fence from its home"
         reason = "the transaction was fenced while it was open: it is rolled back and will never be committed"
         self._roll_back(TransactionAborted(reason), FENCED)
 
-    def _roll_back(self, end: StoreError, cause: str, answer: Results | None = None) -> None:
+    def _roll_back(self, result: StoreError, cause: str, response: Results | None = None) -> None:
         if (attempt := self._registry.attempts.running.get(self.txn)) is not None:
             attempt.withdraw()
         self.session.roll_back()
-        self._end(end, cause, answer)
+        self._end(result, cause, response)
 
-    def _end(self, end: Reply | StoreError, cause: str = "", answer: Results | None = None) -> None:
-        """An abort has a `cause`. The current call gets `answer` if there is one, and all other calls get `end`."""
-        self.is_over = True
+    def _end(self, result: Reply | StoreError, cause: str = "", response: Results | None = None) -> None:
+        """An abort has a `cause`. The current call gets `response` if there is one, and all others get `result`."""
+        self.is_done = True
         self._registry.attempts.running.pop(self.txn, None)
-        if isinstance(end, Reply):
-            self._host.trace.end(self.record, COMMITTED, end.commit_ts)
+        if isinstance(result, Reply):
+            self._host.trace.end(self.record, COMMITTED, result.commit_ts)
         else:
-            info = end.info
+            info = result.info
             info.transaction = info.transaction or self.id
             self._host.trace.end(self.record, ABORTED if cause else UNDECIDED, code=info.code, cause=info.message)
             if self._task is not None:
-                self._task.cancel(end)
+                self._task.cancel(result)
         if cause:
             self._host.counts.abort(cause)
         seconds = (self.record.ended_us - self.record.begun_us) / 1e6
         self._host.counts.finished("interactive", self.record.code or COMMITTED, seconds)
-        self._registry.on_ended(self.txn, end)
-        self._answer(end if answer is None else answer)
+        self._registry.on_ended(self.txn, result)
+        self._respond(result if response is None else response)
 
 
 def _may_ask_for_pages(error: StoreError, bounds: list[BoundStatement]) -> bool:
@@ -292,7 +292,7 @@ def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
         message = "a schema change within an interactive transaction: send it, or several, as a request of its own"
         raise NotSupported(message)
     for number, bound in enumerate(bounds):
-        if 0 in bound.fragments or (bound.call and any(id == CATALOG_TABLE for _, id, _ in bound.call.entries)):
+        if 0 in bound.fragments or (bound.gathered and any(id == CATALOG_TABLE for _, id, _ in bound.gathered.entries)):
             reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
             raise NotSupported(f"{reason}: ask in a request of its own", statement=number)
 
@@ -343,44 +343,44 @@ class InteractiveTxns:
         elif txn in self.open:
             self._handle_open(self.open[txn], message, callback)
         else:
-            callback(self._late_answer(txn, message.verb))
+            callback(self._late_response(txn, message.op))
 
     def abandon(self, message: TxnRequest) -> None:
         """Handles a client that left before its answer: asks for a rollback, unless the call was the commit."""
-        if message.verb != COMMIT:
-            self.handle(replace(message, verb=ROLLBACK, statements=[]), lambda end: None)
+        if message.op != COMMIT:
+            self.handle(replace(message, op=ROLLBACK, statements=[]), lambda result: None)
 
     def _handle_open(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
-        if message.seq and message.seq == transaction.seq and message.verb == transaction.verb:
+        if message.seq and message.seq == transaction.seq and message.op == transaction.op:
             transaction.repeat_call(callback)
         elif message.seq and message.seq <= transaction.seq:
             callback(
                 BadRequest(f"calls must be numbered in order: {message.seq} does not come after {transaction.seq}")
             )
-        elif transaction.is_busy and not (message.verb == ROLLBACK and transaction.may_roll_back):
+        elif transaction.is_busy and not (message.op == ROLLBACK and transaction.may_roll_back):
             reason = "something else is under way in the transaction: send one call at a time; this was not done"
             callback(Conflict(reason, sqlstate="55006", retryable=False))
         else:
             transaction.call(message, callback)
 
-    def _late_answer(self, txn: bytes, verb: int) -> CallResult:
+    def _late_response(self, txn: bytes, op: int) -> CallResult:
         """Answers a call for a transaction that is not open. Repeating its commit or rollback is harmless."""
-        end = self._outcomes.get(txn)
-        if isinstance(end, Reply):
+        result = self._outcomes.get(txn)
+        if isinstance(result, Reply):
             reason = "the transaction is committed: it is not open any more"
-            return end if verb == COMMIT else self._not_open(txn, reason, HAPPENED)
-        if isinstance(end, StoreError):
-            return [] if verb == ROLLBACK and end.info.outcome == DID_NOT_HAPPEN else end
+            return result if op == COMMIT else self._not_open(txn, reason, HAPPENED)
+        if isinstance(result, StoreError):
+            return [] if op == ROLLBACK and result.info.outcome == DID_NOT_HAPPEN else result
         return self._not_open(txn, "no such transaction is open: it ended, or its node was started again", UNKNOWN)
 
     def _not_open(self, txn: bytes, reason: str, outcome: str) -> StoreError:
         reason = f"{reason}; ask for its fate to learn more"
         return TransactionAborted(reason, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
 
-    def on_ended(self, txn: bytes, end: Reply | StoreError) -> None:
+    def on_ended(self, txn: bytes, result: Reply | StoreError) -> None:
         del self.open[txn]
-        self._outcomes[txn] = end
-        if len(self._outcomes) > OUTCOMES_KEPT:
+        self._outcomes[txn] = result
+        if len(self._outcomes) > MAX_OUTCOMES:
             del self._outcomes[next(iter(self._outcomes))]
 
     def on_fenced(self, txn: bytes) -> None:
@@ -391,13 +391,13 @@ class InteractiveTxns:
             transaction.end_fenced()
 
     def state_of(self, txn: bytes) -> GatewayStatusResponse | None:
-        """Returns the state of an open or recent transaction (with request number 0), or None if it is unknown."""
+        """Returns the state of an open or recent transaction (with request id 0), or None if it is unknown."""
         if txn in self.open:
             return GatewayStatusResponse(0, ACTIVE, f"it is open at {ids.node_name(self.host.node)}")
-        end = self._outcomes.get(txn)
-        if isinstance(end, StoreError) and end.info.outcome == DID_NOT_HAPPEN:
-            return GatewayStatusResponse(0, ABORTED, end.info.message)
-        if isinstance(end, Reply) and not end.commit_ts:
+        result = self._outcomes.get(txn)
+        if isinstance(result, StoreError) and result.info.outcome == DID_NOT_HAPPEN:
+            return GatewayStatusResponse(0, ABORTED, result.info.message)
+        if isinstance(result, Reply) and not result.commit_ts:
             return GatewayStatusResponse(0, COMMITTED, CHANGED_NOTHING)
         return None
 
@@ -411,6 +411,6 @@ class InteractiveTxns:
             transaction.session.tick()
             if transaction.may_roll_back and host.now - transaction.begun_at >= age_ticks:
                 transaction.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, which is the limit", "25P04")
-            elif not transaction.is_busy and not transaction.is_over and host.now - transaction.used_at >= idle_ticks:
+            elif not transaction.is_busy and not transaction.is_done and host.now - transaction.used_at >= idle_ticks:
                 transaction.expire(f"it was idle for {idle_ticks * TICK_MS // 1000} s")
         self.forwarder.tick()

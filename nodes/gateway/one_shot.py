@@ -113,9 +113,9 @@ class OneShotRequest:
         except StoreError as error:
             failure = error
         else:
-            return reply if isinstance(reply, Reply) else self._repeat(reply)
+            return reply if isinstance(reply, Reply) else self._replay(reply)
         if self._idempotency_key is not None:
-            return self._repeat(await self._find_earlier(self._idempotency_key, failure))
+            return self._replay(await self._find_earlier(self._idempotency_key, failure))
         if isinstance(failure, SnapshotTooOld) and self.request.max_staleness_ms:  # a fresh snapshot will do as well
             self.request = replace_fields(self.request, max_staleness_ms=0, read_only=True)
             return await self.run()
@@ -133,17 +133,17 @@ class OneShotRequest:
     async def _execute(self) -> Reply | KeyRecord:
         """Plans and runs the statements, and does so again if a table has changed in between."""
         statements = self._gateway.statements
-        past = 0
+        catalog_ts = 0
         while True:
             now_us = self._host.clock_ms() * 1000
             if self._as_of is None:
                 self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline)
             else:
-                past = await self._plan_as_of(self._as_of.ts, now_us)
+                catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
             try:
                 if self._needs_locks():
                     return await self._write(now_us)
-                return await self._read(past)
+                return await self._read(catalog_ts)
             except StalePlan as stale:
                 version = stale.version
             except TooLarge as error:
@@ -179,7 +179,8 @@ class OneShotRequest:
     # -- reading
 
     async def _plan_as_of(self, ts: int, now_us: int) -> int:
-        """Plans in the catalog as of `ts`. Returns the `past` for the execution, which is 0 if today's catalog will do.
+        """Plans in the catalog as of `ts`. Returns the `catalog_ts` for the execution, which is 0 if today's catalog
+        will do.
 
         If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
         plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
@@ -204,14 +205,14 @@ class OneShotRequest:
             raise SnapshotTooOld(message, sqlstate=UNDEFINED_TABLE, statement=error.info.statement) from None
         return ts
 
-    async def _read(self, past: int) -> Reply:
+    async def _read(self, catalog_ts: int) -> Reply:
         request, gateway, self.kind = self.request, self._gateway, "read"
         staleness = (
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )
         snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         try:
-            results = await Executor(gateway, snapshot, self.user, self._deadline, past).run(self.bounds)
+            results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
         except StoreError:
             self._refuse_older_schema(snapshot.ts)
             raise
@@ -229,7 +230,7 @@ class OneShotRequest:
         """Returns whether the plans may rely on names or definitions that did not hold at the snapshot."""
         catalog = self._gateway.catalog
         return catalog.changed_at > ts and any(
-            each.catalog >= 0 or catalog.has_changed(each.relies_on, ts) for each in self.bounds
+            each.catalog >= 0 or catalog.has_changed(each.entry_ids, ts) for each in self.bounds
         )
 
     # -- writing
@@ -237,25 +238,27 @@ class OneShotRequest:
     async def _write(self, now_us: int) -> Reply | KeyRecord:
         """Makes attempts until one ends for good. Returns the key's record if an earlier request has the key."""
         while True:
-            end = await (self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us))
-            if isinstance(end, Committed):
-                return await self._reply(end)
-            if isinstance(end, KeyConflict):
-                return end.bound
-            if not isinstance(end, Aborted) or not self._may_retry(end.refusal):
-                raise await self._error(end)
-            if end.refusal.cause == STALE:
-                raise StalePlan(end.refusal.version)
+            outcome = await (
+                self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us)
+            )
+            if isinstance(outcome, Committed):
+                return await self._reply(outcome)
+            if isinstance(outcome, KeyConflict):
+                return outcome.key_record
+            if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
+                raise await self._error(outcome)
+            if outcome.refusal.cause == STALE:
+                raise StalePlan(outcome.refusal.version)
             await self._assign_priority(self._deadline)
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
         if not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
 
-        async def work(steps: LockingAccess) -> None:
-            execution = Executor(self._gateway, steps, self.user, self._deadline)
-            planned = partial(self._on_planned, steps.session.txn)
-            results = await execution.in_steps(self.request.statements, now_us, planned, self.bounds)
+        async def work(access: LockingAccess) -> None:
+            execution = Executor(self._gateway, access, self.user, self._deadline)
+            on_planned = partial(self._on_planned, access.session.txn)
+            results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
             await execution.check(self.request.conditions, now_us)
             self._results = results
 
@@ -269,15 +272,15 @@ class OneShotRequest:
     async def _change_schema(self, now_us: int) -> AttemptOutcome:
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
         change = await changer.plan()
-        if not change.stages and not change.passes and not change.limited:
-            end = await self._attempt(change.commit.parts, None)
+        if not change.needs_staging and not change.passes and not change.narrowed_sequences:
+            outcome = await self._attempt(change.commit.parts, None)
         else:
-            end = await self._attempt({}, partial(changer.run, change))
-        if isinstance(end, Committed):
+            outcome = await self._attempt({}, partial(changer.run, change))
+        if isinstance(outcome, Committed):
             await changer.wait_for_catalog()
         else:
             changer.clean_up()
-        return end
+        return outcome
 
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py). The attempt sends `parts`
@@ -302,19 +305,19 @@ class OneShotRequest:
                     txn, self._priority, parts, deadline, host, self._on_votes, ended.resolve, lock_timeout_ms=wait_ms
                 )
             )
-            end = await ended
+            outcome = await ended
             self._priority = attempts.running.pop(txn).priority
         else:
             if not priorities.has_timestamp(self._priority):
                 self._priority = priorities.timestamp_priority(attempts.newest_ts, txn)
-            end = await attempt_in_steps(
+            outcome = await attempt_in_steps(
                 self._gateway, txn, self._priority, commit_group, record, deadline, work, self._on_votes
             )
         del self._gateway.statistics.current[txn]
-        if self._checking is not None and not isinstance(end, Committed):
+        if self._checking is not None and not isinstance(outcome, Committed):
             self._checking.cancel(Unavailable("the attempt has ended"))  # its rows must not reach the next attempt
-        self._record_outcome(record, end)
-        return end
+        self._record_outcome(record, outcome)
+        return outcome
 
     def _begin(self, commit_group: str, shards: list[str]) -> AttemptRecord:
         """Generates the id of an attempt, and tells it to the client."""
@@ -351,23 +354,23 @@ class OneShotRequest:
             return Refused(self._txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
         return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
 
-    def _record_outcome(self, record: AttemptRecord, end: AttemptOutcome) -> None:
+    def _record_outcome(self, record: AttemptRecord, outcome: AttemptOutcome) -> None:
         """Records the end of an attempt for its trace, its status and the counters."""
         attempts, host = self._gateway.attempts, self._host
-        if isinstance(end, Committed):
+        if isinstance(outcome, Committed):
             host.counts.add(activity.COMMITTED)
-            host.trace.end(record, COMMITTED, end.commit_ts)
-            if not end.commit_ts:
+            host.trace.end(record, COMMITTED, outcome.commit_ts)
+            if not outcome.commit_ts:
                 attempts.remember_outcome(record.txn, COMMITTED, CHANGED_NOTHING)
-        elif isinstance(end, Unknown):
-            host.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=end.reason)
+        elif isinstance(outcome, Unknown):
+            host.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=outcome.reason)
         else:
             code, message, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
-            if not isinstance(end, KeyConflict):
-                error, cause = attempts.failure(end)
+            if not isinstance(outcome, KeyConflict):
+                error, cause = attempts.failure(outcome)
                 code, message = error.info.code, error.info.message
             host.counts.abort(cause)
-            self._gateway.statistics.aborted(self.bounds, self.user)
+            self._gateway.statistics.record_abort(self.bounds, self.user)
             host.trace.end(record, ABORTED, code=code, cause=message)
             attempts.remember_outcome(record.txn, ABORTED, message)
 
@@ -383,21 +386,25 @@ class OneShotRequest:
 
     # -- answering
 
-    async def _reply(self, end: Committed) -> Reply:
+    async def _reply(self, outcome: Committed) -> Reply:
         assert self._record is not None, "a commit has its attempt"
-        ts = max(end.seen_ts, self.request.session_token)  # a session token never goes back
-        reply = Reply(self.id, COMMITTED, end.commit_ts, self._record.attempt, sorted(end.rows), results=[], ts=ts)
+        ts = max(outcome.seen_ts, self.request.session_token)  # a session token never goes back
+        reply = Reply(
+            self.id, COMMITTED, outcome.commit_ts, self._record.attempt, sorted(outcome.rows), results=[], ts=ts
+        )
         try:
             if self._results is None:
-                self._results = await self._gateway.statements.merge(self.bounds, end.rows, self.user, self._deadline)
+                self._results = await self._gateway.statements.merge(
+                    self.bounds, outcome.rows, self.user, self._deadline
+                )
             reply.results = self._results
         except StoreError:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
         return reply
 
-    async def _error(self, end: Aborted | Unknown | Unreachable) -> StoreError:
+    async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
         """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
-        error = self._gateway.attempts.failure(end)[0]
+        error = self._gateway.attempts.failure(outcome)[0]
         if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:
             error = self._cancelled
         error.info.transaction = error.info.transaction or self.id
@@ -414,21 +421,21 @@ class OneShotRequest:
         if failure.info.outcome != DID_NOT_HAPPEN:
             failure.info.transaction = key.text
             raise failure
-        answer: Future[KeyStatusResponse] = Future()
+        response: Future[KeyStatusResponse] = Future()
         self._gateway.rpc.lookup_key(
-            key.text, key.key, fence=False, since=0, deadline=self._deadline, callback=answer.resolve
+            key.text, key.key, fence=False, since=0, deadline=self._deadline, callback=response.resolve
         )
-        known = await answer
-        if known.record is None:
-            failure.info.detail = {**failure.info.detail, "known_since": known.known_since}
+        status = await response
+        if status.record is None:
+            failure.info.detail = {**failure.info.detail, "known_since": status.known_since}
             raise failure
-        return known.record
+        return status.record
 
-    def _repeat(self, record: KeyRecord) -> Reply:
+    def _replay(self, record: KeyRecord) -> Reply:
         """Answers with the outcome that the key already has."""
         assert self._idempotency_key is not None, "only a keyed request meets a record of its key"
-        answer = self._idempotency_key.answer(record)
-        if isinstance(answer, StoreError):
-            raise answer
-        answer.ts = max(answer.ts, self.request.session_token)
-        return answer
+        response = self._idempotency_key.replay(record)
+        if isinstance(response, StoreError):
+            raise response
+        response.ts = max(response.ts, self.request.session_token)
+        return response

@@ -46,16 +46,16 @@ class MetricsEndpoint:
         threading.Thread(target=asyncio.run, args=[self._accept(listening)], name="metrics", daemon=True).start()
 
     async def _accept(self, listening: socket.socket) -> None:
-        answering: set[asyncio.Task[None]] = set()
+        handlers: set[asyncio.Task[None]] = set()
         while True:
             with suppress(OSError):
                 accepted, _ = await asyncio.get_running_loop().sock_accept(listening)
-                task = asyncio.create_task(self._answer(accepted))
-                answering.add(task)
-                task.add_done_callback(answering.discard)
+                task = asyncio.create_task(self._respond(accepted))
+                handlers.add(task)
+                task.add_done_callback(handlers.discard)
             await asyncio.sleep(PAUSE_S)
 
-    async def _answer(self, accepted: socket.socket) -> None:
+    async def _respond(self, accepted: socket.socket) -> None:
         with closing(accepted), suppress(OSError):
             async with asyncio.timeout(TIMEOUT_S):
                 status, body = "404 Not Found", b"This port answers only GET /metrics.\n"

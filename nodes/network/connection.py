@@ -79,7 +79,7 @@ class ConnectionOwner(ABC):
 
     limits: ConnectionLimits
     log: logging.Logger
-    refusals: ThrottledLog
+    throttled_log: ThrottledLog
     sent_bytes: int
     received_bytes: int
 
@@ -87,8 +87,8 @@ class ConnectionOwner(ABC):
     def begin_handshake(self, is_dialler: bool) -> Handshake: ...
 
     @abstractmethod
-    def on_made(self, connection: Connection) -> None:
-        """Reports a new connection. `on_ended` will follow."""
+    def on_connected(self, connection: Connection) -> None:
+        """Reports a new connection. `on_closed` will follow."""
 
     @abstractmethod
     def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
@@ -99,7 +99,7 @@ class ConnectionOwner(ABC):
         """Reports that the handshake is done. The owner must call `deliver_to` here."""
 
     @abstractmethod
-    def on_ended(self, connection: Connection, was_established: bool) -> None: ...
+    def on_closed(self, connection: Connection, was_established: bool) -> None: ...
 
     @abstractmethod
     def on_output(self, connection: Connection) -> None:
@@ -107,7 +107,7 @@ class ConnectionOwner(ABC):
 
 
 class Connection(asyncio.Protocol):
-    """`expected` is the dialled node, or 0 for an accepted connection. `peer` identifies the other end, and is None
+    """`dialled_node` is the dialled node, or 0 for an accepted connection. `peer` identifies the other end, and is None
     until the handshake is done. Use a connection only on the loop's thread."""
 
     __slots__ = (
@@ -121,16 +121,16 @@ class Connection(asyncio.Protocol):
         "_timer",
         "_transport",
         "ended",
-        "expected",
+        "dialled_node",
         "peer",
     )
 
-    def __init__(self, owner: ConnectionOwner, expected: int = 0) -> None:
-        self.expected = expected
+    def __init__(self, owner: ConnectionOwner, dialled_node: int = 0) -> None:
+        self.dialled_node = dialled_node
         self.peer: PeerInfo | None = None
         self.ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True: it had been established
         self._owner = owner
-        self._handshake = owner.begin_handshake(is_dialler=expected > 0)
+        self._handshake = owner.begin_handshake(is_dialler=dialled_node > 0)
         self._frame_decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._decode: Callable[[bytes], object] | None = None
         self._deliver: Callable[[Any], None] | None = None
@@ -154,7 +154,7 @@ class Connection(asyncio.Protocol):
         self._output.append(payload)
 
     def close(self) -> None:
-        """Sends the queued messages and stops receiving. The owner gets `on_ended` as usual."""
+        """Sends the queued messages and stops receiving. The owner gets `on_closed` as usual."""
         self.flush()
         self._close()
 
@@ -190,9 +190,9 @@ class Connection(asyncio.Protocol):
         """Closes the connection and logs why. A dialler that is refused during the handshake gets the reason."""
         if self._is_closed:
             return
-        warn = self._owner.log.warning if self.role == NODE else self._owner.refusals.warn
+        warn = self._owner.log.warning if self.role == NODE else self._owner.throttled_log.warn
         warn(f"connection with {self.name} closed: {reason}")
-        if self.peer is None and not self.expected and self._transport is not None:
+        if self.peer is None and not self.dialled_node and self._transport is not None:
             self._transport.write(encode_frame(encode_refusal(reason, is_full)))
         self._close()
         if self.peer is not None and self._transport is not None:
@@ -212,17 +212,17 @@ class Connection(asyncio.Protocol):
     def name(self) -> str:
         """Describes the other end for the log."""
         address = self._transport.get_extra_info("peername") if self._transport else None
-        place = "{}:{}".format(*address[:2]) if address else "nobody"
+        endpoint = "{}:{}".format(*address[:2]) if address else "nobody"
         if self.peer is None:
-            return place
-        return f"{node_name(self.peer.node)} ({place})" if self.peer.role == NODE else f"{self.peer.role} {place}"
+            return endpoint
+        return f"{node_name(self.peer.node)} ({endpoint})" if self.peer.role == NODE else f"{self.peer.role} {endpoint}"
 
     # -- for the loop
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._tune(transport.get_extra_info("socket"))
+        self._set_socket_options(transport.get_extra_info("socket"))
         self._close_after(self._owner.limits.handshake_s, partial(self.refuse, "the handshake was not done in time"))
-        self._owner.on_made(self)
+        self._owner.on_connected(self)
         for body in self._handshake.begin() if not self._is_closed else ():
             self._transport.write(encode_frame(body))
 
@@ -252,7 +252,7 @@ class Connection(asyncio.Protocol):
         was_established = self.peer is not None
         if not self.ended.done():
             self.ended.set_result(was_established)
-        self._owner.on_ended(self, was_established)
+        self._owner.on_closed(self, was_established)
 
     def _read(self, body: bytes) -> object | None:
         """Decodes a frame, or feeds it to the handshake and returns None. It never calls the driver."""
@@ -268,7 +268,7 @@ class Connection(asyncio.Protocol):
         if peer is not None and (reason := self._owner.refusal_reason(self, peer)):
             raise AuthenticationFailed(reason)
         if self._handshake.wrong_role:
-            self._owner.refusals.warn(f"connection with {self.name} refused: {self._handshake.wrong_role}")
+            self._owner.throttled_log.warn(f"connection with {self.name} refused: {self._handshake.wrong_role}")
         for answer in answers:
             self._transport.write(encode_frame(answer))
         if self._handshake.wrong_role:
@@ -301,12 +301,12 @@ class Connection(asyncio.Protocol):
             self._timer.cancel()
             self._timer = None
 
-    def _tune(self, sock: socket.socket) -> None:
+    def _set_socket_options(self, sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
-        if self.expected:
+        if self.dialled_node:
             unacknowledged_ms = int(self._owner.limits.unacknowledged_s * 1000)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, unacknowledged_ms)
 

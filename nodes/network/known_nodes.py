@@ -47,8 +47,8 @@ class KnownNodes:
         """Dials the nodes that joined. Disconnects removed nodes after they have had time to learn of that."""
         self.membership = membership
         for descriptor in membership.joined:
-            self.addresses[descriptor.number] = (descriptor.host, descriptor.port)
-            transport.add_peer(descriptor.number, (descriptor.host, descriptor.port))
+            self.addresses[descriptor.node] = (descriptor.host, descriptor.port)
+            transport.add_peer(descriptor.node, (descriptor.host, descriptor.port))
         for node in membership.removed:
             if self.addresses.pop(node, None) is not None:
                 self._call_later(REMOVED_GRACE_S, lambda node=node: transport.remove_peer(node))  # type: ignore[misc]
@@ -57,7 +57,7 @@ class KnownNodes:
         self, requests: dict[int, NodeDescriptor], is_active: Callable[[int], bool]
     ) -> dict[int, NodeDescriptor]:
         """Returns the nodes that `requests` to join, are still connected, and were neither admitted nor removed."""
-        settled = {descriptor.number for descriptor in self.membership.joined}.union(self.membership.removed)
+        settled = {descriptor.node for descriptor in self.membership.joined}.union(self.membership.removed)
         return {node: descriptor for node, descriptor in requests.items() if is_active(node) and node not in settled}
 
     def accepted_messages(
@@ -77,7 +77,7 @@ class KnownNodes:
         ):
             return False
         return (node, incarnation) in [
-            (descriptor.number, descriptor.incarnation) for descriptor in message.members.membership.joined
+            (descriptor.node, descriptor.incarnation) for descriptor in message.members.membership.joined
         ]
 
     def is_known(self, node: int, incarnation: bytes | None) -> bool:
@@ -85,7 +85,7 @@ class KnownNodes:
         cluster_identity = self._cluster_identity()
         if cluster_identity is None or node in self.membership.removed:
             return False
-        if (bootstrapper := cluster_identity.incarnations.get(node)) is not None:
-            return bootstrapper == incarnation
+        if (initial := cluster_identity.incarnations.get(node)) is not None:
+            return initial == incarnation
         descriptor = descriptor_of(self.membership, node)
         return descriptor is not None and descriptor.incarnation == incarnation

@@ -42,10 +42,10 @@ def descriptors_left(lowest_free: int) -> int:
 
 
 class Listener:
-    """`make()` creates the protocol object of each connection. All calls run on the loop."""
+    """`factory()` creates the protocol object of each connection. All calls run on the loop."""
 
-    def __init__(self, make: Callable[[], Connection], max_unauthenticated: int, log: logging.Logger) -> None:
-        self._make = make
+    def __init__(self, factory: Callable[[], Connection], max_unauthenticated: int, log: logging.Logger) -> None:
+        self._factory = factory
         self._max_unauthenticated = max_unauthenticated
         self._log = log
         self._unauthenticated: dict[Connection, None] = {}  # the oldest first
@@ -111,7 +111,7 @@ class Listener:
     def _admit(self, accepted: socket.socket) -> None:
         accepted.setblocking(False)
         loop = asyncio.get_running_loop()
-        task = loop.create_task(loop.connect_accepted_socket(self._make, accepted))
+        task = loop.create_task(loop.connect_accepted_socket(self._factory, accepted))
         self._admitting.add(task)
         task.add_done_callback(self._admitting.discard)
 

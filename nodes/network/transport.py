@@ -52,7 +52,7 @@ class Transport(ConnectionOwner):
     """All calls and handlers run on the loop that ran `start`. Handlers are called directly while reading.
 
     `addresses` has the initially known nodes, and may include this one. Any node with the credential may connect,
-    because it may want to join. A `gone` node receives only a notice, which calls its `on_removed` (set it before
+    because it may want to join. A `removed` node receives only a notice, which calls its `on_removed` (set it before
     `start`). `decode` decodes a peer's frame for `on_peer_message`, and `decode_client` (by default the same) a
     client's. An exception in a decoder closes the connection; one in a handler goes to the loop's exception handler.
     After `on_peer_up`, `send` reaches the peer. `on_client_lost` is called once per connection, whichever end closed
@@ -82,9 +82,9 @@ class Transport(ConnectionOwner):
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self.limits = limits or ConnectionLimits()
-        self.log, self.refusals = log, ThrottledLog(log)
+        self.log, self.throttled_log = log, ThrottledLog(log)
         self.incarnations: dict[int, bytes] = {}  # from each peer's newest connection
-        self.gone: set[int] = set()
+        self.removed: set[int] = set()
         self.on_removed: Callable[[], None] = lambda: None
         self.sent_bytes = self.received_bytes = 0
         self._node, self._listen = node, listen
@@ -166,20 +166,20 @@ class Transport(ConnectionOwner):
             return
         is_new = peer not in self._addresses
         self._addresses[peer] = address
-        self.gone.discard(peer)
+        self.removed.discard(peer)
         if is_new and self._is_started:
             self._retry_now[peer] = asyncio.Event()
             self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
 
     def remove_peer(self, peer: int) -> None:
         """Stops dialling a removed node and accepting its messages."""
-        self.gone.add(peer)
+        self.removed.add(peer)
         if self._addresses.pop(peer, None) is not None and peer in self._diallers:
             self._diallers.pop(peer).cancel()
         if (outgoing := self._outgoing.get(peer)) is not None:
             outgoing.refuse(f"{node_name(peer)} was removed from this cluster")
         if (incoming := self._incoming.get(peer)) is not None:
-            self._dismiss(incoming)
+            self._notify_removed(incoming)
 
     def is_connected(self, peer: int) -> bool:
         """Returns whether this node has a connection on which to send to the peer."""
@@ -192,17 +192,17 @@ class Transport(ConnectionOwner):
     # -- callbacks of connections
     def begin_handshake(self, is_dialler: bool) -> Handshake:
         nonce = self._entropy(NONCE_BYTES)
-        mine = PeerInfo(
+        local_info = PeerInfo(
             WIRE_VERSION, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._capabilities
         )
         secrets = self._secrets()
-        return Handshake(secrets[NODE] if is_dialler else secrets, mine, is_dialler)
+        return Handshake(secrets[NODE] if is_dialler else secrets, local_info, is_dialler)
 
-    def on_made(self, connection: Connection) -> None:
+    def on_connected(self, connection: Connection) -> None:
         self._connections[connection] = None
         if self._is_stopped:
             connection.close()
-        elif not connection.expected:
+        elif not connection.dialled_node:
             self._listener.add_unauthenticated(connection)
 
     def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
@@ -210,8 +210,8 @@ class Transport(ConnectionOwner):
             self._refuse_if_full(connection)
             return ""
         name = node_name(peer.node)
-        if connection.expected and peer.node != connection.expected:
-            return f"{name} answers where {node_name(connection.expected)} was dialled"
+        if connection.dialled_node and peer.node != connection.dialled_node:
+            return f"{name} answers where {node_name(connection.dialled_node)} was dialled"
         if peer.node == self._node:
             return f"{name} is this node"
         self.incarnations[peer.node] = peer.incarnation
@@ -232,7 +232,7 @@ class Transport(ConnectionOwner):
         if peer.role != NODE:
             self.clients += 1
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
-        elif connection.expected:
+        elif connection.dialled_node:
             self.other_versions.pop(peer.node, None)
             if peer.capabilities is not None and peer.capabilities != self._capabilities:
                 self.other_versions[peer.node] = peer.capabilities.from_nodes
@@ -240,7 +240,7 @@ class Transport(ConnectionOwner):
         else:
             self._on_accepted(connection, peer.node)
 
-    def on_ended(self, connection: Connection, was_established: bool) -> None:
+    def on_closed(self, connection: Connection, was_established: bool) -> None:
         del self._connections[connection]
         self._outdated.discard(connection)
         self._listener.remove_unauthenticated(connection)
@@ -252,7 +252,7 @@ class Transport(ConnectionOwner):
         if connection.peer.role != NODE:
             self._on_client_lost(connection)
             return
-        current = self._outgoing if connection.expected else self._incoming
+        current = self._outgoing if connection.dialled_node else self._incoming
         if current.get(peer) is connection:
             del current[peer]
             self._report_lost(peer)
@@ -289,7 +289,7 @@ class Transport(ConnectionOwner):
         self.log.info("connected to %s", connection.name)
         self._on_peer_up(peer)
 
-    def _dismiss(self, connection: Connection) -> None:
+    def _notify_removed(self, connection: Connection) -> None:
         """Notifies a node that it was removed, and closes its connection."""
         connection.deliver_to(refuse_all, lambda _: None, 0)
         connection.send(encode_removed())
@@ -303,8 +303,8 @@ class Transport(ConnectionOwner):
             self.on_removed()
 
     def _on_accepted(self, connection: Connection, peer: int) -> None:
-        if peer in self.gone:
-            self._dismiss(connection)
+        if peer in self.removed:
+            self._notify_removed(connection)
             return
         connection.deliver_to(self._decode, partial(self._on_peer_message, peer), MAX_NODE_BYTES)
         older = self._incoming.get(peer)

@@ -49,29 +49,29 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
 
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, is_qualified: bool, now_us: int) -> Plan:
-    given = text.read(sql, style)
-    if given.kind != text.QUERY:
-        listed = _constraints(database, given, is_qualified) if given.kind == text.CONSTRAINTS else None
-        return Plan(given.kind, normalized(sql), constraints=listed, is_reusable=listed is None)
-    given = with_calls(database.connection, given)
-    with client_error_positions(given):
-        loaded = database.referenced(text.identifiers_in(given.sql))
+    stmt = text.read(sql, style)
+    if stmt.kind != text.QUERY:
+        constraints = _constraints(database, stmt, is_qualified) if stmt.kind == text.CONSTRAINTS else None
+        return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=constraints is None)
+    stmt = with_calls(database.connection, stmt)
+    with client_error_positions(stmt):
+        loaded = database.referenced(text.identifiers_in(stmt.sql))
         database.load(loaded)
-        plan, query = _describe(database, given.sql, is_qualified)
+        plan, query = _describe(database, stmt.sql, is_qualified)
     refuse_physical(database, query)
     literals = time_literals(
-        database.connection, given.sql, query, f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
+        database.connection, stmt.sql, query, f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
     )
-    if edits := literals + (date_parameters(given.sql, query, database.function) if plan.parameters else []):
-        given = given.edited(edits)
-        plan, query = _describe(database, given.sql, is_qualified)
-    plan.text, plan.names, plan.is_reusable = normalized(sql), given.names, not literals
+    if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
+        stmt = stmt.edited(edits)
+        plan, query = _describe(database, stmt.sql, is_qualified)
+    plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
     if plan.pushdown is None or (in_pages and not plan.changed) or _may_use_index(database, plan, table):
-        _plan_gathered(database, plan, given.sql, loaded, in_pages and not given.is_explained)
-    if given.is_explained:
+        _plan_gathered(database, plan, stmt.sql, loaded, in_pages and not stmt.is_explained)
+    if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
         plan.is_explained, plan.changed = True, []
@@ -108,13 +108,13 @@ def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
 
 
 @contextmanager
-def client_error_positions(given: text.StatementText) -> Iterator[None]:
+def client_error_positions(stmt: text.StatementText) -> Iterator[None]:
     """Makes the position of an error refer to the client's text."""
     try:
         yield
     except StoreError as error:
         if "position" in error.info.detail:
-            error.info.detail["position"] = given.position(error.info.detail["position"])
+            error.info.detail["position"] = stmt.position(error.info.detail["position"])
         raise
 
 
@@ -175,7 +175,7 @@ def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, q
     changed = f"ARRAY{numbers}::int2[]" if plan.kind == "update" else "NULL"
     query_sql = f"SELECT txstore_may_refuse({quote_literal(table.sql_name)}, {changed})"
     try:
-        return database.connection.rows(f"BEGIN; {database.staging([table])}; {query_sql}") == [["t"]]
+        return database.connection.rows(f"BEGIN; {database.staged_indexes_sql([table])}; {query_sql}") == [["t"]]
     finally:
         database.roll_back({})
 
@@ -235,7 +235,7 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     plan.entries = list({each.name: (each.name, each.id, each.version) for each in used}.values())
     plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
     plan.changed += [entry.name for entry, count in gathered.sequences if count]
-    if planner.reads_catalogs or database.sees_catalogs(text.identifiers_in(sql), loaded):
+    if planner.reads_catalogs or database.reads_catalogs(text.identifiers_in(sql), loaded):
         plan.catalog = database.entries.version
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(each.script) for each in used if each.kind == VIEW)
@@ -243,27 +243,27 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
 
 
 def _constraints(
-    database: EmbeddedDatabase, given: text.StatementText, is_qualified: bool
+    database: EmbeddedDatabase, stmt: text.StatementText, is_qualified: bool
 ) -> tuple[tuple[str, ...], bool]:
     """Has PostgreSQL check SET CONSTRAINTS. Returns the names of its entries, or "" for ALL, and whether it defers."""
     entries = database.entries
-    identifiers = text.identifiers_in(given.sql)
-    defers = given.sql.lower().endswith("deferred")
-    if given.name_list == ("",):
+    identifiers = text.identifiers_in(stmt.sql)
+    defers = stmt.sql.lower().endswith("deferred")
+    if stmt.name_list == ("",):
         return ("",), defers
-    checked = [each for each in entries.named.values() if any(check.name in identifiers for check in each.checks)]
-    checked_names = {each.short_name or each.name for each in checked if not each.builder}
+    checked = [each for each in entries.by_name.values() if any(check.name in identifiers for check in each.checks)]
+    checked_names = {each.short_name or each.name for each in checked if not each.job_id}
     database.load(database.referenced(identifiers | checked_names))
     database.connection.send("BEGIN; SET LOCAL search_path = ''" if is_qualified else "BEGIN")
     try:
-        database.connection.run(given.sql)
+        database.connection.run(stmt.sql)
     finally:
         database.roll_back({})
     names = []
     for entry in entries.mentioned(identifiers):
         if isinstance(entry.detail, IndexDef | ForeignKeyDef):
-            table = entries.named[entry.needs[0]]
-            if table.name.removesuffix(table.short_name or table.name) + entry.short_name in (given.name_list or ()):
+            table = entries.by_name[entry.depends_on[0]]
+            if table.name.removesuffix(table.short_name or table.name) + entry.short_name in (stmt.name_list or ()):
                 names.append(entry.name)
     return tuple(names), defers
 
@@ -290,8 +290,8 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
             raise NotSupported(f"the function {database.function(node['funcid'])}: the admin shows the store's sizes")
     columns = [node for node in nodes if _system_column(node)]
     if columns and any(node.get("relkind") == "r" and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
-        harmless = {id(each) for each in _harmless(database, query, nodes)}
-        for name in [_system_column(each) for each in columns if id(each) not in harmless]:
+        allowed = {id(each) for each in _allowed_uses(database, query, nodes)}
+        for name in [_system_column(each) for each in columns if id(each) not in allowed]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
 
 
@@ -308,7 +308,7 @@ def _system_column(node: Node) -> str:
     return _SYSTEM_COLUMNS.get(node["varattno"], "") if node[""] == "VAR" else ""
 
 
-def _harmless(database: EmbeddedDatabase, query: Node, nodes: list[Node]) -> list[Node]:
+def _allowed_uses(database: EmbeddedDatabase, query: Node, nodes: list[Node]) -> list[Node]:
     """Returns the uses whose answers are right: `tableoid::regclass`, the `xmax = 0` that tells which rows an upsert
     has inserted, and a `ctid` that an UPDATE or a DELETE only compares with another one."""
     found = [node["arg"] for node in nodes if node[""] == "RELABELTYPE" and node["resulttype"] == _REGCLASS]

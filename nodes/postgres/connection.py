@@ -119,9 +119,9 @@ class PostgresConnection:
         size = count = 0
         with suppress(MemoryError):
             for result in self._results():
-                some = cells(result)
-                rows += some
-                size += sum([len(cell or b"") + 8 for row in some for cell in row]) + 4 * len(some)
+                chunk = cells(result)
+                rows += chunk
+                size += sum([len(cell or b"") + 8 for row in chunk for cell in row]) + 4 * len(chunk)
                 count = max(result.command_tuples or 0, len(rows))
                 if 0 < max_bytes < size:
                     break
@@ -212,9 +212,9 @@ def _error_of(result: Result) -> StoreError:
     return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
 
 
-def _open(socket_dir: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
+def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
     """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
-    for slot, database in [_slot(socket_dir, wanted)] if wanted else _free_slots(socket_dir):
+    for slot, database in [_slot(socket_dir, dbname)] if dbname else _free_slots(socket_dir):
         connection = _connect(socket_dir, "txstore", database)
         if b"does not exist" in connection.error_message:
             _create(socket_dir, database)
@@ -223,12 +223,12 @@ def _open(socket_dir: Path, wanted: str) -> tuple[IO[str], pq.abc.PGconn]:
         if claimed:
             slot.truncate(1)  # `shrink_abandoned` looks for this mark
             return slot, connection
-        why = connection.error_message.decode(errors="replace")
+        reason = connection.error_message.decode(errors="replace")
         connection.finish()
         slot.close()
         if claimed is None:
-            raise ConnectionError(why)
-    raise ConnectionError(f"an earlier session still uses the database {wanted}")
+            raise ConnectionError(reason)
+    raise ConnectionError(f"an earlier session still uses the database {dbname}")
 
 
 def shrink_abandoned(socket_dir: Path) -> None:

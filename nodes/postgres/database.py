@@ -30,7 +30,7 @@ LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many table
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
 
-_SEES_CATALOGS = re.compile(
+_READS_CATALOGS = re.compile(
     r"\bpg_(?!sleep)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description"
 )
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
@@ -42,7 +42,7 @@ class LoadedEntry(NamedTuple):
     digest: str
     kind: str
     sql_name: str
-    needs: list[str]
+    depends_on: list[str]
 
 
 class ObjectName(NamedTuple):
@@ -90,7 +90,7 @@ class EmbeddedDatabase:
 
     # -- following the catalog
 
-    def follow(self, entries: Catalog) -> bool:
+    def sync(self, entries: Catalog) -> bool:
         """Drops what differs from `entries`, which must not change until the next call. Returns whether this database
         can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
         it."""
@@ -115,34 +115,34 @@ class EmbeddedDatabase:
         sequences that a table needs may be its own."""
         loaded, dependents = self._loaded, dict[str, list[str]]()
         for name, each in loaded.items():
-            for need in each.needs:
-                dependents.setdefault(need, []).append(name)
+            for dep in each.depends_on:
+                dependents.setdefault(dep, []).append(name)
         parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE)]
-        left = [*stale, *(need for part in parts for need in part.needs[:1] if need in loaded)]
+        pending = [*stale, *(dep for part in parts for dep in part.depends_on[:1] if dep in loaded)]
         found = set[str]()
-        while left:
-            if (name := left.pop()) not in found:
+        while pending:
+            if (name := pending.pop()) not in found:
                 found.add(name)
-                left += dependents.get(name, [])
-                left += [need for need in loaded[name].needs if need in loaded and loaded[need].kind == SEQUENCE]
+                pending += dependents.get(name, [])
+                pending += [dep for dep in loaded[name].depends_on if dep in loaded and loaded[dep].kind == SEQUENCE]
         return found
 
     def referenced(self, identifiers: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these identifiers may refer to."""
-        named = self.with_needs(self.entries.mentioned(identifiers))
-        if self.sees_catalogs(identifiers, named):
-            found = [entry for entry in self.entries.named.values() if not entry.builder]
+        named = self.with_dependencies(self.entries.mentioned(identifiers))
+        if self.reads_catalogs(identifiers, named):
+            found = [entry for entry in self.entries.by_name.values() if not entry.job_id]
             hidden = {
                 each.name for each in found if self._is_for_tools and each.name.startswith(RESERVED_PREFIX)
             } - identifiers
             return [each for each in found if each.name not in hidden]
         return named
 
-    def sees_catalogs(self, identifiers: set[str], entries: list[TableDef]) -> bool:
-        return any(map(_SEES_CATALOGS.fullmatch, identifiers)) or any(map(_sees_catalogs, entries))
+    def reads_catalogs(self, identifiers: set[str], entries: list[TableDef]) -> bool:
+        return any(map(_READS_CATALOGS.fullmatch, identifiers)) or any(map(_reads_catalogs, entries))
 
-    def with_needs(self, entries: list[TableDef]) -> list[TableDef]:
-        return closure(entries, lambda entry: [*self.entries.needs(entry), *self.entries.parts(entry)])
+    def with_dependencies(self, entries: list[TableDef]) -> list[TableDef]:
+        return closure(entries, lambda entry: [*self.entries.dependencies(entry), *self.entries.parts(entry)])
 
     def load(self, entries: Iterable[TableDef]) -> None:
         """Creates the entries, after those that they need."""
@@ -150,8 +150,8 @@ class EmbeddedDatabase:
 
         def add(entry: TableDef, path: tuple[str, ...]) -> None:
             if entry.name not in path and entry.name not in missing:
-                for need in self.entries.needs(entry) if entry.name not in self._loaded else ():
-                    add(need, (*path, entry.name))
+                for dep in self.entries.dependencies(entry) if entry.name not in self._loaded else ():
+                    add(dep, (*path, entry.name))
                 if entry.name not in self._loaded:
                     missing[entry.name] = entry
                 for part in self.entries.parts(entry):
@@ -159,23 +159,24 @@ class EmbeddedDatabase:
 
         for entry in entries:
             add(entry, ())
-        listed = list(missing.values())
-        for at in range(0, len(listed), LOAD_BATCH_SIZE):
+        ordered = list(missing.values())
+        for at in range(0, len(ordered), LOAD_BATCH_SIZE):
             with self._maintenance():
-                self._create(listed[at : at + LOAD_BATCH_SIZE])
+                self._create(ordered[at : at + LOAD_BATCH_SIZE])
 
-    def staging(self, tables: Iterable[TableDef]) -> str:
+    def staged_indexes_sql(self, tables: Iterable[TableDef]) -> str:
         """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
         transaction of a write has them, so that neither DDL nor a query of the catalogs sees them."""
         staged = [each for table in tables for each in self.entries.staged(table)]
         for each in staged:
-            self.load(self.entries.needs(each))
+            self.load(self.entries.dependencies(each))
             self._dead_entries += 1
         return "; ".join([self._without_domain_checks(each, each.script) for each in staged])
 
     def _create(self, entries: list[TableDef]) -> None:
         loaded = {
-            each.name: LoadedEntry(self._digest(each), each.kind, each.sql_name, list(each.needs)) for each in entries
+            each.name: LoadedEntry(self._digest(each), each.kind, each.sql_name, list(each.depends_on))
+            for each in entries
         }
         rows = ", ".join(f"({quote_literal(name)}, {quote_literal(json.dumps(each))})" for name, each in loaded.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
@@ -194,12 +195,12 @@ class EmbeddedDatabase:
     def _digest(self, entry: TableDef | None) -> str:
         if entry is None:
             return "none"
-        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.needs}{self._script(entry)}".encode())
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{self._script(entry)}".encode())
 
     def _without_domain_checks(self, entry: TableDef, script: str) -> str:
         """A domain would validate the constant arrays and records in a script again, and might refuse them by now."""
         has_constant = "}'::" in script or ")'::" in script
-        if not has_constant or all(each.kind != DOMAIN for each in closure([entry], self.entries.needs)):
+        if not has_constant or all(each.kind != DOMAIN for each in closure([entry], self.entries.dependencies)):
             return script
         return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
 
@@ -278,10 +279,10 @@ class EmbeddedDatabase:
         """Returns the `type` and the `type_id` of a `Column`."""
         if int(id) in types.NATIVE:
             return types.NATIVE[int(id)], 0
-        own, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
+        oid, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
         name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
-        if int(own) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
-            stable_id = int(own)
+        if int(oid) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
+            stable_id = int(oid)
         else:
             stable_id = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
         return f"{name}[]" if is_array == "t" else name, stable_id
@@ -306,9 +307,11 @@ _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WH
     WHERE given.oid = """
 
 
-def _sees_catalogs(entry: TableDef) -> bool:
+def _reads_catalogs(entry: TableDef) -> bool:
     """Returns whether a view or a default may look at objects that it does not depend on."""
-    return bool(_SEES_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
+    return (
+        bool(_READS_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
+    )
 
 
 def type_id(entry: TableDef) -> int:

@@ -18,7 +18,7 @@ from nodes.postgres import loader
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.database import EmbeddedDatabase, ObjectNames
-from nodes.postgres.evaluation import GatherResult, counters, encoded_steps, set_sequences_sql
+from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, reset_times, set_clock_sql, suspend_rules_sql, time_settings_sql
 from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_calls
 from nodes.postgres.worker import with_database
@@ -72,12 +72,14 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             raise BadRequest("permission denied for table txstore_held", sqlstate="42501")
         while True:
             affected = load_affected(database, identifiers)
-            unread = [each for each in affected if each.kind == SEQUENCE and each.id not in self.request.last_values]
-            if unread and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
-                return DdlPlan(CatalogCommit([]), [], unread=[without_ddl(each) for each in unread])
+            unread_sequences = [
+                each for each in affected if each.kind == SEQUENCE and each.id not in self.request.last_values
+            ]
+            if unread_sequences and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
+                return DdlPlan(CatalogCommit([]), [], unread_sequences=[without_ddl(each) for each in unread_sequences])
             names = {entry.name for entry in affected}
             try:
-                dry_run = self._try(database, names, init_sequences_sql(self.request, affected))
+                dry_run = self._dry_run(database, names, init_sequences_sql(self.request, affected))
                 # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
                 others = [each for each in dry_run.after.values() if each.name not in names]
                 taken = {each.short_name for each in others if database.entries.table(each.name)}
@@ -87,24 +89,26 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 database.roll_back()
             identifiers |= taken
 
-    def _try(self, database: EmbeddedDatabase, names: set[str], started: str) -> DryRun:
-        known = objects = database.objects()
+    def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
+        existing = objects = database.objects()
         # A table of version 0.2.0 has no entry for the index of its primary key.
-        ids = [id for id, each in known.items() if each.name in names or (each.kind == INDEX and each.table in names)]
-        database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {started}")
-        before, shard_by = _describe(database, known, ids), dict[str, tuple[str, ...]]()
+        ids = [
+            id for id, each in existing.items() if each.name in names or (each.kind == INDEX and each.table in names)
+        ]
+        database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
+        before, shard_by = _describe(database, existing, ids), dict[str, tuple[str, ...]]()
         is_restore = self.request.is_restore
         if is_restore:  # a domain may refuse a constant by now
             database.connection.run(suspend_rules_sql([]))
         for number, sql in enumerate(self.request.statements):
             with _without_search_path(database) if self.request.is_qualified else nullcontext():
-                given = run_ddl(database, number, sql, self.request.times)
-            earlier, objects = objects, database.read_objects()
-            if given.name_list is not None:
-                shard_by |= {id: given.name_list for id in objects.keys() - earlier.keys() if objects[id].kind == TABLE}
+                stmt = run_ddl(database, number, sql, self.request.times)
+            previous, objects = objects, database.read_objects()
+            if stmt.name_list is not None:
+                shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        after = _describe(database, objects, [id for id in objects if id in before or id not in known])
+        after = _describe(database, objects, [id for id in objects if id in before or id not in existing])
         if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY]):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         for view in (
@@ -150,33 +154,37 @@ def identifiers_of(request: DdlRequest) -> set[str]:
 def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
     """Loads and returns everything that DDL with these identifiers may change, together with what that needs."""
     neighbours = partial(_affected, database.entries, "truncate" in identifiers)
-    affected = database.with_needs(closure(database.entries.mentioned(identifiers), neighbours))
+    affected = database.with_dependencies(closure(database.entries.mentioned(identifiers), neighbours))
     database.load(affected)
     return affected
 
 
 def _affected(entries: Catalog, truncates: bool, entry: TableDef) -> list[TableDef]:
     """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part."""
-    needs = entries.needs(entry)
+    depends_on = entries.dependencies(entry)
     is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
-    found = [*entries.dependents(entry), *(each for each in needs if each.kind == SEQUENCE), *needs[: int(is_part)]]
-    return [each for each in found if not each.builder and each.kind != SCHEMA]
+    found = [
+        *entries.dependents(entry),
+        *(each for each in depends_on if each.kind == SEQUENCE),
+        *depends_on[: int(is_part)],
+    ]
+    return [each for each in found if not each.job_id and each.kind != SCHEMA]
 
 
 def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
     try:
-        given = with_calls(database.connection, text.read(sql, text.NUMBERED))
+        stmt = with_calls(database.connection, text.read(sql, text.NUMBERED))
         if times != DEFAULT_TIMES:
             database.connection.send(time_settings_sql(times))
-        given = given.edited(ddl_time_literals(database.connection, given.sql))
-        with client_error_positions(given):
-            database.connection.execute(given.sql)
+        stmt = stmt.edited(ddl_time_literals(database.connection, stmt.sql))
+        with client_error_positions(stmt):
+            database.connection.execute(stmt.sql)
         reset_times(database.connection, times)
-        refuse_physical_conversion(given.sql)
+        refuse_physical_conversion(stmt.sql)
     except StoreError as error:
         error.info.statement = number
         raise
-    return given
+    return stmt
 
 
 def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) -> dict[str, PgObject]:
@@ -187,14 +195,14 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
     for id, each in found.items():
         each.kind, each.name, each.short_name, _ = objects[id]
         tables = [objects[str(other)].name for other in each.tables]
-        others = {objects[str(other)].name for other in each.needs if str(other) in objects}
-        each.needed = tables + sorted(others - {each.name, *tables})
+        others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
+        each.dependency_names = tables + sorted(others - {each.name, *tables})
     return found
 
 
 class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
     """Returns the steps that write a page to the new table and the new indexes, and the checks of new foreign keys.
-    `seed` makes hidden keys, and `counters` has the states of the pass's sequences.
+    `seed` makes hidden keys, and `seq_states` has the states of the pass's sequences.
 
     The engine does not enforce every unique index. So the answer says which rows of the new table are
     `dependent_reads`, and another run compares the page with these `conflicting_rows`.
@@ -205,7 +213,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
     request: DdlRequest
     table_pass: TablePass
     packed: PackedRows
-    counters: list[SequenceState]
+    seq_states: list[SequenceState]
     seed: bytes
     conflicting_rows: PackedRows = []
 
@@ -223,7 +231,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             self._fill_and_change(database, stored)
             with loader.refusing_virtual_errors([table_pass.target]):
                 (result,) = database.connection.run(loader.select_all_sql(table_pass.target, table_pass.indexes))
-            taken = counters(database, table_pass.sequences) if table_pass.sequences else []
+            states = read_sequences(database, table_pass.sequences) if table_pass.sequences else []
             self._refuse_older_sequences(database)
             loader.refuse_unreadable(database.connection, table_pass.target)
             if self.conflicting_rows:
@@ -237,15 +245,15 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             loader.assign_hidden_keys(table_pass.target, found, self.seed)
         elif table_pass.target.has_hidden_key and table_pass.indexes:
             loader.restore_hidden_keys(table_pass.target, found, stored)
-        written = self._written(found, taken)
+        written = self._to_result(found, states)
         written.is_converted = table_pass.copies and not loader.is_same(table_pass.target, found, stored)
         return written
 
     def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
         table_pass, connection = self.table_pass, database.connection
-        started = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
+        init_sql = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
-        connection.run(f"BEGIN; {started}; CALL txstore_distrust(); {clock}")
+        connection.run(f"BEGIN; {init_sql}; CALL txstore_distrust(); {clock}")
         existing_rules = self._existing_rules(database)
         if table_pass.names is None:
             script, data = loader.copy_in(table_pass.source, stored)
@@ -261,7 +269,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
         connection.run(f"{times}; CALL txstore_validate('{existing_rules}')")
         if table_pass.names is not None:
-            settings = set_sequences_sql(table_pass.sequences, self.counters)
+            settings = set_sequences_sql(table_pass.sequences, self.seq_states)
             table = table_pass.source if table_pass.copies else table_pass.target
             added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
             script, data = loader.copy_in(
@@ -275,7 +283,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         """Returns the rules that the rows have passed before. A domain that the change names may be new to them."""
         mentioned = database.entries.mentioned(identifiers_of(self.request))
         named = [each for each in mentioned if each.kind in (TYPE, DOMAIN)]
-        excluded = [each for each in database.with_needs(named) if each.kind == DOMAIN]
+        excluded = [each for each in database.with_dependencies(named) if each.kind == DOMAIN]
         return database.connection.rows(f"SELECT {loader.rules_sql([self.table_pass.source], excluded)}")[0][0]
 
     def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
@@ -294,21 +302,21 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             if all(name != each.sql_name for each in self.table_pass.sequences):
                 raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
 
-    def _written(self, found: list[loader.FetchedRow], taken: list[SequenceState | None]) -> GatherResult:
+    def _to_result(self, found: list[loader.FetchedRow], states: list[SequenceState | None]) -> GatherResult:
         table_pass, context = self.table_pass, ReadContext(0, self.request.shards)
         new_rows = TableDelta(table_pass.target, added=[each.row for each in found])
         entries = [each.entries(table_pass.target, table_pass.indexes) for each in found]
         changed = [new_rows] if table_pass.copies else []
         for at, index in enumerate(table_pass.indexes):
-            own = [entry for each in entries if (entry := each[at]) is not None]
+            added = [entry for each in entries if (entry := each[at]) is not None]
             # A writer may have added the entry already.
-            changed.append(TableDelta(index, [] if table_pass.copies else own, own))
+            changed.append(TableDelta(index, [] if table_pass.copies else added, added))
         checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
         dependent_reads = [
             changes.with_same_keys(context, table_pass.target, each) for each in changed if _is_compared(each.table)
         ]
         return GatherResult(
-            steps=encoded_steps(context, changed), dependent_reads=dependent_reads, checks=checks, counters=taken
+            steps=encoded_steps(context, changed), dependent_reads=dependent_reads, checks=checks, seq_states=states
         )
 
 

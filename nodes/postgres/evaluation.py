@@ -44,7 +44,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     """Holds what an evaluation found.
 
     `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
-    unless the `dependent_reads` find new rows. `checks` follow the writes. `counters` has the state of each
+    unless the `dependent_reads` find new rows. `checks` follow the writes. `seq_states` has the state of each
     sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned. With
     SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a read to lock them.
     """
@@ -54,7 +54,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     steps: list[msgspec.Raw] = []
     dependent_reads: list[ReadPlan] = []
     checks: list[ConstraintCheck] = []
-    counters: list[SequenceState | None] = []
+    seq_states: list[SequenceState | None] = []
     error: ErrorInfo | None = None
     is_stale: bool = False
     locked: dict[int, tuple[int, ReadPlan]] = {}
@@ -62,41 +62,41 @@ class GatherResult(msgspec.Struct, array_like=True):
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
-    """Runs a statement on the `rows` of its tables. `counters` has the state of each of its sequences.
+    """Runs a statement on the `rows` of its tables. `seq_states` has the state of each of its sequences.
 
     `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
-    encoded Result `earlier`, if there is one. `past` is as in `with_database`. If it `is_dry_run`, nothing is to be
-    written. With `explains`, the result is PostgreSQL's account of the run. `as_text` and `is_qualified` are
+    encoded Result `prior_result`, if there is one. `catalog_ts` is as in `with_database`. If it `is_dry_run`, nothing
+    is to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` and `is_qualified` are
     as in `Statement`.
     """
 
     result_type: ClassVar[Any] = GatherResult
 
     context: ReadContext
-    call: GatherStatement
+    gathered: GatherStatement
     columns: tuple[Column, ...]
     rows: list[PackedRows]
-    counters: list[SequenceState]
+    seq_states: list[SequenceState]
     seed: bytes
-    earlier: bytes = b""
+    prior_result: bytes = b""
     as_json: bool = False
     is_dry_run: bool = False
     explains: bool = False
-    past: int = 0
+    catalog_ts: int = 0
     as_text: bool = False
     is_qualified: bool = False
     user: int = 0
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        needs_stable_ids = self.as_text and self.call.plan.reads_catalogs
-        with process.in_database_of(self.user, self.call.session) if needs_stable_ids else nullcontext():
-            return with_database(evaluator, self.past, lambda database: _Evaluation(database, self).run())
+        needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
+        with process.in_database_of(self.user, self.gathered.session) if needs_stable_ids else nullcontext():
+            return with_database(evaluator, self.catalog_ts, lambda database: _Evaluation(database, self).run())
 
 
 class _Evaluation:
     def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
-        self._database, self._work, self._plan = database, work, work.call.plan
+        self._database, self._work, self._plan = database, work, work.gathered.plan
         self._written = [] if work.is_dry_run else [self._plan.tables[at] for at in self._plan.written]
         self._rows = [
             rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
@@ -105,12 +105,14 @@ class _Evaluation:
 
     def run(self) -> GatherResult:
         database, plan = self._database, self._plan
-        entries = [database.entries.table(name) for name, _, _ in self._work.call.entries]
-        if [(each.name, each.id, each.version) for each in entries if each] != self._work.call.entries:
+        entries = [database.entries.table(name) for name, _, _ in self._work.gathered.entries]
+        if [(each.name, each.id, each.version) for each in entries if each] != self._work.gathered.entries:
             return GatherResult(is_stale=True)
-        keys = [database.entries.named[each.key.name] for each in plan.references if each.detail.acts]
+        keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
         database.load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
-        filled = {each.table.sql_name: len(own) for each, own in zip(plan.tables, self._rows, strict=True)}
+        filled = {
+            each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
+        }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
         try:
             before = self._fill()
@@ -125,7 +127,7 @@ class _Evaluation:
                 filled[stored.table.sql_name] += self._added
             database.roll_back(filled)
         if plan.sequences and before is not None and database.connection.is_open:
-            found.counters = counters(database, [sequence for sequence, _ in plan.sequences])
+            found.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
         if found.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
             with suppress(BadRequest, ConstraintViolation):
                 found.dependent_reads = self._conflict_reads(filled)
@@ -155,7 +157,7 @@ class _Evaluation:
         return found
 
     def _params(self) -> list[str | None]:
-        values = zip(self._plan.parameters, self._work.call.values, strict=False)
+        values = zip(self._plan.parameters, self._work.gathered.values, strict=False)
         return [
             None if value is None else time_parameter(self._database.connection, type, types.printer(type)(value))
             for type, value in values
@@ -179,18 +181,19 @@ class _Evaluation:
     def _unlocked(self) -> list[Result]:
         """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
         plan = self._plan
-        if not plan.skipping:
+        if not plan.skip_locked_scans:
             return []
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
         script = ["SET LOCAL enable_nestloop = off", loader.time_settings_sql(loader.STORED_TIMES)]
         script += [
-            f"{loader.select_all_sql(plan.tables[each.table].table, [])} WHERE xmax = '0'" for each in plan.skipping
+            f"{loader.select_all_sql(plan.tables[each.table].table, [])} WHERE xmax = '0'"
+            for each in plan.skip_locked_scans
         ]
         return self._database.connection.run("; ".join([*script, loader.time_settings_sql(plan.times)]))
 
     def _locked(self, free: list[Result]) -> dict[int, tuple[int, ReadPlan]]:
         found = {}
-        for scan, before, after in zip(self._plan.skipping, free, self._unlocked(), strict=True):
+        for scan, before, after in zip(self._plan.skip_locked_scans, free, self._unlocked(), strict=True):
             table = self._plan.tables[scan.table].table
             locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
@@ -205,33 +208,40 @@ class _Evaluation:
     def _fill(self) -> list[Result]:
         """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
         until one of them has refused a stored row."""
-        if not self._work.call.is_restore:
+        if not self._work.gathered.is_restore:
             with suppress(BadRequest, ConstraintViolation, NotSupported, TooLarge):
                 return self._try_to_fill(suspends=False)
         self._database.roll_back()
-        for stored, own in zip(self._plan.tables, self._rows, strict=True):
-            self._database.load(loader.named_in(self._database.entries, stored.table, own))
+        for stored, table_rows in zip(self._plan.tables, self._rows, strict=True):
+            self._database.load(loader.named_in(self._database.entries, stored.table, table_rows))
         try:
             return self._try_to_fill(suspends=True)
         except (BadRequest, TooLarge):
-            for stored, own in zip(self._plan.tables, self._rows, strict=True):
-                report_damage(self._database, stored.table, own)
+            for stored, table_rows in zip(self._plan.tables, self._rows, strict=True):
+                report_damage(self._database, stored.table, table_rows)
             raise
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         plan, work = self._plan, self._work
-        fills = [loader.copy_in(each.table, own) for each, own in zip(plan.tables, self._rows, strict=True) if own]
-        script = ["BEGIN; SET CONSTRAINTS ALL DEFERRED", self._database.staging(each.table for each in self._written)]
+        fills = [
+            loader.copy_in(each.table, table_rows)
+            for each, table_rows in zip(plan.tables, self._rows, strict=True)
+            if table_rows
+        ]
+        script = [
+            "BEGIN; SET CONSTRAINTS ALL DEFERRED",
+            self._database.staged_indexes_sql(each.table for each in self._written),
+        ]
         script += [loader.suspend_rules_sql(each.table for each in plan.tables)] if suspends else []
         script += [statement for statement, _ in fills]
         script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
-        if suspends and not work.call.is_restore:
+        if suspends and not work.gathered.is_restore:
             written = [plan.tables[at].table for at in plan.written]
             script.append(loader.resume_rules_sql(written, plan.resolves_conflicts))
-        script += [loader.set_clock_sql(work.call.values[-1], work.call.session, work.call.statement_us)]
+        script += [loader.set_clock_sql(work.gathered.values[-1], work.gathered.session, work.gathered.statement_us)]
         script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
         script += (
-            [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.counters)] if plan.sequences else []
+            [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
@@ -243,8 +253,8 @@ class _Evaluation:
         kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
         parsers = [types.result_parser(kind) for kind in kinds]
         result = (
-            msgspec.msgpack.decode(work.earlier, type=StatementResult)
-            if work.earlier
+            msgspec.msgpack.decode(work.prior_result, type=StatementResult)
+            if work.prior_result
             else StatementResult(list(work.columns))
         )
         result.rows += [
@@ -253,7 +263,7 @@ class _Evaluation:
         ]
         result.row_count += count
         encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
-        if len(encoded) > 2 * MAX_BYTES or (work.earlier and len(encoded) > MAX_BYTES):
+        if len(encoded) > 2 * MAX_BYTES or (work.prior_result and len(encoded) > MAX_BYTES):
             raise TooLarge(f"a result has at most {MAX_BYTES} bytes: ask for less at once")
         return GatherResult(msgspec.Raw(encoded), result.row_count)
 
@@ -283,7 +293,7 @@ class _Evaluation:
         removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
         added = loader.parse_rows(after, table, stored.indexes, loader.ctids_in(before))
         self._added += len(added)
-        if not self._work.call.is_restore:
+        if not self._work.gathered.is_restore:
             entries, new = self._database.entries, [each.row for each in added]
             loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
             loader.refuse_unreadable(self._database.connection, table)
@@ -297,19 +307,24 @@ class _Evaluation:
 def _as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
     table = stored.table
     found = {table.id: TableDelta(table, [each.row for each in removed], [each.row for each in added])}
-    old, new = ([each.entries(table, stored.indexes) for each in some] for some in (removed, added))
+    old, new = ([each.entries(table, stored.indexes) for each in group] for group in (removed, added))
     for at, index in enumerate(stored.indexes):
-        gone, come = ([tuple(entry) for each in some if (entry := each[at]) is not None] for some in (old, new))
-        same, detail = set(gone) & set(come), indexes.detail_of(index)
+        deleted, inserted = (
+            [tuple(entry) for each in group if (entry := each[at]) is not None] for group in (old, new)
+        )
+        same, detail = set(deleted) & set(inserted), indexes.detail_of(index)
         # A new value with the same hash must still be checked for conflicts.
         if detail.is_unique and not detail.is_exact:
-            were, are = (
-                {tuple(own[at] or ()): [each.row[c] for c in detail.columns] for each, own in zip(*side, strict=True)}
+            old_values, new_values = (
+                {
+                    tuple(entries[at] or ()): [each.row[c] for c in detail.columns]
+                    for each, entries in zip(*side, strict=True)
+                }
                 for side in ((removed, old), (added, new))
             )
-            same = {entry for entry in same if were[entry] == are[entry]}
+            same = {entry for entry in same if old_values[entry] == new_values[entry]}
         found[index.id] = TableDelta(
-            index, *([list(each) for each in some if each not in same] for some in (gone, come))
+            index, *([list(each) for each in group if each not in same] for group in (deleted, inserted))
         )
     return found
 
@@ -333,12 +348,12 @@ def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) ->
     for sequence, state in zip(sequences, states, strict=True):
         definition = definition_of(sequence)
         # Version 0.3.0 did not check new limits.
-        within = min(max(state.last_value, definition.min_value), definition.max_value)
-        script.append(f"SELECT setval({quote_literal(sequence.sql_name)}, {within}, {state.is_called})")
+        clamped = min(max(state.last_value, definition.min_value), definition.max_value)
+        script.append(f"SELECT setval({quote_literal(sequence.sql_name)}, {clamped}, {state.is_called})")
     return "; ".join([*script, "DISCARD SEQUENCES"])
 
 
-def counters(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
+def read_sequences(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
     """Returns the state of each sequence, or None if it is called and has been unused since its `set_sequences_sql`."""
     state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
     state += " FROM pg_get_sequence_data({0})"

@@ -38,11 +38,11 @@ class FetchedRow(NamedTuple):
     keys: list[list[Value] | None]
     position: bytes
 
-    def entries(self, table: TableDef, listed: Sequence[TableDef]) -> list[Row | None]:
+    def entries(self, table: TableDef, index_defs: Sequence[TableDef]) -> list[Row | None]:
         key = key_of(table, self.row)
         return [
-            None if own is None else indexes.entry(index, own, key)
-            for index, own in zip(listed, self.keys, strict=True)
+            None if key_values is None else indexes.entry(index, key_values, key)
+            for index, key_values in zip(index_defs, self.keys, strict=True)
         ]
 
 
@@ -107,9 +107,9 @@ def copy_in(
     sql_name = sql_name or table.sql_name
     printed = [_printed(table.columns[at].type, [row[at] for row in rows]) for at in names]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
-    listed = f" ({', '.join(map(quote, names.values()))})" if names else ""
+    column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
-    return f"COPY {sql_name}{listed} FROM STDIN{analyze}", data.encode()
+    return f"COPY {sql_name}{column_list} FROM STDIN{analyze}", data.encode()
 
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
@@ -125,14 +125,14 @@ def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[Tab
 
 def _has_identifier_field(entries: Catalog, type: str) -> bool:
     """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
-    parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.needs)
+    parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.dependencies)
     return any(re.search(r" reg(class|type|namespace)\b", each.script) for each in parts)
 
 
-def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], known: list[TableDef]) -> None:
+def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], existing: list[TableDef]) -> None:
     """Raises NotSupported for a row that would become unreadable if an object were dropped or renamed."""
     for entry in named_in(entries, table, rows):
-        if entry not in known:
+        if entry not in existing:
             message = f'storing an object identifier such as regclass for "{entry.short_name}": store it as text'
             raise NotSupported(message)
 
@@ -171,10 +171,10 @@ def _printed(type: str, values: list[Value]) -> list[str]:
     ]
 
 
-def select_all_sql(table: TableDef, listed: Sequence[TableDef]) -> str:
+def select_all_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
     """Returns the query for all rows of the table, each with its ctid and its keys in these indexes."""
     items = ["ctid", *(quote(table.columns[at].name) for at in table.visible)]
-    for index in map(indexes.detail_of, listed):
+    for index in map(indexes.detail_of, index_defs):
         computed = [key.expression for key in index.keys if key.column < 0]
         if index.condition:
             items += [
@@ -187,7 +187,7 @@ def select_all_sql(table: TableDef, listed: Sequence[TableDef]) -> str:
 
 
 def parse_rows(
-    result: Result, table: TableDef, listed: Sequence[TableDef], skipped: set[bytes | None]
+    result: Result, table: TableDef, index_defs: Sequence[TableDef], skipped: set[bytes | None]
 ) -> list[FetchedRow]:
     """Converts the result of a `select_all_sql`, except for the rows at the `skipped` places. Hidden columns are
     NULL."""
@@ -201,10 +201,12 @@ def parse_rows(
 
     columns = [[None] * len(numbers) if each.is_hidden else column(each.type) for each in table.columns]
     keys = []
-    for index in map(indexes.detail_of, listed):
+    for index in map(indexes.detail_of, index_defs):
         holds = column("BOOLEAN") if index.condition else [True] * len(numbers)
         values = [columns[key.column] if key.column >= 0 else column(key.type) for key in index.keys]
-        keys.append([own if is_held else None for is_held, *own in zip(holds, *values, strict=True)])
+        keys.append(
+            [key_values if is_indexed else None for is_indexed, *key_values in zip(holds, *values, strict=True)]
+        )
     return [
         FetchedRow(list(row), [each[at] for each in keys], get(numbers[at], 0) or b"")
         for at, row in enumerate(zip(*columns, strict=True))

@@ -31,18 +31,18 @@ _KEYWORDS = re.compile(
 _FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
 
 
-def with_calls(connection: PostgresConnection, given: text.StatementText) -> text.StatementText:
+def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text.StatementText:
     """Turns the keywords into calls. A call allows more than a keyword does, so PostgreSQL parses the text before that.
     It also finds the keywords that are no expressions, as in `SELECT 1 user`."""
-    edits = _calls(given.sql)
-    if edits and _syntax_error_at(connection, given.sql):
-        return given  # running it reports the error
+    edits = _calls(stmt.sql)
+    if edits and _syntax_error_at(connection, stmt.sql):
+        return stmt  # running it reports the error
     while edits:
-        called = text.StatementText(given.sql, given.kind).edited(edits)
+        called = text.StatementText(stmt.sql, stmt.kind).edited(edits)
         if not (position := _syntax_error_at(connection, called.sql)):
             break
         del edits[max(0, sum(start < position for start, _ in called.shifts[0]) - 1)]
-    return given.edited(edits)
+    return stmt.edited(edits)
 
 
 def script_with_calls(script: str) -> str:
@@ -147,8 +147,12 @@ def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> li
     edits = []
     for node in tree.walk(query):
         if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
-            (given,) = node["args"]
-            at = len(sql.encode()[: max(0, int(given["location"]))].decode()) if given.get("paramtype") == _TEXT else 0
+            (argument,) = node["args"]
+            at = (
+                len(sql.encode()[: max(0, int(argument["location"]))].decode())
+                if argument.get("paramtype") == _TEXT
+                else 0
+            )
             if bare := _BARE_PARAMETER.match(sql, at):
                 edits.append((Token(bare[0], at, bare.end()), f"{bare[0]}::timestamptz"))
     return list(dict.fromkeys(edits))

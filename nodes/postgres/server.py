@@ -174,11 +174,11 @@ class PostgresServer:
         script = "\n".join(line for line in SETUP.read_text().splitlines() if line)  # an empty line would end it
         others = "ALTER DATABASE template0 IS_TEMPLATE false", "DROP DATABASE template0", "DROP DATABASE postgres"
         sql = ";\n\n".join([script, *others, "VACUUM FREEZE"])
-        self._run_to_completion("postgres", *single, "template1", given=sql)
+        self._run_to_completion("postgres", *single, "template1", stdin_text=sql)
 
-    def _run_to_completion(self, *command: Any, given: str = "") -> None:
+    def _run_to_completion(self, *command: Any, stdin_text: str = "") -> None:
         process = self._start(*command, stderr=subprocess.PIPE)
-        _, printed = process.communicate(given)
+        _, printed = process.communicate(stdin_text)
         if process.returncode:
             raise PostgresStartError(f"{command[0]} failed: {printed[-1000:]}")
 

@@ -19,7 +19,7 @@ from nodes.postgres.connection import PostgresConnection, PostgresLost
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.sql.binding import Binder
 from nodes.sql.catalog import Catalog
-from nodes.sql.ddl.legacy import adapted
+from nodes.sql.ddl.legacy import upgrade_entry
 from nodes.sql.plan import BoundStatement, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import TableDef
@@ -44,9 +44,9 @@ class _WorkerState:
         self.database_name = ""  # "" stands for any free one
         self.entries = Catalog()
         self.stored: dict[str, TableDef] = {}  # the entries as the store has them
-        self.followed: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `past`
+        self.synced: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `catalog_ts`
         self.plans = PlanCache()
-        self._planned_for: tuple[Evaluator, int] | None = None  # the store and `past`
+        self._planned_for: tuple[Evaluator, int] | None = None  # the store and `catalog_ts`
 
     @contextmanager
     def maintenance(self) -> Iterator[None]:
@@ -81,20 +81,20 @@ class _WorkerState:
                 self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools=bool(self.database_name))
         return self.database
 
-    def database_for(self, evaluator: Evaluator, past: int) -> EmbeddedDatabase:
+    def database_for(self, evaluator: Evaluator, catalog_ts: int) -> EmbeddedDatabase:
         database, version = self.connected(), evaluator.catalog_version
         database.wait_for_vacuum()
-        if self.followed != (evaluator, version, past):
-            if self._planned_for != (evaluator, past):
-                self.plans, self._planned_for = PlanCache(), (evaluator, past)
-            self.followed = None
+        if self.synced != (evaluator, version, catalog_ts):
+            if self._planned_for != (evaluator, catalog_ts):
+                self.plans, self._planned_for = PlanCache(), (evaluator, catalog_ts)
+            self.synced = None
             with self.maintenance():
-                self._read(version, _tables(evaluator, past))
-                can_go_on = database.follow(self.entries)
-            if not can_go_on:
+                self._read(version, _tables(evaluator, catalog_ts))
+                is_usable = database.sync(self.entries)
+            if not is_usable:
                 self.disconnect()
-                return self.database_for(evaluator, past)
-            self.followed = evaluator, version, past
+                return self.database_for(evaluator, catalog_ts)
+            self.synced = evaluator, version, catalog_ts
         database.connection.trees.clear()
         return database
 
@@ -103,33 +103,33 @@ class _WorkerState:
             self.entries.remove(name)
         for name, table in tables.items():
             if self.stored.get(name) is not table:
-                self.entries.put(adapted(table))
+                self.entries.put(upgrade_entry(table))
         self.entries.version, self.stored = version, tables
 
     def disconnect(self) -> None:
         if self.database is not None:
             self.database.connection.close()
-        self.database = self.followed = None
+        self.database = self.synced = None
 
 
 process = _WorkerState()
 
 
-def with_database(evaluator: Evaluator, past: int, task: Callable[[EmbeddedDatabase], T]) -> T:
-    """Runs the task with a database that has the catalog in this store of `s0`. A nonzero `past` selects the catalog as
-    of that timestamp. If the server dies, the task runs once more when it is back."""
+def with_database(evaluator: Evaluator, catalog_ts: int, task: Callable[[EmbeddedDatabase], T]) -> T:
+    """Runs the task with a database that has the catalog in this store of `s0`. A nonzero `catalog_ts` selects the
+    catalog as of that timestamp. If the server dies, the task runs once more when it is back."""
     try:
         with suppress(PostgresLost):
-            return task(process.database_for(evaluator, past))
+            return task(process.database_for(evaluator, catalog_ts))
         process.disconnect()
-        return task(process.database_for(evaluator, past))
+        return task(process.database_for(evaluator, catalog_ts))
     finally:
         if process.database is not None and process.database.connection.is_bloated:
             process.disconnect()
 
 
-def _tables(evaluator: Evaluator, past: int) -> dict[str, TableDef]:
-    return {table.name: table for table in (evaluator.tables_at(past) if past else evaluator.tables())}
+def _tables(evaluator: Evaluator, catalog_ts: int) -> dict[str, TableDef]:
+    return {table.name: table for table in (evaluator.tables_at(catalog_ts) if catalog_ts else evaluator.tables())}
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
@@ -140,7 +140,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
     statements: list[Statement]
     shards: int
     now_us: int
-    past: int = 0
+    catalog_ts: int = 0
 
     def run(self, evaluator: Evaluator) -> PreparedRequest:
         plans: dict[int, msgspec.Raw] = {}
@@ -155,13 +155,13 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
                 same_plan_as[number], binder = firsts[key]
                 return binder
             now_us = self.statements[number].now_us or self.now_us
-            binder = with_database(evaluator, self.past, lambda database: _binder(database, key, now_us))
+            binder = with_database(evaluator, self.catalog_ts, lambda database: _binder(database, key, now_us))
             firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
             planned += len(encoded)
             if planned > MAX_PLANNED_BYTES and number:
                 raise TooLarge(f"the statements' plans have over {MAX_PLANNED_BYTES} bytes together: split the request")
             is_small = len(encoded) + sum(memoryview(each).nbytes for each in plans.values()) <= MAX_CACHED_BYTES
-            if is_small and len(key[0]) <= MAX_CACHED_CHARACTERS and not self.past:
+            if is_small and len(key[0]) <= MAX_CACHED_CHARACTERS and not self.catalog_ts:
                 plans[number] = msgspec.Raw(encoded)
             return binder
 

@@ -4,7 +4,7 @@ A node records its own events (leadership, a stopped replica, low disk space, a 
 nodes. `merged_events` combines the reports of several nodes about the same event.
 
 Times are recorded on the monotonic clock, so that they stay in order when the wall clock is set. Reports convert them
-with `ahead_ms`, the wall clock's current offset from the monotonic one.
+with `offset_ms`, the wall clock's current offset from the monotonic one.
 """
 
 from __future__ import annotations
@@ -68,9 +68,9 @@ class RequestCounters:
         self._current = [0, 0, 0]
         self._second = second
 
-    def series(self, ahead_ms: int) -> list[list[int]]:
+    def series(self, offset_ms: int) -> list[list[int]]:
         """Returns [wall-clock second, committed, aborted, read] for each complete second, oldest first."""
-        return [[second + ahead_ms // 1_000, *counts] for second, *counts in self._seconds]
+        return [[second + offset_ms // 1_000, *counts] for second, *counts in self._seconds]
 
 
 class EventLog:
@@ -85,8 +85,8 @@ class EventLog:
         event = {"at_ms": self._monotonic_ms(), "kind": kind, "node": node, "group": group, "words": message}
         self._events.append(event)
 
-    def listed(self, ahead_ms: int) -> list[dict[str, Any]]:
-        return [{**event, "at_ms": event["at_ms"] + ahead_ms} for event in self._events]
+    def report(self, offset_ms: int) -> list[dict[str, Any]]:
+        return [{**event, "at_ms": event["at_ms"] + offset_ms} for event in self._events]
 
 
 def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
@@ -97,8 +97,8 @@ def merged_series(series: Iterable[list[list[int]]]) -> list[list[int]]:
     through = min(one[-1][0] for one in listed)
     sums: dict[int, list[int]] = {}
     for second, *counts in (entry for one in listed for entry in one if entry[0] <= through):
-        known = sums.setdefault(second, [0, 0, 0])
-        sums[second] = [a + b for a, b in zip(known, counts, strict=True)]
+        totals = sums.setdefault(second, [0, 0, 0])
+        sums[second] = [a + b for a, b in zip(totals, counts, strict=True)]
     return [[second, *sums[second]] for second in sorted(sums)][-SECONDS_KEPT:]
 
 

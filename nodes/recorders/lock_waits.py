@@ -1,7 +1,7 @@
 """Measures how long transactions wait for locks at the leader of one shard.
 
 The state machines have no clock, so this module follows the steps that they note for the trace. A wait begins with the
-step WAITS. It ends with the transaction's next step, or with the first tick that finds the transaction not waiting.
+step LOCK_WAIT. It ends with the transaction's next step, or with the first tick that finds the transaction not waiting.
 """
 
 from __future__ import annotations
@@ -71,11 +71,11 @@ class LockWaits:
             self._host.send(ids.node_of(txn), GATEWAY, LockWaited(txn, statement, waited_ms))
 
 
-def _waiting_statement(machine: StateMachine, txn: bytes, wanted: object) -> int:
+def _waiting_statement(machine: StateMachine, txn: bytes, resource: object) -> int:
     """Returns the statement that planned the wanted lock, or else the transaction's first one on this shard."""
     participant = participant_of(machine)
     fragments = participant.active[txn].fragments if participant and txn in participant.active else []
     for fragment in fragments:
-        if any((lock.table, lock.key) == wanted for lock in fragment.locks):
+        if any((lock.table, lock.key) == resource for lock in fragment.locks):
             return fragment.statement
     return fragments[0].statement if fragments else 0

@@ -58,8 +58,8 @@ class AttemptRecord:
     """Records one attempt of this node's gateway."""
 
     __slots__ = (
-        "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "left_out", "retried_as",
-        "locks", "searched", "shards", "state", "statements", "steps", "txn",
+        "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "omitted", "retried_as",
+        "locks", "search_text", "shards", "state", "statements", "steps", "txn",
     )  # fmt: skip
 
     def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
@@ -67,12 +67,12 @@ class AttemptRecord:
         self.attempt = attempt
         self.shards = shards
         self.begun_us = begun_us
-        self.ended_us = self.commit_ts = self.left_out = 0
+        self.ended_us = self.commit_ts = self.omitted = 0
         self.state = ACTIVE
         self.code = self.cause = ""
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
-        self.searched = ""  # the first search fills it, because lowering a text that is not ASCII is slow
+        self.search_text = ""  # the first search fills it, because lowering a text that is not ASCII is slow
         self.steps: list[Event] = []
         self.remote_steps: list[TraceStep] = []
         self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
@@ -87,25 +87,25 @@ class AttemptRecord:
 
     def mentions(self, pattern: re.Pattern[str]) -> bool:
         """Returns whether the beginning of its statements contains `pattern`, which are in lower case."""
-        if pattern.pattern and not self.searched:
+        if pattern.pattern and not self.search_text:
             text = "\n".join([sql for sql, _ in self.statements])[:CHARACTERS_SEARCHED]
-            self.searched = text.lower()[:CHARACTERS_SEARCHED]  # lowering can double the length
-        return pattern.search(self.searched) is not None
+            self.search_text = text.lower()[:CHARACTERS_SEARCHED]  # lowering can double the length
+        return pattern.search(self.search_text) is not None
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
         """Records statement texts. An interactive transaction calls it for each request."""
-        self.searched = ""
+        self.search_text = ""
         for statement in statements:
             if len(self.statements) >= STATEMENTS_KEPT:
-                self.left_out += 1
+                self.omitted += 1
                 continue
             params = statement.params
             values = params.values() if isinstance(params, dict) else params
             self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
 
-    def rank(self, which: str) -> Rank:
+    def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
-        return (self.ended_us - self.begun_us if which == SLOW else self.begun_us), self.txn
+        return (self.ended_us - self.begun_us if category == SLOW else self.begun_us), self.txn
 
     def summary(self) -> TxnSummary:
         statements = [
@@ -113,7 +113,7 @@ class AttemptRecord:
         ]
         return TxnSummary(
             ids.to_text(self.txn), ids.node_of(self.txn), self.state, self.begun_us, self.ended_us, self.attempt,
-            self.shards, statements, self.left_out, self.commit_ts, self.code, self.cause,
+            self.shards, statements, self.omitted, self.commit_ts, self.code, self.cause,
             ids.to_text(self.retried_as) if self.retried_as else "",
         )  # fmt: skip
 
@@ -131,9 +131,9 @@ class TraceRecorder:
         self._newest: deque[AttemptRecord] = deque()
         self._routine: deque[AttemptRecord] = deque()  # canaries and leases would displace the newest attempts
         self._aborted: deque[AttemptRecord] = deque(maxlen=ABORTED_KEPT)
-        self._distinct: dict[tuple[str, ...], AttemptRecord] = {}
-        self._deciding: deque[AttemptRecord] = deque(maxlen=NEWEST_KEPT)
-        self._slow = Slowest()
+        self._last_by_sql: dict[tuple[str, ...], AttemptRecord] = {}
+        self._decision_inserts: deque[AttemptRecord] = deque(maxlen=NEWEST_KEPT)
+        self._slow = SlowLog()
         self._notable: deque[AttemptRecord] = deque(maxlen=NOTABLE_KEPT)
 
     # -- recording
@@ -180,11 +180,11 @@ class TraceRecorder:
         if record.commit_ts:
             texts = tuple([statement[0] for statement in record.statements])
             if texts and texts[-1].startswith(DECISION_INSERT):
-                self._deciding.append(record)
-            self._distinct.pop(texts, None)
-            self._distinct[texts] = record
-            if len(self._distinct) > DISTINCT_KEPT:
-                del self._distinct[next(iter(self._distinct))]
+                self._decision_inserts.append(record)
+            self._last_by_sql.pop(texts, None)
+            self._last_by_sql[texts] = record
+            if len(self._last_by_sql) > DISTINCT_KEPT:
+                del self._last_by_sql[next(iter(self._last_by_sql))]
 
     def end(self, record: AttemptRecord, state: str, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
         """Closes the record, before the client is answered or a retry begins. See `TxnSummary` for `state`."""
@@ -214,17 +214,19 @@ class TraceRecorder:
         return max(events, records)
 
     def transactions(
-        self, which: str, limit: int, after: Rank, matches: Callable[[AttemptRecord], bool] | None = None
+        self, category: str, limit: int, after: Rank, matches: Callable[[AttemptRecord], bool] | None = None
     ) -> list[TxnSummary]:
         """Returns the first newest, slow or aborted attempts behind `after`. A search of the newest looks at all."""
         found: Iterable[AttemptRecord] = self._newest
-        if which == SLOW:
+        if category == SLOW:
             found = self._slow.records()
-        elif which == ABORTED:
+        elif category == ABORTED:
             found = self._aborted
         elif matches is not None:
-            found = dict.fromkeys([*self._records.values(), *self._deciding, *self._aborted, *self._slow.records()])
-        ranked = ((record.rank(which), record) for record in found if matches is None or matches(record))
+            found = dict.fromkeys(
+                [*self._records.values(), *self._decision_inserts, *self._aborted, *self._slow.records()]
+            )
+        ranked = ((record.rank(category), record) for record in found if matches is None or matches(record))
         first = heapq.nlargest(limit, (one for one in ranked if one[0] < after), key=itemgetter(0))
         return [record.summary() for _, record in first]  # converting is costly, so it comes last
 
@@ -245,24 +247,24 @@ class TraceRecorder:
         """Returns the attempt if it ran at this gateway, and all its steps that this node knows."""
         record = self._records.get(txn)
         if record is None:
-            kept = [*self._aborted, *self._slow.records(), *self._distinct.values(), *self._deciding]
-            record = next((one for one in kept if one.txn == txn), None)
+            retained = [*self._aborted, *self._slow.records(), *self._last_by_sql.values(), *self._decision_inserts]
+            record = next((one for one in retained if one.txn == txn), None)
         events = [event for event in self._events if event[2] == txn]
-        own = [self._to_step(event, "") for event in (record.steps if record else [])]
-        found = own + [self._to_step(event, event[3]) for event in events]
+        local = [self._to_step(event, "") for event in (record.steps if record else [])]
+        found = local + [self._to_step(event, event[3]) for event in events]
         found += [step for annotated, step in self._annotations if annotated == txn]
         return record.summary() if record else None, found + (record.remote_steps if record else [])
 
     def _to_step(self, event: Event, role: str) -> TraceStep:
         at_us, step, _, group, detail = event
         values = detail if isinstance(detail, tuple) else (detail,)
-        named = dict(zip(trace_events.DETAILS[step], values, strict=False))
+        fields = dict(zip(trace_events.DETAILS[step], values, strict=False))
         if not role and group:
-            named["group"] = group
-        if "epoch" in named:
-            epoch = named.pop("epoch")
-            named = {"ballot": ballot_text(epoch)} | named if role[0] == "c" else {"term": epoch} | named
-        return TraceStep(at_us, self.node, role, step, {name: _plain(name, value) for name, value in named.items()})
+            fields["group"] = group
+        if "epoch" in fields:
+            epoch = fields.pop("epoch")
+            fields = {"ballot": ballot_text(epoch)} | fields if role[0] == "c" else {"term": epoch} | fields
+        return TraceStep(at_us, self.node, role, step, {name: _plain(name, value) for name, value in fields.items()})
 
 
 def ballot_text(ballot: int) -> str:
@@ -277,19 +279,19 @@ def _plain(name: str, value: Any) -> Any:
     return CAUSES.get(value, value) if name == "cause" else value
 
 
-class Slowest:
+class SlowLog:
     """Keeps the slowest attempts of the current and the previous hour of activity."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[int, int, AttemptRecord]] = []
-        self._before: list[tuple[int, int, AttemptRecord]] = []
+        self._previous: list[tuple[int, int, AttemptRecord]] = []
         self._rotates_at_us = 0
         self._count = 0
 
     def offer(self, now_us: int, duration_us: int, record: AttemptRecord) -> bool:
         """Keeps the record if it is among the slowest, and returns whether it is."""
         if now_us >= self._rotates_at_us:
-            self._before, self._heap, self._rotates_at_us = self._heap, [], now_us + SLOW_KEPT_US
+            self._previous, self._heap, self._rotates_at_us = self._heap, [], now_us + SLOW_KEPT_US
         if len(self._heap) == SLOW_KEPT and duration_us <= self._heap[0][0]:
             return False
         self._count += 1  # so that records are never compared
@@ -301,4 +303,4 @@ class Slowest:
         return True
 
     def records(self) -> list[AttemptRecord]:
-        return [record for _, _, record in (*self._before, *self._heap)]
+        return [record for _, _, record in (*self._previous, *self._heap)]

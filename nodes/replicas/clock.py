@@ -23,14 +23,14 @@ class SlewingClock:
         self._env = env
         self._on_jump = on_jump
         self._monotonic_ms, self.last_ms = env.monotonic_ms(), env.clock_ms()
-        self._ahead_ms = self.last_ms - self._monotonic_ms
+        self._offset_ms = self.last_ms - self._monotonic_ms
 
     def read_ms(self) -> int:
         """Returns the approximate number of milliseconds since 1970."""
         monotonic_ms, wall_ms = self._env.monotonic_ms(), self._env.clock_ms()
         self.last_ms = max(wall_ms, self.last_ms + (monotonic_ms - self._monotonic_ms) // 2)
-        by_ms = wall_ms - monotonic_ms - self._ahead_ms
-        self._monotonic_ms, self._ahead_ms = monotonic_ms, wall_ms - monotonic_ms
-        if abs(by_ms) >= JUMP_MS:
-            self._on_jump(by_ms)
+        jump_ms = wall_ms - monotonic_ms - self._offset_ms
+        self._monotonic_ms, self._offset_ms = monotonic_ms, wall_ms - monotonic_ms
+        if abs(jump_ms) >= JUMP_MS:
+            self._on_jump(jump_ms)
         return self.last_ms

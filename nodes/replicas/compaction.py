@@ -38,15 +38,17 @@ class Compaction:
     the journal. Without them, no segment could be released until the logs had dropped all recovered entries."""
 
     def __init__(
-        self, driver: LocalNode, own_records: Callable[[], list[bytes]], boundaries: list[SegmentBoundary]
+        self, driver: LocalNode, node_records: Callable[[], list[bytes]], boundaries: list[SegmentBoundary]
     ) -> None:
         self.driver = driver
         self.released = 0  # segments
-        self._own_records = own_records  # the node's own records, which the journal must always contain
+        self._node_records = node_records  # the node's own records, which the journal must always contain
         self._boundaries = boundaries
         self._seen_segment = driver.journal.segment
         self._is_syncing = False
-        self._writing: SegmentBoundary | None = None  # the boundary to release once the replacement records are durable
+        self._releasing: SegmentBoundary | None = (
+            None  # the boundary to release once the replacement records are durable
+        )
         self._is_written = False
         self._checks = 0  # checks of the oldest boundary since the journal became too long
         if self._seen_segment > (boundaries[-1].segment if boundaries else 1):
@@ -71,11 +73,11 @@ class Compaction:
 
     def _try_compact(self, group: Replica) -> bool:
         """Compacts the log if that is due. Returns False if the store has to be synced first."""
-        held = group.applied_slot - group.log.first_slot + 1
-        kept = self._entries_to_keep(group, held)
-        if kept is None:
+        retained = group.applied_slot - group.log.first_slot + 1
+        keep_count = self._entries_to_keep(group, retained)
+        if keep_count is None:
             return True
-        slot = min(group.applied_slot - kept, self._slowest_slot(group, held))
+        slot = min(group.applied_slot - keep_count, self._slowest_slot(group, retained))
         if slot < group.log.first_slot:
             return True
         if group.synced_slot >= slot:
@@ -91,33 +93,35 @@ class Compaction:
             return False
         return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= CHECK_TICKS
 
-    def _entries_to_keep(self, group: Replica, held: int) -> int | None:
+    def _entries_to_keep(self, group: Replica, retained: int) -> int | None:
         """Returns how many applied entries the log should keep, or None if no compaction is due."""
         constants = self.driver.constants
         if self._blocks_journal(group):
             # Drop only what the segment requires or is already durable, because under load a store always lags a bit.
             return max(0, group.applied_slot - max(group.synced_slot, self._boundaries[0].slots[group.code]))
-        if held >= constants.compact_entries:
+        if retained >= constants.compact_entries:
             return constants.kept_entries
         if group.grown_bytes >= constants.compact_bytes:
-            return min(constants.kept_entries, held // 4)
-        if held > 2 * IDLE_ENTRIES and self.driver.now - group.applied_at >= IDLE_TICKS:
+            return min(constants.kept_entries, retained // 4)
+        if retained > 2 * IDLE_ENTRIES and self.driver.now - group.applied_at >= IDLE_TICKS:
             return IDLE_ENTRIES
         return None
 
-    def _slowest_slot(self, group: Replica, held: int) -> int:
+    def _slowest_slot(self, group: Replica, retained: int) -> int:
         """Returns the slot after which a leader keeps entries for its slowest replica, unless they are too many."""
-        usual = self.driver.constants.compact_entries
+        threshold = self.driver.constants.compact_entries
         if (snapshot_slot := self._snapshot_slot(group)) is not None:
             return snapshot_slot
-        if self._blocks_journal(group) or held >= LAGGING_FACTOR * usual:
+        if self._blocks_journal(group) or retained >= LAGGING_FACTOR * threshold:
             return group.applied_slot
         return min(group.log.progress().values(), default=group.applied_slot)
 
     def _snapshot_slot(self, group: Replica) -> int | None:
         """Returns the slot of the oldest store copy in transit, as long as the log keeps the entries after it."""
-        held = group.applied_slot - group.log.first_slot + 1
-        return group.transfer.oldest_slot() if held < SNAPSHOT_FACTOR * self.driver.constants.compact_entries else None
+        retained = group.applied_slot - group.log.first_slot + 1
+        return (
+            group.transfer.oldest_slot() if retained < SNAPSHOT_FACTOR * self.driver.constants.compact_entries else None
+        )
 
     def _sync(self, group: Replica) -> None:
         group.flush()
@@ -139,7 +143,7 @@ class Compaction:
             if slot:
                 self._check_logs()
 
-        self.driver.read(store.sync, synced)
+        self.driver.in_thread(store.sync, synced)
 
     # -- segments
 
@@ -149,46 +153,46 @@ class Compaction:
         self._boundaries.append(SegmentBoundary(self._seen_segment, slots))
         self.driver.persist(_record_of(self._boundaries))
 
-    def _needs(self, group: Replica, boundary: SegmentBoundary) -> bool:
+    def _pins(self, group: Replica, boundary: SegmentBoundary) -> bool:
         return group.log.first_slot <= boundary.slots.get(group.code, 0)
 
     def _blocks_journal(self, group: Replica) -> bool:
         """Returns whether the journal is too long and this log needs its oldest segments."""
-        return self._is_long() and self._needs(group, self._boundaries[0])
+        return self._is_long() and self._pins(group, self._boundaries[0])
 
     def _is_long(self) -> bool:
         return len(self._boundaries) > self.driver.constants.journal_segments
 
     def _choose_segments(self) -> None:
-        if self._writing is not None:
+        if self._releasing is not None:
             return
         groups = self.driver.groups.values()
         large = [group for group in groups if not self._is_small(group)] if self._boundaries else []
-        free = [b for b in self._boundaries if not any(self._needs(group, b) for group in large)]
+        free = [b for b in self._boundaries if not any(self._pins(group, b) for group in large)]
         if free:
-            self._writing = free[-1]
+            self._releasing = free[-1]
         elif self._is_long() and all(self._snapshot_slot(group) is None for group in large):
             self._checks += 1
             if self._checks > GRACE_CHECKS:
-                self._writing = self._boundaries[0]
-        if self._writing is not None:
+                self._releasing = self._boundaries[0]
+        if self._releasing is not None:
             self._is_written = False
             self.driver.wake()
 
     def _is_small(self, group: Replica) -> bool:
         """Returns whether the log is so small that rewriting it is better than waiting for its compaction."""
         is_short = group.log.last_slot - group.log.first_slot < SMALL_LOG_ENTRIES
-        return is_short and group.log.held_bytes() < self.driver.constants.light_bytes
+        return is_short and group.log.size_bytes() < self.driver.constants.light_bytes
 
     def records(self) -> list[bytes]:
         """Returns the replacement records to journal now. All logs must be drained, and `on_durable` must follow."""
-        if self._writing is None or self._is_written:
+        if self._releasing is None or self._is_written:
             return []
         self._is_written = True
-        found = [*self._own_records(), _record_of(self._after(self._writing))]
+        found = [*self._node_records(), _record_of(self._after(self._releasing))]
         found += self.driver.placement.records()
         for code, group in self.driver.groups.items():
-            is_rewritten = self._needs(group, self._writing)
+            is_rewritten = self._pins(group, self._releasing)
             records: list[Any] = group.log.state_records(entries=is_rewritten)
             if is_rewritten:
                 records.insert(0, LogReset())
@@ -196,7 +200,7 @@ class Compaction:
         return found
 
     def on_durable(self) -> None:
-        boundary, self._writing = self._writing, None
+        boundary, self._releasing = self._releasing, None
         assert boundary is not None, "no replacement records were being written"
         self._boundaries, self._checks = self._after(boundary), 0
         self.driver.journal.release(boundary.segment)

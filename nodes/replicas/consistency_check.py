@@ -2,10 +2,10 @@
 
     leader                                       every voter, the leader too
       │ a timestamp, closed as of a slot
-      │ Compare(ts, slot, rows) ───────────────>   when it has applied the slot, a worker process reads the rows
-      │ <────────────────────── Compared(digest)
+      │ DigestRequest(ts, slot, rows) ─────────>   when it has applied the slot, a worker process reads the rows
+      │ <──────────────── DigestResponse(digest)
       │ a majority agrees
-      │ Differs ───────────────────────────────>   a replica that disagrees replaces its damaged store
+      │ DigestMismatch ────────────────────────>   a replica that disagrees replaces its damaged store
 
 Checksums detect pages that changed on the disk. This comparison detects the rest: lost writes, and pages that changed
 in memory or in the write-ahead log. It also reads every page of the tables from time to time.
@@ -43,28 +43,30 @@ class ConsistencyChecker:
         self.compared_at: int | None = None
         self.fully_compared_at: int | None = None
         self._group = group
-        self._count = self._number = 0  # `_number` identifies the current part (0: none)
+        self._count = self._request_id = 0  # `_request_id` identifies the current part (0: none)
         self._tables: list[TableRange] = []
         self._digests: dict[int, Digest] = {}  # by node
         self._next: tuple[int, list[Any]] = _START
-        self._due: tuple[int, DigestRequest] | None = None  # a request and its sender, kept until the slot is applied
-        self._answered = 0
+        self._pending: tuple[int, DigestRequest] | None = (
+            None  # a request and its sender, kept until the slot is applied
+        )
+        self._last_request_id = 0
 
     def tick(self) -> None:
         group = self._group
-        if self._due is not None and group.applied_slot >= self._due[1].slot:
-            self._answer(*self._due)
+        if self._pending is not None and group.applied_slot >= self._pending[1].slot:
+            self._respond(*self._pending)
         if group.served_epoch and isinstance(group.machine, Shard) and (group.now + group.code) % INTERVAL_TICKS == 0:
             self._decide()  # decides the previous part with the answers so far
             group.timestamp(self._begin)
 
     def receive(self, sender: int, message: Any) -> None:
         if isinstance(message, DigestRequest):
-            self._due = sender, message
+            self._pending = sender, message
         elif isinstance(message, DigestMismatch):
-            if message.number == self._answered:
+            if message.request_id == self._last_request_id:
                 self._group.fail(StoreDamaged(DAMAGE))
-        elif message.number == self._number:
+        elif message.request_id == self._request_id:
             self._digests[sender] = message.digest
             if len(self._digests) == len(self._group.configuration.members.voters):
                 self._decide()
@@ -76,37 +78,37 @@ class ConsistencyChecker:
         if not isinstance(machine, Shard) or machine.leadership is None:
             return
         self._count += 1
-        self._number = number = group.served_epoch << 32 | self._count
+        self._request_id = request_id = group.served_epoch << 32 | self._count
         first, after = self._next
         tables = [table for table in cast(Engine, group.store).tables() if table.id >= first][:MAX_TABLES]
-        self._tables = [_part_of(table, after if table.id == first else []) for table in tables]
+        self._tables = [_range_of(table, after if table.id == first else []) for table in tables]
 
         def closed(ts: int, slot: int) -> None:
             for node in group.configuration.members.voters:
-                group.send(node, group.group, DigestRequest(number, slot, DigestRows(self._tables, ts)))
+                group.send(node, group.group, DigestRequest(request_id, slot, DigestRows(self._tables, ts)))
 
         machine.leadership.snapshots.close(ts, closed)
 
     def _decide(self) -> None:
-        group, number, digests = self._group, self._number, self._digests
-        self._number, self._digests = 0, {}
+        group, request_id, digests = self._group, self._request_id, self._digests
+        self._request_id, self._digests = 0, {}
         if not digests:
             return
-        found, votes = Counter(digests.values()).most_common(1)[0]
+        majority, votes = Counter(digests.values()).most_common(1)[0]
         if votes < group.configuration.members.quorum:
             if len(set(digests.values())) > 1:
                 group.driver.log.error("%s: replicas differ, and no majority agrees: %s", group.group, digests)
             return
         for node, digest in digests.items():
-            if digest != found:
+            if digest != majority:
                 group.driver.log.error("%s: the rows of n%d differ from those of the others", group.group, node)
-                group.send(node, group.group, DigestMismatch(number))
-        self._advance(found)
+                group.send(node, group.group, DigestMismatch(request_id))
+        self._advance(majority)
 
-    def _advance(self, found: Digest) -> None:
+    def _advance(self, majority: Digest) -> None:
         self.compared_at = self._group.now
-        if found.index < len(self._tables):
-            self._next = self._tables[found.index].table, list(found.last)
+        if majority.index < len(self._tables):
+            self._next = self._tables[majority.index].table, list(majority.last)
         elif len(self._tables) == MAX_TABLES:
             self._next = self._tables[-1].table + 1, []
         else:
@@ -114,21 +116,21 @@ class ConsistencyChecker:
 
     # -- every voter
 
-    def _answer(self, leader: int, message: DigestRequest) -> None:
-        group, self._due = self._group, None
+    def _respond(self, leader: int, message: DigestRequest) -> None:
+        group, self._pending = self._group, None
         group.flush()
         if group.stop_reason:
             return
 
         def read(digest: Digest | None, error: StoreError | None) -> None:
             if digest is not None:
-                self._answered = message.number
-                group.send(leader, group.group, DigestResponse(message.number, digest))
+                self._last_request_id = message.request_id
+                group.send(leader, group.group, DigestResponse(message.request_id, digest))
 
         group.work(message.rows, SYSTEM_USER, TIMEOUT_MS, read)
 
 
-def _part_of(table: TableDef, after: list[Any]) -> TableRange:
+def _range_of(table: TableDef, after: list[Any]) -> TableRange:
     keys = [table.columns[at].physical for at in table.primary_key]
     columns = [column.physical for column in table.columns if column.physical not in keys]
     return TableRange(table.id, table.physical, columns, keys, after)

@@ -120,7 +120,7 @@ class Group:
         self.elections_won = 0
         self.node = driver.node
         self.served_epoch = 0
-        self._own_epoch = 0  # the epoch that this replica leads, once one of its entries is applied
+        self._ready_epoch = 0  # the epoch that this replica leads, once one of its entries is applied
         self.applied_slot = self.synced_slot = store.applied
         self.sync_begun_at = 0  # the tick of the last sync of the store
         self.applied_at = 0  # the tick when entries were last applied
@@ -128,11 +128,11 @@ class Group:
         self.rebalancer = LeaderRebalancer(driver.constants.rebalance_after_ms // TICK_MS)
         self.stopped = ""
         self._damage = damage  # why the replica has lost its previous store
-        self._tried: dict[tuple[int, int], int] = {}  # the epoch in which each handover request was tried
+        self._transfer_epochs: dict[tuple[int, int], int] = {}  # the epoch in which each handover request was tried
         self._recovered_slot = log.last_slot
-        self._waiting: list[Entry] = []  # chosen entries that a follower applies by the next tick
+        self._unapplied: list[Entry] = []  # chosen entries that a follower applies by the next tick
         self._is_apply_due = False
-        self._confirms: dict[int, Callable[[bool], None]] = {}
+        self._read_callbacks: dict[int, Callable[[bool], None]] = {}
         self._next_token = 0
 
     # -- Host of the machine
@@ -170,14 +170,14 @@ class Group:
             self.log.propose(data, self.served_epoch)
         except NotLeader:
             return False
-        self._touch()
+        self._mark_dirty()
         return True
 
-    def confirm(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
+    def read_index(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
         self._next_token += 1
-        self._confirms[self._next_token] = callback
-        self.log.confirm(self._next_token, is_read)
-        self._touch()
+        self._read_callbacks[self._next_token] = callback
+        self.log.read_index(self._next_token, is_read)
+        self._mark_dirty()
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
         self.driver.timestamp(callback)
@@ -188,13 +188,13 @@ class Group:
     def to_leader(self, group: str, message: Any) -> None:
         self.driver.to_leader(group, message)
 
-    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
-        self.driver.read(job, callback)
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        self.driver.in_thread(job, callback)
 
     def work(self, work: Work, user: int, timeout_ms: int, callback: WorkCallback) -> Callable[[], None]:
         store = self.store
 
-        def answered(result: Any, error: StoreError | None) -> None:
+        def on_result(result: Any, error: StoreError | None) -> None:
             if self.stopped:
                 return
             try:
@@ -205,7 +205,7 @@ class Group:
                 self.fail_if_damaged(store, StoreDamaged(error.damage))
             self.driver.wake()
 
-        return self.driver.env.work(store, work, user, timeout_ms, answered)
+        return self.driver.env.work(store, work, user, timeout_ms, on_result)
 
     def trace_event(self, step: str, txn: bytes, detail: Any = None) -> None:
         """Notes a step, except while entries are replayed after a restart, which would give it the wrong time."""
@@ -218,10 +218,10 @@ class Group:
     def receive_log(self, sender: int, message: Any) -> None:
         if type(message) in TAKE_OVERS and self.refusal:
             self.log.decline_transfer(sender)  # a node that refuses writes must not take over
-            self._touch()
+            self._mark_dirty()
             return
         self.log.receive(sender, message)
-        self.follow_leadership()
+        self.check_leadership()
 
     def receive(self, sender: int, message: Any) -> None:
         """Handles every message that is not for the log."""
@@ -247,25 +247,25 @@ class Group:
 
     def on_durable(self, write_seq: int) -> None:
         self.log.on_durable(write_seq)
-        self.follow_leadership()
+        self.check_leadership()
 
     def on_peer_lost(self, peer: int) -> None:
         self.log.on_peer_lost(peer)
         if peer == self.preferred:
             self.rebalancer.on_unreachable()
-        self.follow_leadership()
+        self.check_leadership()
 
     def tick(self, clock_ms: int) -> None:
         self.log.tick(clock_ms)
-        self.follow_leadership()
+        self.check_leadership()
         self._serve()
         preferred = self.preferred if self.served_epoch else self.node
         if preferred != self.node:
             is_active = self.log.is_active(preferred)
-            is_caught_up = self.log.is_caught_up(preferred) and not self.transfer.lacks_store(preferred)
+            is_caught_up = self.log.is_caught_up(preferred) and not self.transfer.needs_snapshot(preferred)
             if self.rebalancer.tick(is_active, is_caught_up, self.machine.has_open_txns):
                 self.transfer_leadership(preferred)
-        self._is_apply_due = bool(self._waiting)
+        self._is_apply_due = bool(self._unapplied)
         self.machine.tick()
         self.transfer.tick()
         self.consistency.tick()
@@ -275,21 +275,21 @@ class Group:
         """Switches to a store copied from the leader of `epoch`, and rebuilds the state machine from it."""
         assert not self.served_epoch, "a serving leader must not replace its store"
         assert store.applied > self.delivered_slot, "the new store must have applied more entries"
-        if self.log.lacks_store:
+        if self.log.needs_snapshot:
             self.driver.events.record(REPLICA_REBUILT, self.node, self.group)
         self.store = store
         self.applied_slot = self.synced_slot = store.applied
-        self._waiting, self._is_apply_due = [], False  # the new store already contains these entries
+        self._unapplied, self._is_apply_due = [], False  # the new store already contains these entries
         self.log.install(LogPosition(store.applied, store.epoch), epoch, store.configuration)
         self.driver.build_machine(self)
         if store.configuration is not None:
             self._adopt_members(store.configuration)
-        self._touch()
+        self._mark_dirty()
 
     def reconfigure(self, members: Members) -> None:
         """Proposes new members. Raises NotLeader or ChangeRefused."""
         self.log.reconfigure(members, self.served_epoch)
-        self._touch()
+        self._mark_dirty()
 
     def _adopt_members(self, configuration: Configuration) -> None:
         """Adopts members that are chosen and applied."""
@@ -298,7 +298,7 @@ class Group:
 
     def compact(self, slot: int) -> None:
         self.log.compact(slot)
-        self._touch()
+        self._mark_dirty()
 
     def transfer_leadership(self, to: int | None = None) -> None:
         """Hands over to `to`. The default is the preferred leader if it is caught up, or else the most up-to-date
@@ -308,36 +308,38 @@ class Group:
             to = preferred
         self.machine.flush_proposals()
         self.log.transfer(to)
-        self._touch()
+        self._mark_dirty()
 
     def on_move_leader(self, message: MoveLeaderRequest) -> None:
         """Handles a handover request, which the gateway repeats until the new leader answers. Each request is tried in
         only one epoch, so a successor that fails to take over interrupts the group only briefly."""
-        answer = MoveLeaderResponse(message.number, self.group, self.leader)
-        request_key = (message.gateway, message.number)
+        response = MoveLeaderResponse(message.request_id, self.group, self.leader)
+        request_key = (message.gateway, message.request_id)
         successor = node_name(message.to)
         if not self.served_epoch:
-            self.send(message.gateway, GATEWAY, answer)
+            self.send(message.gateway, GATEWAY, response)
         elif message.to == self.node:
-            self.confirm(lambda confirmed: self._report_leadership(message, confirmed))
-        elif self._tried.get(request_key) == self.served_epoch:
+            self.read_index(lambda confirmed: self._report_leadership(message, confirmed))
+        elif self._transfer_epochs.get(request_key) == self.served_epoch:
             if self.log.is_caught_up(message.to):
                 self.transfer_leadership(message.to)  # no answer yet, because the successor may still take over
-        elif request_key in self._tried:
-            answer.refusal = f"{successor} did not take {self.group} over from n{self.node}"
-            self.send(message.gateway, GATEWAY, answer)
+        elif request_key in self._transfer_epochs:
+            response.refusal = f"{successor} did not take {self.group} over from n{self.node}"
+            self.send(message.gateway, GATEWAY, response)
         elif message.to in self.configuration.members.voters and self.log.is_caught_up(message.to):
-            self._tried[request_key] = self.served_epoch
-            if len(self._tried) > HANDOVERS_KEPT:
-                del self._tried[next(iter(self._tried))]
+            self._transfer_epochs[request_key] = self.served_epoch
+            if len(self._transfer_epochs) > HANDOVERS_KEPT:
+                del self._transfer_epochs[next(iter(self._transfer_epochs))]
             self.transfer_leadership(message.to)
         else:
-            answer.refusal = f"{successor} is behind or does not answer n{self.node}, which leads {self.group}"
-            self.send(message.gateway, GATEWAY, answer)
+            response.refusal = f"{successor} is behind or does not answer n{self.node}, which leads {self.group}"
+            self.send(message.gateway, GATEWAY, response)
 
     def _report_leadership(self, message: MoveLeaderRequest, confirmed: bool) -> None:
-        answer = MoveLeaderResponse(message.number, self.group, self.leader, self.served_epoch, leads=confirmed)
-        self.send(message.gateway, GATEWAY, answer)
+        response = MoveLeaderResponse(
+            message.request_id, self.group, self.leader, self.served_epoch, is_leader=confirmed
+        )
+        self.send(message.gateway, GATEWAY, response)
 
     def needs_drain(self) -> bool:
         """Returns whether `drain` or `apply_effects` has anything to do."""
@@ -346,27 +348,27 @@ class Group:
     @property
     def delivered_slot(self) -> int:
         """Returns the last slot that the log has delivered, which may not be applied yet."""
-        return self._waiting[-1].slot if self._waiting else self.applied_slot
+        return self._unapplied[-1].slot if self._unapplied else self.applied_slot
 
-    def _touch(self) -> None:
+    def _mark_dirty(self) -> None:
         """Marks the log as possibly needing a drain. The driver checks only marked groups."""
-        self.driver.touched[self] = None
+        self.driver.dirty[self] = None
 
-    def follow_leadership(self) -> None:
+    def check_leadership(self) -> None:
         """Stops serving if an event in the log has ended the served leadership."""
-        self._touch()
-        if self.served_epoch and not (self.log.leads and self.log.epoch == self.served_epoch):
+        self._mark_dirty()
+        if self.served_epoch and not (self.log.is_leader and self.log.epoch == self.served_epoch):
             self._stop_serving()
 
     def _stop_serving(self) -> None:
-        self.served_epoch = self._own_epoch = 0
+        self.served_epoch = self._ready_epoch = 0
         self.driver.events.record(STEPPED_DOWN, self.node, self.group)
         self.machine.step_down()
 
     @property
     def stop_reason(self) -> str:
         """Returns why the replica has stopped or is waiting for a store, or "" if it is running."""
-        if self.stopped or not self.log.lacks_store:
+        if self.stopped or not self.log.needs_snapshot:
             return self.stopped
         return f"{self._damage or 'its store is lost'}; it waits for a copy of the leader's"
 
@@ -383,39 +385,39 @@ class Group:
         if isinstance(error, StoreDamaged) and store is self.store:
             self.fail(error)
 
-    def stop(self, why: str) -> None:
+    def stop(self, reason: str) -> None:
         """Stops the replica for good. It stops leading, and is never driven again."""
-        self.stopped = why
+        self.stopped = reason
         if self.served_epoch:
             self._stop_serving()
         driver = self.driver
         driver.router.remove_local(self.group)
-        driver.log.critical("replica of %s stopped: %s", self.group, why)
-        driver.events.record(REPLICA_STOPPED, self.node, self.group, why)
+        driver.log.critical("replica of %s stopped: %s", self.group, reason)
+        driver.events.record(REPLICA_STOPPED, self.node, self.group, reason)
 
     def apply_effects(self, effects: LogEffects) -> None:
         """Applies the delivered entries, and only then confirms the reads, which may depend on them."""
         if effects.entries or self._is_apply_due:
-            self._waiting += effects.entries
+            self._unapplied += effects.entries
             if self._must_apply():
-                self._apply(self._take_waiting())
+                self._apply(self._take_unapplied())
             else:
                 self._is_apply_due = False  # the next tick sets it again
         for token, confirmed in effects.reads:
-            callback = self._confirms.pop(token, None)
+            callback = self._read_callbacks.pop(token, None)
             if callback is not None:
                 callback(confirmed and self.served_epoch != 0)
 
     def _must_apply(self) -> bool:
         """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
-        if self.log.leads or self.group == "s0":
+        if self.log.is_leader or self.group == "s0":
             return True
-        is_due = self._is_apply_due or len(self._waiting) >= FOLLOWER_BATCH
+        is_due = self._is_apply_due or len(self._unapplied) >= FOLLOWER_BATCH
         return is_due and self.driver.now >= self.driver.followers_apply_at
 
-    def _take_waiting(self) -> list[Entry]:
+    def _take_unapplied(self) -> list[Entry]:
         """Returns the entries to apply now. A serving leader takes all, because its reads depend on them."""
-        waiting, self._is_apply_due = self._waiting, False
+        waiting, self._is_apply_due = self._unapplied, False
         end = len(waiting)
         if not self.served_epoch:
             ends = (
@@ -424,14 +426,14 @@ class Group:
             end = next(ends, end)
             if len(waiting[end - 1].data) > LARGE_ENTRY_BYTES:
                 self.driver.followers_apply_at = self.driver.now + PAUSE_TICKS
-        self._waiting = waiting[end:]
-        if self._waiting:
+        self._unapplied = waiting[end:]
+        if self._unapplied:
             self.driver.env.call_soon(self._apply_more)
         return waiting[:end]
 
     def _apply_more(self) -> None:
-        self._is_apply_due = bool(self._waiting)
-        self._touch()
+        self._is_apply_due = bool(self._unapplied)
+        self._mark_dirty()
         self.driver.wake()
 
     def _apply(self, entries: list[Entry]) -> None:
@@ -442,21 +444,21 @@ class Group:
         self.applied_slot = entries[-1].slot
         self.applied_at = self.now
         self.grown_bytes += sum([len(entry.data) for entry in entries])
-        if self.log.leads and any(entry.epoch == self.log.epoch for entry in entries):
-            self._own_epoch = self.log.epoch
+        if self.log.is_leader and any(entry.epoch == self.log.epoch for entry in entries):
+            self._ready_epoch = self.log.epoch
         self._serve()
 
     def _serve(self) -> None:
         """Starts serving once an entry of the epoch that this replica leads is applied."""
-        if not self.served_epoch and self.log.leads and self._own_epoch == self.log.epoch:
+        if not self.served_epoch and self.log.is_leader and self._ready_epoch == self.log.epoch:
             try:
                 self.machine.flush()  # a store that has lost commits must not lead, and writing to it reveals that
             except StoreBlocked:
                 return  # a later tick tries again
             self.served_epoch = self.log.epoch
-            self.rebalancer.begin(self.log.handed_over)
-            self.machine.lead()
-            self.elections_won += 0 if self.log.handed_over else 1
+            self.rebalancer.begin(self.log.was_transferred)
+            self.machine.become_leader()
+            self.elections_won += 0 if self.log.was_transferred else 1
             self.driver.events.record(BECAME_LEADER, self.node, self.group)
 
 
@@ -464,13 +466,13 @@ class _AwaitingSync(NamedTuple):
     """These effects wait until the journal has synced `ticket`."""
 
     ticket: int
-    promises: list[tuple[int, int, Any]]
+    sends: list[tuple[int, int, Any]]
     write_seqs: list[tuple[Group, int]]
     callbacks: list[Callable[[], None]]
 
 
 class Driver:
-    """`records` holds the journal's records by group code, and `own_records()` returns the node's own ones."""
+    """`records` holds the journal's records by group code, and `node_records()` returns the node's own ones."""
 
     def __init__(
         self,
@@ -485,7 +487,7 @@ class Driver:
         log: logging.Logger,
         timing: Timing | None = None,
         constants: Constants | None = None,
-        own_records: Callable[[], list[bytes]] = list,
+        node_records: Callable[[], list[bytes]] = list,
         boundaries: Sequence[SegmentBoundary] = (),
     ) -> None:
         self.node, self.boot = node, boot
@@ -508,11 +510,11 @@ class Driver:
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self)
         self.groups: dict[int, Group] = {}
-        self.touched: dict[Group, None] = {}  # the groups that may need a drain, in order
+        self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order
         self._outgoing: dict[int, list[tuple[int, Any]]] = {}
         self._local: deque[tuple[int, Any]] = deque()
         self._records: list[bytes] = []
-        self._promises: list[tuple[int, int, Any]] = []
+        self._sends_after_sync: list[tuple[int, int, Any]] = []
         self._write_seqs: list[tuple[Group, int]] = []
         self._callbacks: list[Callable[[], None]] = []
         self._awaiting_sync: deque[_AwaitingSync] = deque()
@@ -521,28 +523,30 @@ class Driver:
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
-        self.compaction = Compaction(self, own_records, list(boundaries))
+        self.compaction = Compaction(self, node_records, list(boundaries))
 
     @property
     def is_ready(self) -> bool:
         """Returns whether the node can serve requests. A joining node has no catalog until it has a replica of `s0`."""
         system = self.groups.get(ids.group_code(SYSTEM_SHARD))
         is_initial_node = self.node in self.placement.initial_members[SYSTEM_SHARD]
-        return system is not None and (is_initial_node or system.applied_slot > 0) and not system.log.lacks_store
+        return system is not None and (is_initial_node or system.applied_slot > 0) and not system.log.needs_snapshot
 
     def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None:
         """Starts a replica from its store and its journal records. `damage` says why it has lost its last store."""
         core: LogFactory = PaxosReplica if name[0] == "c" else RaftReplica
-        known = self.placement.configuration_of(name, store, records)
-        eager = known.members.voters[0] == self.node
-        log = core(self.node, known, records, self.rng, self._timing, eager, LogPosition(store.applied, store.epoch))
+        config = self.placement.configuration_of(name, store, records)
+        preferred = config.members.voters[0] == self.node
+        log = core(
+            self.node, config, records, self.rng, self._timing, preferred, LogPosition(store.applied, store.epoch)
+        )
         for _ in range(self.now % self._timing.heartbeat):
             log.tick(self.clock.last_ms)  # all replicas of a node send their heartbeats in the same tick
-        group = Group(self, name, ids.group_code(name), known, log=log, store=store, stores=self.stores, damage=damage)
-        self.placement.update_members(name, known)
+        group = Group(self, name, ids.group_code(name), config, log=log, store=store, stores=self.stores, damage=damage)
+        self.placement.update_members(name, config)
         self.build_machine(group)
         self.groups[group.code] = group
-        self.touched[group] = None
+        self.dirty[group] = None
         self.router.add_local(name, lambda: log.leader or 0)
 
     def join(self, code: int, joined: ReplicaAdded) -> None:
@@ -562,7 +566,9 @@ class Driver:
             return
         engine = cast(Engine, group.store)
         group.machine = Shard(engine, group)
-        if group.group == SYSTEM_SHARD and not group.log.lacks_store:  # without a store, the old catalog stays in use
+        if (
+            group.group == SYSTEM_SHARD and not group.log.needs_snapshot
+        ):  # without a store, the old catalog stays in use
             self.catalog.read_from(engine)
 
     # -- services for the gateway (`ClientEnvironment`) and the groups
@@ -596,8 +602,8 @@ class Driver:
         return node == self.node or self.network.is_connected(node)
 
     def applied_slot(self, group: str) -> int:
-        here = self.groups.get(ids.group_code(group))
-        return -1 if here is None or here.stop_reason else here.applied_slot
+        replica = self.groups.get(ids.group_code(group))
+        return -1 if replica is None or replica.stop_reason else replica.applied_slot
 
     def explain_timeout(self, group: str) -> str:
         return self.router.explain_timeout(group, self.node, self.network.is_connected)
@@ -615,18 +621,18 @@ class Driver:
         self.timestamps.enqueue(callback)
         self.wake()
 
-    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
-        def answered(result: Any, error: BaseException | None) -> None:
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+        def on_result(result: Any, error: BaseException | None) -> None:
             callback(result, error)
             self.wake()
 
-        self.env.in_thread(job, answered)
+        self.env.in_thread(job, on_result)
 
     def work(self, work: Work, user: int, deadline: int, callback: WorkCallback) -> Callable[[], None]:
         system = self.groups.get(ids.group_code(SYSTEM_SHARD))
         if system is None or system.stop_reason:
-            why = "it has no replica" if system is None else system.stop_reason  # as when it joins or leaves
-            message = f"n{self.node} cannot work on this now ({SYSTEM_SHARD}: {why}); nothing happened"
+            reason = "it has no replica" if system is None else system.stop_reason  # as when it joins or leaves
+            message = f"n{self.node} cannot work on this now ({SYSTEM_SHARD}: {reason}); nothing happened"
             self.env.call_soon(lambda: callback(None, Unavailable(message)))
             return lambda: None
         return system.work(work, user, max(1, deadline - self.now) * TICK_MS, callback)
@@ -641,13 +647,13 @@ class Driver:
     def on_durable(self, ticket: int) -> None:
         """Releases the effects that waited for the journal to sync `ticket`."""
         while self._awaiting_sync and self._awaiting_sync[0].ticket <= ticket:
-            held = self._awaiting_sync.popleft()
-            for node, code, message in held.promises:
+            synced = self._awaiting_sync.popleft()
+            for node, code, message in synced.sends:
                 self._send(node, code, message)
-            for group, write_seq in held.write_seqs:
+            for group, write_seq in synced.write_seqs:
                 if not group.stopped:
                     group.on_durable(write_seq)
-            for callback in held.callbacks:
+            for callback in synced.callbacks:
                 callback()
         self.wake()
 
@@ -676,9 +682,9 @@ class Driver:
         self.loader.tick()
         self.wake()
 
-    def _on_clock_jump(self, by_ms: int) -> None:
-        self.log.warning("the clock of n%d was set by %+.1f s", self.node, by_ms / 1_000)
-        self.events.record(CLOCK_SET, self.node, message=f"by {by_ms / 1_000:+,.1f} s")
+    def _on_clock_jump(self, jump_ms: int) -> None:
+        self.log.warning("the clock of n%d was set by %+.1f s", self.node, jump_ms / 1_000)
+        self.events.record(CLOCK_SET, self.node, message=f"by {jump_ms / 1_000:+,.1f} s")
 
     def persist(self, record: bytes, callback: Callable[[], None] | None = None) -> None:
         """Journals a record in the next turn, and calls `callback` once it is durable."""
@@ -749,15 +755,15 @@ class Driver:
         if not self.timestamps.has_queued:
             return False
         request = self.timestamps.flush(self.now)
-        assert request is not None, "a desk with callers must produce a request"
+        assert request is not None, "a batcher with callers must produce a request"
         self.to_leader(ORACLE_GROUP, request)
         return True
 
     def _drain_groups(self) -> bool:
         """Drains each touched group once. If the effects give its log more to do, the group is touched again."""
-        touched, self.touched = self.touched, {}
+        dirty, self.dirty = self.dirty, {}
         is_busy = False
-        for group in touched:
+        for group in dirty:
             if not group.stopped and group.needs_drain():
                 is_busy = True
                 self._apply_effects(group, group.log.drain())
@@ -773,9 +779,9 @@ class Driver:
             self._send(node, code, message)
         for node, message in effects.sends_after_sync:
             if effects.write_seq:
-                self._promises.append((node, code, message))
+                self._sends_after_sync.append((node, code, message))
             else:
-                self._send(node, code, message)  # the log itself holds back promises that need an earlier mark
+                self._send(node, code, message)  # the log itself holds back promises that need an earlier write
         try:
             group.apply_effects(effects)
         except ReplicaStopped as error:
@@ -787,8 +793,8 @@ class Driver:
         if self._records:
             self.journal.append(self._records)
             ticket = self.journal.submit()
-            self._awaiting_sync.append(_AwaitingSync(ticket, self._promises, self._write_seqs, self._callbacks))
-            self._records, self._promises, self._write_seqs, self._callbacks = [], [], [], []
+            self._awaiting_sync.append(_AwaitingSync(ticket, self._sends_after_sync, self._write_seqs, self._callbacks))
+            self._records, self._sends_after_sync, self._write_seqs, self._callbacks = [], [], [], []
 
     def _send_all(self) -> None:
         outgoing, self._outgoing = self._outgoing, {}

@@ -5,7 +5,7 @@ sound, because the journal has its own checksums. If the log is complete, it is 
 sends a copy of its store (snapshot_transfer.py).
 
 *Invariants*: no promise, vote or acknowledged entry is forgotten. A replica without a store neither stands for election
-nor leads (`ReplicatedLog.lacks_store`). A damaged file is deleted only after a sound store has replaced it.
+nor leads (`ReplicatedLog.needs_snapshot`). A damaged file is deleted only after a sound store has replaced it.
 """
 
 from __future__ import annotations
@@ -77,12 +77,12 @@ class ReplicaLoader:
                 driver.log.error("%s: the local replica cannot restart yet: %s", name, failure)
                 self._waiting.append((group, records))
             else:
-                begun = driver.groups[group.code]
+                restarted = driver.groups[group.code]
                 driver.log.info("%s: the local replica has restarted", name)
-                if not begun.log.lacks_store:  # the log is complete
+                if not restarted.log.needs_snapshot:  # the log is complete
                     driver.events.record(REPLICA_REBUILT, driver.node, name)
 
-        driver.read(lambda: driver.stores.quarantine(name), done)
+        driver.in_thread(lambda: driver.stores.quarantine(name), done)
 
 
 def _create_system_tables(store: Store) -> None:

@@ -50,14 +50,16 @@ class Placement:
         self, driver: LocalNode, initial_voters: dict[str, tuple[int, ...]], initial_nodes: Iterable[int]
     ) -> None:
         self.driver = driver
-        self.left: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
+        self.removed_at: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
         self.initial_members = initial_voters
         self._initial_nodes = tuple(initial_nodes)
-        self._known = {name: initial_configuration(*nodes) for name, nodes in initial_voters.items()}
+        self._configs = {name: initial_configuration(*nodes) for name, nodes in initial_voters.items()}
         self._announced: dict[str, tuple[int, int]] = {}  # each group's last announced (slot, membership slot)
-        self._settled: dict[str, MembersAnnouncement] = {}  # the newest announcements since startup, including our own
+        self._announcements: dict[
+            str, MembersAnnouncement
+        ] = {}  # the newest announcements since startup, including our own
         self._joining: dict[int, ReplicaAdded] = {}
-        self._tried: dict[int, int] = {}  # maps a group code to the tick of its last handover
+        self._transferred_at: dict[int, int] = {}  # maps a group code to the tick of its last handover
         self._handovers = 0
         self._connected_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
 
@@ -68,7 +70,7 @@ class Placement:
             changes = [record for record in records.get(code, ()) if isinstance(record, ReplicaAdded | ReplicaRemoved)]
             last = changes[-1] if changes else None
             if isinstance(last, ReplicaRemoved):
-                self.left[code] = last.slot
+                self.removed_at[code] = last.slot
                 self.driver.stores.drop(name, None)  # the node may have stopped before it deleted the store
             elif last is not None or self.driver.node in nodes:
                 yield name
@@ -78,43 +80,43 @@ class Placement:
     @property
     def membership(self) -> ClusterMembership:
         """Returns the membership from the newest members of `s0` that this node knows."""
-        return self._known[SYSTEM_SHARD].members.membership
+        return self._configs[SYSTEM_SHARD].members.membership
 
     @property
     def membership_slot(self) -> int:
         """Returns the slot of `s0` that set the known membership."""
-        return self._known[SYSTEM_SHARD].slot
+        return self._configs[SYSTEM_SHARD].slot
 
     def records(self) -> list[bytes]:
         """Returns the records that the journal must keep for groups that this node has left or is joining."""
-        gone = [encode_record((code, ReplicaRemoved(slot))) for code, slot in self.left.items()]
-        return gone + [encode_record((code, joined)) for code, joined in self._joining.items()]
+        removed = [encode_record((code, ReplicaRemoved(slot))) for code, slot in self.removed_at.items()]
+        return removed + [encode_record((code, joined)) for code, joined in self._joining.items()]
 
     def nodes(self) -> tuple[int, ...]:
         """Returns all nodes of the cluster."""
-        joined = [descriptor.number for descriptor in self.membership.joined]
+        joined = [descriptor.node for descriptor in self.membership.joined]
         return tuple(node for node in (*self._initial_nodes, *joined) if node not in self.membership.removed)
 
     def configuration_of(self, group: str, store: Store, records: Iterable[Any]) -> Configuration:
         """Returns the newest members in this node's store and journal."""
-        known = store.configuration or initial_configuration(*self.initial_members[group])
+        config = store.configuration or initial_configuration(*self.initial_members[group])
         for record in records:
             if isinstance(record, ReplicaAdded):
-                known = newer(known, record.configuration)
-        return known
+                config = newer(config, record.configuration)
+        return config
 
     def members(self, group: str) -> Members:
-        known = self._known.get(group)
-        return known.members if known is not None else Members(())
+        config = self._configs.get(group)
+        return config.members if config is not None else Members(())
 
     def all_members(self) -> dict[str, Members]:
-        return {group: known.members for group, known in self._known.items()}
+        return {group: config.members for group, config in self._configs.items()}
 
     def update_members(self, group: str, configuration: Configuration) -> None:
         """Adopts chosen members if they are newer, and passes them to the router and, for `s0`, to the network."""
-        if configuration.slot <= self._known[group].slot:
+        if configuration.slot <= self._configs[group].slot:
             return
-        self._known[group] = configuration
+        self._configs[group] = configuration
         self.driver.router.on_members(group, configuration.members.voters)
         if group == SYSTEM_SHARD:
             self.driver.network.on_membership(self.membership)
@@ -126,10 +128,10 @@ class Placement:
     def _connect_to_joining(self) -> None:
         """Connects to nodes as soon as the log of `s0` names them, because choosing that entry may need their votes."""
         group = self.driver.groups.get(ids.group_code(SYSTEM_SHARD))
-        named = group.log.configuration if group is not None else None
-        if named is not None and named.slot > self._connected_slot:
-            self._connected_slot = named.slot
-            self.driver.network.on_membership(replace(self.membership, joined=named.members.membership.joined))
+        latest = group.log.configuration if group is not None else None
+        if latest is not None and latest.slot > self._connected_slot:
+            self._connected_slot = latest.slot
+            self.driver.network.on_membership(replace(self.membership, joined=latest.members.membership.joined))
 
     def tick(self) -> None:
         self._connect_to_joining()
@@ -138,32 +140,32 @@ class Placement:
             if not group.served_epoch or group.stopped:
                 continue
             has_changed = self._announced.get(group.group) != (group.configuration.slot, self.membership_slot)
-            if (has_changed or (now + group.code) % ANNOUNCE_TICKS == 0) and self._is_settled(group):
+            if (has_changed or (now + group.code) % ANNOUNCE_TICKS == 0) and self._is_stable(group):
                 self._announce(group)
             if (now + group.code) % STEP_TICKS == 0:
                 self._step(group)
 
-    def _is_settled(self, group: Replica) -> bool:
+    def _is_stable(self, group: Replica) -> bool:
         return group.log.is_config_stable and group.log.configuration == group.configuration
 
     def _announce(self, group: Replica) -> None:
         """Sends the members to all nodes, including former members, which have to delete their replicas."""
         self._announced[group.group] = (group.configuration.slot, self.membership_slot)
-        self._settled[group.group] = message = MembersAnnouncement(*group.configuration, self.membership_slot)
+        self._announcements[group.group] = message = MembersAnnouncement(*group.configuration, self.membership_slot)
         for node in dict.fromkeys((*self.nodes(), *group.configuration.members.former)):
             if node != self.driver.node:
                 self.driver.send(node, group.group, message)
 
     def on_announcement(self, code: int, message: MembersAnnouncement) -> None:
         name = ids.group_name(code)
-        if name not in self._known:
+        if name not in self._configs:
             return
         self.update_members(name, Configuration(message.slot, message.members))
-        if name not in self._settled or self._settled[name].slot <= message.slot:
-            self._settled[name] = message
+        if name not in self._announcements or self._announcements[name].slot <= message.slot:
+            self._announcements[name] = message
         is_member = self.driver.node in message.members.all
         group = self.driver.groups.get(code)
-        if group is None and is_member and message.slot > self.left.get(code, 0):
+        if group is None and is_member and message.slot > self.removed_at.get(code, 0):
             self._begin(code, message)
         elif group is not None and not is_member and group.configuration.slot <= message.slot:
             self._leave(group, message.slot)  # a removal is final, even if an unchosen entry still names this node
@@ -186,11 +188,11 @@ class Placement:
         group.stop(LEFT)
         group.transfer.close()
         driver.remove_replica(group.code)
-        self.left[group.code] = slot
+        self.removed_at[group.code] = slot
         drop = driver.stores.drop
         driver.persist(
             encode_record((group.code, ReplicaRemoved(slot))),
-            lambda: driver.read(lambda: drop(group.group, store), lambda _, error: None),
+            lambda: driver.in_thread(lambda: drop(group.group, store), lambda _, error: None),
         )
 
     # -- changing members
@@ -209,29 +211,29 @@ class Placement:
             max_voters = len(self.initial_members[group.group])
             step = next_step(members, leaving, max_voters, lambda: self._choose(members), group.log.is_caught_up)
         if step is not None and self.driver.node in step.voters and self._reaches_majority(group, step):
-            self._change_if_settled(group, replace(step, membership_slot=membership_slot))
+            self._change_if_stable(group, replace(step, membership_slot=membership_slot))
 
     def _reaches_majority(self, group: Replica, members: Members) -> bool:
         """Without a reachable majority of the new members, a change could be neither finished nor undone."""
-        heard = [node for node in members.voters if node == self.driver.node or group.log.is_active(node)]
-        return len(heard) >= members.quorum
+        active = [node for node in members.voters if node == self.driver.node or group.log.is_active(node)]
+        return len(active) >= members.quorum
 
     def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
         """Carries out an admin command on the leader of `s0`. It is confirmed only once its entry is chosen."""
-        answer = AdminResponse(message.number, group.leader)
+        response = AdminResponse(message.request_id, group.leader)
         if group.served_epoch:
-            answer.membership = group.configuration.members.membership
+            response.membership = group.configuration.members.membership
             try:
-                wanted = apply_command(group.configuration.members, message.order, self.nodes(), self.driver.replicas)
+                target = apply_command(group.configuration.members, message.command, self.nodes(), self.driver.replicas)
             except StoreError as error:
-                answer.error, wanted = error.info, None
-            if wanted is not None:
-                self._change_if_settled(group, wanted)
+                response.error, target = error.info, None
+            if target is not None:
+                self._change_if_stable(group, target)
                 return  # the gateway asks again, and gets its answer then
-            answer.leads = True
-        self.driver.send(message.gateway, GATEWAY, answer)
+            response.is_leader = True
+        self.driver.send(message.gateway, GATEWAY, response)
 
-    def _change_if_settled(self, group: Replica, members: Members) -> None:
+    def _change_if_stable(self, group: Replica, members: Members) -> None:
         if group.log.configuration == group.configuration:
             self.reconfigure(group, members)
 
@@ -243,20 +245,20 @@ class Placement:
 
     def _transfer_leadership(self, group: Replica, leaving: dict[int, int]) -> None:
         """A leaving node hands over every group that another replica can lead."""
-        if self.driver.now - self._tried.get(group.code, -HAND_OVER_TICKS) < HAND_OVER_TICKS:
+        if self.driver.now - self._transferred_at.get(group.code, -HAND_OVER_TICKS) < HAND_OVER_TICKS:
             return
         voters = group.configuration.members.voters
         successors = [node for node in voters if node not in leaving and group.log.is_caught_up(node)]
         if successors:
-            self._tried[group.code] = self.driver.now
+            self._transferred_at[group.code] = self.driver.now
             self._handovers += 1
             group.transfer_leadership(successors[self._handovers % len(successors)])  # the last one may have failed
 
     def _is_drained(self, node: int) -> bool:
         """Returns whether `node` is in no group except `s0`. Only announcements since startup count, and only from
         leaders with an up-to-date membership, because any other leader might still add the node."""
-        for name in self._known.keys() - {SYSTEM_SHARD}:
-            message = self._settled.get(name)
+        for name in self._configs.keys() - {SYSTEM_SHARD}:
+            message = self._announcements.get(name)
             if message is None or message.membership_slot < self.membership_slot or node in message.members.all:
                 return False
         return True
@@ -272,7 +274,7 @@ class Placement:
         return node == self.driver.node or self.driver.network.is_connected(node)
 
     def _replicas_at(self, node: int) -> int:
-        return sum(node in known.members.all for known in self._known.values())
+        return sum(node in config.members.all for config in self._configs.values())
 
 
 def describe_members(members: Members) -> str:

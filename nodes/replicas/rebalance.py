@@ -23,9 +23,9 @@ class LeaderRebalancer:
         self._caught_up_ticks = 0  # how long the preferred leader has been caught up since it was last away
         self._is_due = False  # the preferred leader was away, or this leadership did not begin with a handover
 
-    def begin(self, handed_over: bool) -> None:
-        """Starts a leadership. `handed_over` means that another leader asked for it."""
-        self._caught_up_ticks, self._is_due = 0, not handed_over
+    def begin(self, was_transferred: bool) -> None:
+        """Starts a leadership. `was_transferred` means that another leader asked for it."""
+        self._caught_up_ticks, self._is_due = 0, not was_transferred
 
     def on_unreachable(self) -> None:
         """Notes that the preferred leader is silent or disconnected."""

@@ -17,13 +17,13 @@ class Router:
     def __init__(self, members: Mapping[str, tuple[int, ...]]) -> None:
         self.members = dict(members)
         self._local: dict[str, Callable[[], int]] = {}
-        self._guess = {group: nodes[0] for group, nodes in members.items()}
+        self._leader_hints = {group: nodes[0] for group, nodes in members.items()}
 
     def on_members(self, group: str, voters: tuple[int, ...]) -> None:
         """Updates a group's voters, and replaces a guess that is no longer among them."""
         self.members[group] = voters
-        if self._guess[group] not in voters:
-            self._guess[group] = voters[0]
+        if self._leader_hints[group] not in voters:
+            self._leader_hints[group] = voters[0]
 
     def add_local(self, group: str, leader: Callable[[], int]) -> None:
         self._local[group] = leader
@@ -35,7 +35,7 @@ class Router:
     def leader_of(self, group: str) -> int:
         """Returns the presumed leader's node number, or 0 if none is known."""
         local = self._local.get(group)
-        return local() if local is not None else self._guess.get(group, 0)
+        return local() if local is not None else self._leader_hints.get(group, 0)
 
     def explain_timeout(self, group: str, node: int, is_connected: Callable[[int], bool]) -> str:
         """Explains why `node` got no answer from the group's leader."""
@@ -49,13 +49,13 @@ class Router:
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         """Updates the guess after `refused_by` has answered that it does not lead. `leader` is its hint, or 0."""
         nodes = self.members.get(group)
-        if nodes is None or group in self._local or self._guess[group] != refused_by:
+        if nodes is None or group in self._local or self._leader_hints[group] != refused_by:
             return
         following = nodes[(nodes.index(refused_by) + 1) % len(nodes)] if refused_by in nodes else nodes[0]
-        self._guess[group] = leader if leader in nodes and leader != refused_by else following
+        self._leader_hints[group] = leader if leader in nodes and leader != refused_by else following
 
     def on_peer_lost(self, peer: int) -> None:
-        for group in self._guess:
+        for group in self._leader_hints:
             self.on_leader_hint(group, peer, 0)
 
 

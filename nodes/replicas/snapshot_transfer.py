@@ -34,27 +34,27 @@ COOLDOWN_TICKS = 40  # the pause between two copies for a peer, in which the log
 class _Outgoing:
     """Tracks a copy that is being sent to one peer."""
 
-    def __init__(self, sending: SnapshotSender, copy: StoreSnapshot, epoch: int, slot: int) -> None:
-        self.sending = sending
+    def __init__(self, sender: SnapshotSender, copy: StoreSnapshot, epoch: int, slot: int) -> None:
+        self.sender = sender
         self.copy = copy
         self.epoch = epoch
         self.slot = slot
 
 
 class SnapshotTransfer:
-    """Transfers are numbered after `first_number`, which makes the numbers unique across restarts."""
+    """Transfers are numbered after `first_id`, which makes the numbers unique across restarts."""
 
-    def __init__(self, group: Replica, stores: StoreManager, first_number: int) -> None:
+    def __init__(self, group: Replica, stores: StoreManager, first_id: int) -> None:
         self.group = group
         self.stores = stores
         self.installed = 0  # counts the installed copies
-        self._number = first_number
+        self._last_id = first_id
         self._copying: set[int] = set()
         self._outgoing: dict[int, _Outgoing] = {}
         self._cooldown_until: dict[int, int] = {}
         self._slots: dict[int, int] = {}  # the applied slot of each peer's last copy
         self._requests: dict[int, tuple[int, int]] = {}  # peer without a store -> (slot it needs, tick it asked)
-        self._receiving: SnapshotReceiver | None = None
+        self._receiver: SnapshotReceiver | None = None
         self._incoming: IncomingSnapshot | None = None
         self._is_sealing = False
 
@@ -62,7 +62,7 @@ class SnapshotTransfer:
 
     def tick(self) -> None:
         group = self.group
-        if group.log.lacks_store and group.leader and group.now % REQUEST_TICKS == 0:
+        if group.log.needs_snapshot and group.leader and group.now % REQUEST_TICKS == 0:
             group.send(group.leader, group.group, SnapshotRequest(group.log.first_slot - 1))
         lagging_peers = self._lagging_peers()
         if not lagging_peers and not self._outgoing:
@@ -73,7 +73,7 @@ class SnapshotTransfer:
             if not self._is_busy_with(peer):
                 self._begin(peer)
         for peer, out in self._outgoing.items():
-            out.sending.tick()
+            out.sender.tick()
             self._send_due(peer, out)
 
     def oldest_slot(self) -> int | None:
@@ -81,28 +81,28 @@ class SnapshotTransfer:
         slots = [slot for peer, slot in self._slots.items() if self._is_busy_with(peer)]
         return min(slots, default=None)
 
-    def lacks_store(self, peer: int) -> bool:
+    def needs_snapshot(self, peer: int) -> bool:
         """Returns whether `peer` has asked for a store recently."""
         return peer in self._requests and self.group.now - self._requests[peer][1] < REQUEST_TTL_TICKS
 
     def _lagging_peers(self) -> list[int]:
-        if not self.group.log.leads:
+        if not self.group.log.is_leader:
             return []
-        return list(dict.fromkeys([*self.group.log.lagging_peers(), *filter(self.lacks_store, self._requests)]))
+        return list(dict.fromkeys([*self.group.log.lagging_peers(), *filter(self.needs_snapshot, self._requests)]))
 
     def _is_busy_with(self, peer: int) -> bool:
         is_cooling_down = self._cooldown_until.get(peer, 0) > self.group.now
-        return self.group.log.leads and (peer in self._copying or peer in self._outgoing or is_cooling_down)
+        return self.group.log.is_leader and (peer in self._copying or peer in self._outgoing or is_cooling_down)
 
     def _is_wanted(self, peer: int, out: _Outgoing, lagging_peers: list[int]) -> bool:
         return peer in lagging_peers and self._is_led_in(out.epoch)
 
     def _is_led_in(self, epoch: int) -> bool:
-        return self.group.log.leads and self.group.log.epoch == epoch
+        return self.group.log.is_leader and self.group.log.epoch == epoch
 
     def _begin(self, peer: int) -> None:
         group, store = self.group, self.group.store
-        if self.lacks_store(peer) and store.applied < self._requests[peer][0]:
+        if self.needs_snapshot(peer) and store.applied < self._requests[peer][0]:
             group.flush()
             if group.stopped or store.applied < self._requests[peer][0]:
                 return  # this store would leave a gap before the peer's log
@@ -119,27 +119,27 @@ class SnapshotTransfer:
             elif not self._is_led_in(epoch) or peer not in self._lagging_peers():
                 copy.close()
             else:
-                self._number += 1
-                sending = SnapshotSender(self._number, copy.size, group.driver.constants.chunk_bytes)
-                out = self._outgoing[peer] = _Outgoing(sending, copy, epoch, slot)
+                self._last_id += 1
+                sender = SnapshotSender(self._last_id, copy.size, group.driver.constants.chunk_bytes)
+                out = self._outgoing[peer] = _Outgoing(sender, copy, epoch, slot)
                 group.driver.log.info("%s: sending n%d a store of %d bytes", group.group, peer, copy.size)
                 self._send_due(peer, out)
 
-        group.read(store.copy, copied)
+        group.in_thread(store.copy, copied)
 
     def _send_due(self, peer: int, out: _Outgoing) -> None:
-        sending = out.sending
-        for offset in sending.due():
-            data = out.copy.read(offset, sending.chunk_bytes)
-            chunk = SnapshotChunk(sending.number, out.epoch, out.slot, sending.size, offset, data)
+        sender = out.sender
+        for offset in sender.due():
+            data = out.copy.read(offset, sender.chunk_bytes)
+            chunk = SnapshotChunk(sender.transfer_id, out.epoch, out.slot, sender.size, offset, data)
             self.group.send(peer, self.group.group, chunk)
 
     def _on_ack(self, peer: int, message: ChunkAck) -> None:
         out = self._outgoing.get(peer)
         if out is None:
             return
-        out.sending.on_ack(message)
-        if out.sending.is_done:
+        out.sender.on_ack(message)
+        if out.sender.is_done:
             self._outgoing.pop(peer).copy.close()
             self._cooldown_until[peer] = self.group.now + COOLDOWN_TICKS
             self._requests.pop(peer, None)
@@ -167,75 +167,75 @@ class SnapshotTransfer:
             except OSError as error:  # out of disk space or descriptors; the sender starts over after a timeout
                 self._drop_incoming(error)
         else:
-            self._acknowledge(sender, message.number, message.size)
+            self._acknowledge(sender, message.transfer_id, message.size)
 
     def _is_useful(self, slot: int) -> bool:
         """Returns whether this replica could install a store at `slot`, and would advance by it."""
         group = self.group
-        return not group.log.leads and slot > group.delivered_slot and slot >= group.log.first_slot - 1
+        return not group.log.is_leader and slot > group.delivered_slot and slot >= group.log.first_slot - 1
 
     def _on_chunk(self, sender: int, message: SnapshotChunk) -> None:
-        receiving = self._receiving
-        if receiving is None or not receiving.matches(sender, message):
-            if self._is_sealing or (receiving is not None and receiving.is_newer_than(message)):
+        receiver = self._receiver
+        if receiver is None or not receiver.matches(sender, message):
+            if self._is_sealing or (receiver is not None and receiver.is_newer_than(message)):
                 return
             if message.offset:
-                self._acknowledge(sender, message.number, NOT_STARTED)
+                self._acknowledge(sender, message.transfer_id, NOT_STARTED)
                 return
-            receiving = self._start(sender, message)
+            receiver = self._start(sender, message)
         assert self._incoming is not None, "a running transfer must have an incoming file"
-        if receiving.accept(message):
+        if receiver.accept(message):
             self._incoming.write(message.offset, message.data)
-        if not receiving.is_complete:
-            self._acknowledge(sender, message.number, receiving.received)
+        if not receiver.is_complete:
+            self._acknowledge(sender, message.transfer_id, receiver.received)
         elif not self._is_sealing:
-            self._seal(receiving, self._incoming)
+            self._seal(receiver, self._incoming)
 
     def _drop_incoming(self, error: OSError) -> None:
         self.group.driver.log.error("a copy of %s could not be saved: %s", self.group.group, error)
         if self._incoming is not None:
             self._incoming.discard()
-        self._receiving = self._incoming = None
+        self._receiver = self._incoming = None
 
     def _start(self, sender: int, message: SnapshotChunk) -> SnapshotReceiver:
         if self._incoming is not None:
             self._incoming.discard()
         self._incoming = self.stores.incoming(self.group.group)
-        self._receiving = SnapshotReceiver(sender, message)
-        return self._receiving
+        self._receiver = SnapshotReceiver(sender, message)
+        return self._receiver
 
-    def _seal(self, receiving: SnapshotReceiver, incoming: IncomingSnapshot) -> None:
+    def _seal(self, receiver: SnapshotReceiver, incoming: IncomingSnapshot) -> None:
         self._is_sealing = True
 
         def sealed(_: Any, error: BaseException | None) -> None:
             self._is_sealing = False
-            self._receiving = self._incoming = None
+            self._receiver = self._incoming = None
             group = self.group
             if error is not None:
                 group.driver.log.error("a copy of %s could not be saved: %s", group.group, error)
-            if error is not None or group.stopped or not self._is_useful(receiving.slot):
+            if error is not None or group.stopped or not self._is_useful(receiver.slot):
                 incoming.discard()
             else:
-                self._install(incoming, receiving.epoch)
-            self._acknowledge(receiving.sender, receiving.number, receiving.size)
+                self._install(incoming, receiver.epoch)
+            self._acknowledge(receiver.sender, receiver.transfer_id, receiver.size)
 
-        self.group.read(incoming.seal, sealed)
+        self.group.in_thread(incoming.seal, sealed)
 
     def _install(self, incoming: IncomingSnapshot, epoch: int) -> None:
         try:
-            self._exchange(incoming.install(), epoch)
+            self._swap_store(incoming.install(), epoch)
         except ReplicaStopped as error:  # the copy was damaged on its way to the disk, and is already the group's store
             self.group.fail(error)
         except (StoreBlocked, OSError) as error:  # the leader will send another copy
             self.group.driver.log.error("a copy of %s could not be installed: %s", self.group.group, error)
             incoming.discard()
 
-    def _exchange(self, store: Store, epoch: int) -> None:
+    def _swap_store(self, store: Store, epoch: int) -> None:
         group, old = self.group, self.group.store
         group.replace(store, epoch)
         self.installed += 1
         group.driver.log.info("%s: took over a store at slot %d", group.group, store.applied)
-        group.read(lambda: self.stores.retire(group.group, old), lambda _, error: None)
+        group.in_thread(lambda: self.stores.retire(group.group, old), lambda _, error: None)
 
-    def _acknowledge(self, sender: int, number: int, offset: int) -> None:
-        self.group.send(sender, self.group.group, ChunkAck(number, offset))
+    def _acknowledge(self, sender: int, transfer_id: int, offset: int) -> None:
+        self.group.send(sender, self.group.group, ChunkAck(transfer_id, offset))

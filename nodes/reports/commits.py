@@ -35,17 +35,17 @@ def of_node(driver: Driver, request: NodeCommitsRequest) -> NodeCommitsResponse:
     commits."""
     group = driver.groups.get(ids.group_code(request.commit_group))
     if group is None or not group.served_epoch:
-        return NodeCommitsResponse(request.number)
+        return NodeCommitsResponse(request.request_id)
     machine = group.machine
-    assert isinstance(machine, Shard | Coordinator), "a home is a shard or a coordinator group"
+    assert isinstance(machine, Shard | Coordinator), "a commit group is a shard or a coordinator group"
     try:
         commits, cursor = machine.state.commits_before(request.cursor)
     except (ReplicaStopped, StoreBlocked):
-        return NodeCommitsResponse(request.number)
+        return NodeCommitsResponse(request.request_id)
     wanted = {ts: ids.to_text(txn) for txn, ts in commits.items() if request.first_ts <= ts <= request.last_ts}
-    forgotten = machine.state.watermarks.outcome_horizon
-    page = CommitsPage(wanted, ids.to_text(cursor) if cursor else "", forgotten)
-    return NodeCommitsResponse(request.number, group.served_epoch, page)
+    horizon = machine.state.watermarks.outcome_horizon
+    page = CommitsPage(wanted, ids.to_text(cursor) if cursor else "", horizon)
+    return NodeCommitsResponse(request.request_id, group.served_epoch, page)
 
 
 def of_leader(commit_group: str, responses: Iterable[NodeCommitsResponse]) -> CommitsPage | StoreError:

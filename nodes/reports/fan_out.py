@@ -46,7 +46,7 @@ Responses = dict[int, Any]
 class FanOutHost(Protocol):
     """Defines what the fan-out needs from its node."""
 
-    number: int
+    node_id: int
     addresses: dict[int, tuple[str, int]]
 
     def members(self) -> dict[str, Members]: ...
@@ -56,7 +56,7 @@ class FanOutHost(Protocol):
 
     def is_connected(self, peer: int) -> bool: ...
 
-    def can_answer(self, peer: int, query: Any) -> bool:
+    def peer_supports(self, peer: int, query: Any) -> bool:
         """Returns False if the peer runs a version that does not know the request."""
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None: ...
@@ -80,26 +80,26 @@ class FanOut:
         self._ticks = 0
         self._began_at = self._time()
         self._connected_at: dict[int, float] = {}
-        self._heard_at: dict[int, float] = {}
-        self._silent: set[int] = set()  # connected nodes that missed a deadline; they may only be slow
+        self._last_contact: dict[int, float] = {}
+        self._unresponsive: set[int] = set()  # connected nodes that missed a deadline; they may only be slow
 
     # -- requests of clients
 
     def status(self, wide: bool, callback: Callable[[dict[str, Any] | StoreError], None]) -> None:
-        own = self._host.local_status(wide)
-        if wide and self._driver() is None and self._host.number not in self._host.addresses:
+        local = self._host.local_status(wide)
+        if wide and self._driver() is None and self._host.node_id not in self._host.addresses:
             callback(Unavailable("this node asks to be let in, and knows nothing of the cluster yet"))
             return
         if not wide:
-            callback(own)
+            callback(local)
             return
 
-        def gathered(responses: Responses) -> None:
+        def on_gathered(responses: Responses) -> None:
             statuses = {node: response.status for node, response in responses.items()}
             since_ms = self._since(statuses)
-            callback(own | status.merged(statuses, self._host.addresses, since_ms, self._host.members()))
+            callback(local | status.merged(statuses, self._host.addresses, since_ms, self._host.members()))
 
-        self._broadcast(messages.NodeStatusRequest, messages.NodeStatusResponse(0, own), gathered)
+        self._broadcast(messages.NodeStatusRequest, messages.NodeStatusResponse(0, local), on_gathered)
 
     def metrics(self, callback: Callable[[list[Sample]], None]) -> None:
         """Collects the samples of all nodes that answer."""
@@ -113,21 +113,23 @@ class FanOut:
         """Passes the request on to all nodes, and merges their answers."""
 
         def merge(responses: Responses) -> None:
-            silent = [node for node in self._nodes() if node not in responses]
-            callback(merged([responses[node].workload for node in sorted(responses)], silent))
+            unreachable = [node for node in self._nodes() if node not in responses]
+            callback(merged([responses[node].workload for node in sorted(responses)], unreachable))
 
-        self._broadcast(lambda number: replace(query, number=number), self._local_workload(query), merge)
+        self._broadcast(lambda request_id: replace(query, request_id=request_id), self._local_workload(query), merge)
 
     def _local_workload(self, query: WorkloadRequest) -> WorkloadResponse:
         driver = self._driver()
-        return WorkloadResponse(query.number, Workload() if driver is None else self._workload.respond(driver, query))
+        return WorkloadResponse(
+            query.request_id, Workload() if driver is None else self._workload.respond(driver, query)
+        )
 
     def joining_node(self, node: int, callback: Callable[[NodeDescriptor | None], None]) -> None:
-        """Finds the facts of a joining node, whichever node it has contacted."""
-        own = messages.NodeStatusResponse(0, self._host.local_status(True))
+        """Finds the descriptor of a joining node, whichever node it has contacted."""
+        local = messages.NodeStatusResponse(0, self._host.local_status(True))
         self._broadcast(
             messages.NodeStatusRequest,
-            own,
+            local,
             lambda got: callback(status.joining_node((each.status for each in got.values()), node)),
         )
 
@@ -147,43 +149,43 @@ class FanOut:
             run_search(None)
 
     def transactions(
-        self, which: str, limit: int, after: str, callback: PageCallback, search: TxnSearch | None = None
+        self, category: str, limit: int, after: str, callback: PageCallback, search: TxnSearch | None = None
     ) -> None:
         """Reports a page merged from all nodes, or BadRequest for an invalid filter, limit or cursor."""
         driver = self._driver()
         try:
-            transactions.check(which, limit, after)
+            transactions.check(category, limit, after)
             if driver is None:
                 raise not_bootstrapped()
             if search is not None:
-                transactions.matcher(driver, which, search)
+                transactions.matcher(driver, category, search)
         except StoreError as error:
             callback(error)
             return
 
-        def gathered(page: TxnSummaryPage) -> None:
-            if which == IN_DOUBT and page.transactions:
+        def on_gathered(page: TxnSummaryPage) -> None:
+            if category == IN_DOUBT and page.transactions:
                 self._complete(driver, page, callback)
             else:
                 callback(page)
 
         self._broadcast(
-            lambda number: messages.NodeTransactionsRequest(number, which, limit, after, search),
-            _transactions(driver, messages.NodeTransactionsRequest(0, which, limit, after, search)),
-            lambda responses: gathered(transactions.merged(responses, self._nodes(), which, limit, after)),
+            lambda request_id: messages.NodeTransactionsRequest(request_id, category, limit, after, search),
+            _transactions(driver, messages.NodeTransactionsRequest(0, category, limit, after, search)),
+            lambda responses: on_gathered(transactions.merged(responses, self._nodes(), category, limit, after)),
         )
 
     def _complete(self, driver: Driver, page: TxnSummaryPage, callback: PageCallback) -> None:
         """Adds what gateways and commit groups know about the transactions in doubt."""
         txns = [ids.from_text(each.id) for each in page.transactions]
 
-        def gathered(responses: Responses) -> None:
+        def on_gathered(responses: Responses) -> None:
             in_doubt.complete(page.transactions, responses)
-            page.silent = sorted({*page.silent, *(node for node in self._nodes() if node not in responses)})
+            page.unreachable = sorted({*page.unreachable, *(node for node in self._nodes() if node not in responses)})
             callback(page)
 
-        own = _in_doubt(driver, messages.NodeInDoubtRequest(0, txns))
-        self._broadcast(lambda number: messages.NodeInDoubtRequest(number, txns), own, gathered)
+        local = _in_doubt(driver, messages.NodeInDoubtRequest(0, txns))
+        self._broadcast(lambda request_id: messages.NodeInDoubtRequest(request_id, txns), local, on_gathered)
 
     def trace(self, text: str, callback: Callable[[Trace | StoreError], None]) -> None:
         """Reports the steps from all nodes and the status, or NotFound for an id that is not from this cluster."""
@@ -202,10 +204,9 @@ class FanOut:
                 callback(txn_status)
                 return
             known = txn_status if isinstance(txn_status, TxnStatus) else None
-            own = _trace(driver, messages.NodeTraceRequest(0, txn))
             self._broadcast(
-                lambda number: messages.NodeTraceRequest(number, txn),
-                own,
+                lambda request_id: messages.NodeTraceRequest(request_id, txn),
+                _trace(driver, messages.NodeTraceRequest(0, txn)),
                 lambda responses: callback(transactions.merged_trace(text, known, responses, self._nodes())),
             )
 
@@ -224,12 +225,14 @@ class FanOut:
             callback(error)
             return
 
-        def query(number: int) -> messages.NodeCommitsRequest:
-            return messages.NodeCommitsRequest(number, request.commit_group, request.first_ts, request.last_ts, cursor)
+        def query(request_id: int) -> messages.NodeCommitsRequest:
+            return messages.NodeCommitsRequest(
+                request_id, request.commit_group, request.first_ts, request.last_ts, cursor
+            )
 
-        own = commits.of_node(driver, query(0))
+        local = commits.of_node(driver, query(0))
         self._broadcast(
-            query, own, lambda responses: callback(commits.of_leader(request.commit_group, responses.values()))
+            query, local, lambda responses: callback(commits.of_leader(request.commit_group, responses.values()))
         )
 
     # -- messages and time
@@ -238,9 +241,11 @@ class FanOut:
         """Returns False if the message is not for the fan-out."""
         driver = self._driver()
         if isinstance(message, messages.NodeStatusRequest):
-            self._host.send_to_node(peer, messages.NodeStatusResponse(message.number, self._host.local_status(True)))
+            self._host.send_to_node(
+                peer, messages.NodeStatusResponse(message.request_id, self._host.local_status(True))
+            )
         elif isinstance(message, messages.NodeMetricsRequest):
-            self._host.send_to_node(peer, messages.NodeMetricsResponse(message.number, self._host.local_metrics()))
+            self._host.send_to_node(peer, messages.NodeMetricsResponse(message.request_id, self._host.local_metrics()))
         elif isinstance(message, WorkloadRequest):
             self._host.send_to_node(peer, self._local_workload(message))
         elif isinstance(message, messages.NodeTransactionsRequest):
@@ -262,15 +267,15 @@ class FanOut:
         return True
 
     def on_peer_up(self, peer: int) -> None:
-        self._silent.discard(peer)
+        self._unresponsive.discard(peer)
         self._connected_at[peer] = self._time()
 
     def on_peer_lost(self, peer: int) -> None:
-        self._silent.discard(peer)
+        self._unresponsive.discard(peer)
 
-    def on_heard(self, peer: int) -> None:
+    def record_contact(self, peer: int) -> None:
         """Records that any message has arrived from the peer."""
-        self._heard_at[peer] = self._time()
+        self._last_contact[peer] = self._time()
 
     def tick(self) -> None:
         """Periodically fetches the steps of a slow or aborted attempt, before the ring buffers overwrite them."""
@@ -284,52 +289,52 @@ class FanOut:
             record.remote_steps = [step for step in transactions.merged_steps(responses) if step.group][:STEPS_KEPT]
 
         txn = record.txn
-        own = _trace(driver, messages.NodeTraceRequest(0, txn))
-        self._broadcast(lambda number: messages.NodeTraceRequest(number, txn), own, keep)
+        local = _trace(driver, messages.NodeTraceRequest(0, txn))
+        self._broadcast(lambda request_id: messages.NodeTraceRequest(request_id, txn), local, keep)
 
     # -- gathering
 
-    def _broadcast(self, query: Callable[[int], Any], own: Any, callback: Callable[[Responses], None]) -> None:
+    def _broadcast(self, query: Callable[[int], Any], local: Any, callback: Callable[[Responses], None]) -> None:
         self._request_count += 1
-        number = self._request_count
-        message, here = query(number), self._host.number
-        peers = [node for node in self._nodes() if node != here and self._host.can_answer(node, message)]
-        self._pending[number] = ({here: own}, callback, self._host.clock_ms(), peers)
+        request_id = self._request_count
+        message, me = query(request_id), self._host.node_id
+        peers = [node for node in self._nodes() if node != me and self._host.peer_supports(node, message)]
+        self._pending[request_id] = ({me: local}, callback, self._host.clock_ms(), peers)
         for node in peers:
             self._host.send_to_node(node, message)
-        self._host.call_later(WAIT_S, lambda: self._on_timeout(number))
-        self._finish_if_complete(number)
+        self._host.call_later(WAIT_S, lambda: self._on_timeout(request_id))
+        self._finish_if_complete(request_id)
 
     def _on_response(self, peer: int, message: Any) -> None:
-        self._silent.discard(peer)
+        self._unresponsive.discard(peer)
         now_ms = self._host.clock_ms()
-        request = self._pending.get(message.number)
+        request = self._pending.get(message.request_id)
         if request is not None:
             responses, _, sent_ms, _ = request
             responses[peer] = message
             if isinstance(message, messages.NodeStatusResponse):
-                ahead_ms = status.clock_ahead_ms(sent_ms, message.status["clock_ms"], now_ms)
-                message.status["clock_ahead_ms"] = ahead_ms
-            self._finish_if_complete(message.number)
+                offset_ms = status.clock_ahead_ms(sent_ms, message.status["clock_ms"], now_ms)
+                message.status["clock_ahead_ms"] = offset_ms
+            self._finish_if_complete(message.request_id)
 
-    def _finish_if_complete(self, number: int) -> None:
-        if self._silent.issuperset(self._missing(number)):
-            self._finish(number)
+    def _finish_if_complete(self, request_id: int) -> None:
+        if self._unresponsive.issuperset(self._missing(request_id)):
+            self._finish(request_id)
 
-    def _on_timeout(self, number: int) -> None:
-        if number in self._pending:
-            for node in self._missing(number):
-                self._silent.add(node)
+    def _on_timeout(self, request_id: int) -> None:
+        if request_id in self._pending:
+            for node in self._missing(request_id):
+                self._unresponsive.add(node)
                 self._host.send_to_node(node, messages.NodeStatusRequest(PROBE))
-            self._finish(number)
+            self._finish(request_id)
 
-    def _missing(self, number: int) -> list[int]:
+    def _missing(self, request_id: int) -> list[int]:
         """Returns the connected nodes that have not answered."""
-        responses, _, _, peers = self._pending[number]
+        responses, _, _, peers = self._pending[request_id]
         return [node for node in peers if node not in responses and self._host.is_connected(node)]
 
-    def _finish(self, number: int) -> None:
-        responses, callback, _, _ = self._pending.pop(number)
+    def _finish(self, request_id: int) -> None:
+        responses, callback, _, _ = self._pending.pop(request_id)
         callback(responses)
 
     def _nodes(self) -> list[int]:
@@ -339,22 +344,22 @@ class FanOut:
         """Returns when each answering node connected, and when each other node was last heard. The times count back
         from now, because the wall clock may have been set since."""
         now_ms, now = self._host.clock_ms(), self._time()
-        known = {node: self._connected_at if node in answered else self._heard_at for node in self._nodes()}
+        known = {node: self._connected_at if node in answered else self._last_contact for node in self._nodes()}
         return {node: now_ms - round(1_000 * (now - at.get(node, self._began_at))) for node, at in known.items()}
 
 
 def _transactions(driver: Driver, request: messages.NodeTransactionsRequest) -> messages.NodeTransactionsResponse:
     found = transactions.of_node(driver, request.filter, request.limit, request.after, request.search)
-    return messages.NodeTransactionsResponse(request.number, found, driver.trace.since_us)
+    return messages.NodeTransactionsResponse(request.request_id, found, driver.trace.since_us)
 
 
 def _trace(driver: Driver, request: messages.NodeTraceRequest) -> messages.NodeTraceResponse:
     transaction, steps = driver.trace.find(request.txn)
-    return messages.NodeTraceResponse(request.number, transaction, steps, driver.trace.since_us)
+    return messages.NodeTraceResponse(request.request_id, transaction, steps, driver.trace.since_us)
 
 
 def _in_doubt(driver: Driver, request: messages.NodeInDoubtRequest) -> messages.NodeInDoubtResponse:
-    return messages.NodeInDoubtResponse(request.number, in_doubt.details_of(driver, request.txns))
+    return messages.NodeInDoubtResponse(request.request_id, in_doubt.details_of(driver, request.txns))
 
 
 def not_bootstrapped() -> Unavailable:

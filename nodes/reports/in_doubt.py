@@ -30,22 +30,22 @@ def of_node(driver: Driver) -> list[TxnSummary]:
     now_us = driver.env.clock_us()
     found: dict[bytes, TxnSummary] = {}
     for group in driver.groups.values():
-        if isinstance(group.machine, Shard) and (leading := group.machine.leadership) is not None:
-            waiting = _waiting(leading)
-            for txn, ticks in leading.resolver.waiting().items():
+        if isinstance(group.machine, Shard) and (leadership := group.machine.leadership) is not None:
+            waiting = _waiting(leadership)
+            for txn, ticks in leadership.resolver.waiting().items():
                 age_ms = ticks * TICK_MS
-                known = found.get(txn) or TxnSummary(ids.to_text(txn), ids.node_of(txn), UNDECIDED, now_us)
-                known.begun_us = min(known.begun_us, now_us - age_ms * 1_000)
-                known.in_doubt = {**known.in_doubt, group.group: age_ms}
-                report = _shard_report(driver, group.group, leading, txn, age_ms, waiting.get(txn, []))
-                known.doubts = [*known.doubts, report]
-                found[txn] = known
+                summary = found.get(txn) or TxnSummary(ids.to_text(txn), ids.node_of(txn), UNDECIDED, now_us)
+                summary.begun_us = min(summary.begun_us, now_us - age_ms * 1_000)
+                summary.in_doubt = {**summary.in_doubt, group.group: age_ms}
+                report = _shard_report(driver, group.group, leadership, txn, age_ms, waiting.get(txn, []))
+                summary.prepared = [*summary.prepared, report]
+                found[txn] = summary
     return list(found.values())
 
 
-def _waiting(leading: ShardLeadership) -> dict[bytes, list[bytes]]:
+def _waiting(leadership: ShardLeadership) -> dict[bytes, list[bytes]]:
     """Maps each blocker to its waiters, oldest first. A waiter with several blockers appears under only one."""
-    locks, found = leading.participant.locks, dict[bytes, list[bytes]]()
+    locks, found = leadership.participant.locks, dict[bytes, list[bytes]]()
     for txn in locks.waiting():
         if (blocker := locks.blocker_of(txn)) is not None:
             found.setdefault(blocker[0], []).append(txn)
@@ -53,9 +53,9 @@ def _waiting(leading: ShardLeadership) -> dict[bytes, list[bytes]]:
 
 
 def _shard_report(
-    driver: Driver, shard: str, leading: ShardLeadership, txn: bytes, age_ms: int, waiting: list[bytes]
+    driver: Driver, shard: str, leadership: ShardLeadership, txn: bytes, age_ms: int, waiting: list[bytes]
 ) -> InDoubtParticipant:
-    held = leading.participant.locks.held_by(txn)
+    held = leadership.participant.locks.held_by(txn)
     counts = Counter((_name(driver, table), MODE_NAMES[mode], bool(key)) for (table, key), mode in held.items())
     locks = [TableLockCount(table, mode, count if keys else 0) for (table, mode, keys), count in sorted(counts.items())]
     return InDoubtParticipant(
@@ -64,8 +64,8 @@ def _shard_report(
 
 
 def _name(driver: Driver, table: int) -> str:
-    known = driver.catalog.table_of(table)
-    return known.name if known is not None else ""
+    entry = driver.catalog.table_of(table)
+    return entry.name if entry is not None else ""
 
 
 def details_of(driver: Driver, txns: Iterable[bytes]) -> list[InDoubtDetails]:
@@ -97,16 +97,16 @@ def complete(found: list[TxnSummary], responses: dict[int, Any]) -> None:
     by_id = {each.id: each for each in found}
     for _, response in sorted(responses.items()):
         for details in response.details:
-            known = by_id.get(ids.to_text(details.txn))
-            if known is not None:
-                known.decision = _joined(known.decision, details.decision)
-                known.shards = known.shards or details.shards
+            summary = by_id.get(ids.to_text(details.txn))
+            if summary is not None:
+                summary.decision = _merge_decisions(summary.decision, details.decision)
+                summary.shards = summary.shards or details.shards
     for each in found:
-        named = each.decision.participants if each.decision is not None else []
-        each.shards = sorted({*each.shards, *named, *each.in_doubt})
+        participants = each.decision.participants if each.decision is not None else []
+        each.shards = sorted({*each.shards, *participants, *each.in_doubt})
 
 
-def _joined(one: DecisionInfo | None, other: DecisionInfo | None) -> DecisionInfo | None:
+def _merge_decisions(one: DecisionInfo | None, other: DecisionInfo | None) -> DecisionInfo | None:
     """Merges the reports of two replicas about the same decision."""
     if one is None or other is None:
         return one or other

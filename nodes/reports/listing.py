@@ -10,7 +10,7 @@ import heapq
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
-from nodes.sql.ddl.legacy import adapted
+from nodes.sql.ddl.legacy import upgrade_entry
 from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import TABLE, ColumnDef, IndexDef, TableDef
 from nodes.sql.values.types import to_client
@@ -24,20 +24,20 @@ PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
 def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
     """Returns the requested page of the catalog, with at most MAX_TABLES tables."""
     if request.name:
-        found = catalog.users.get(request.name)
+        found = catalog.user_tables.get(request.name)
         return [] if found is None else [_table(found)]
-    names = list(catalog.users)
+    names = list(catalog.user_tables)
     first = bisect.bisect_right(names, request.after)
     page = names[first : first + max(0, min(request.limit, MAX_TABLES))]
-    return [_table(catalog.users[name]) for name in page]
+    return [_table(catalog.user_tables[name]) for name in page]
 
 
 def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
     """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
-    later = [each for each in catalog.objects if each.id > after]
+    remaining = [each for each in catalog.objects if each.id > after]
     page, characters = list[SchemaObject](), 0
-    for entry in heapq.nsmallest(MAX_TABLES, later, key=lambda each: each.id):
-        page.append(_definition(adapted(entry)))
+    for entry in heapq.nsmallest(MAX_TABLES, remaining, key=lambda each: each.id):
+        page.append(_definition(upgrade_entry(entry)))
         characters += len(page[-1].script)
         if characters > PAGE_CHARACTERS:
             break
@@ -48,7 +48,7 @@ def _definition(entry: TableDef) -> SchemaObject:
     kind = "primary key" if isinstance(entry.detail, IndexDef) and entry.detail.is_primary else entry.kind
     has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
     shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
-    needs = list(entry.needs)
+    needs = list(entry.depends_on)
     return SchemaObject(entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by)
 
 

@@ -56,11 +56,11 @@ Status = dict[str, Any]
 
 def before_bootstrap() -> Status:
     """Returns the status of a node that is not part of a cluster yet."""
-    nothing = dict.fromkeys(REQUESTS, 0)
+    zeros = dict.fromkeys(REQUESTS, 0)
     return {
         "groups": [],
         "in_doubt": {"count": 0, "oldest_ms": 0},
-        "requests": nothing,
+        "requests": zeros,
         "aborts": {},
         "refusal": "",
         "per_second": [],
@@ -71,7 +71,7 @@ def before_bootstrap() -> Status:
 def of_node(driver: Driver, wide: bool) -> Status:
     """Returns the status of this node's replicas and gateway."""
     live = len(driver.gateway.attempts.running) + len(driver.gateway.reads.running)
-    own = {
+    local = {
         "groups": [_of_group(group) for group in driver.groups.values()],
         "in_doubt": in_doubt_summary(driver),
         "requests": dict(zip(REQUESTS, (live, *driver.counts.totals), strict=True)),
@@ -79,9 +79,9 @@ def of_node(driver: Driver, wide: bool) -> Status:
         "refusal": driver.disk.write_error,
     }
     if not wide:
-        return own
-    ahead_ms = driver.env.clock_ms() - driver.env.monotonic_ms()
-    return own | {"per_second": driver.counts.series(ahead_ms), "changes": driver.events.listed(ahead_ms)}
+        return local
+    offset_ms = driver.env.clock_ms() - driver.env.monotonic_ms()
+    return local | {"per_second": driver.counts.series(offset_ms), "changes": driver.events.report(offset_ms)}
 
 
 def of_journal(journal: Journal, released: int) -> Status:
@@ -96,7 +96,7 @@ def of_journal(journal: Journal, released: int) -> Status:
 
 def _of_group(group: Group) -> Status:
     log = group.log
-    role = "leader" if group.served_epoch else "candidate" if log.leads else "follower"
+    role = "leader" if group.served_epoch else "candidate" if log.is_leader else "follower"
     replica = {
         "node": group.node,
         "role": "stopped" if group.stop_reason else role,
@@ -182,8 +182,8 @@ def _seconds_by_our_clock(response: Status) -> list[list[int]]:
 
 
 def _changes_by_our_clock(response: Status) -> list[dict[str, Any]]:
-    ahead_ms = response.get("clock_ahead_ms", 0)
-    return [{**change, "at_ms": change["at_ms"] - ahead_ms} for change in response["changes"]]
+    offset_ms = response.get("clock_ahead_ms", 0)
+    return [{**change, "at_ms": change["at_ms"] - offset_ms} for change in response["changes"]]
 
 
 def _merged_counts(counts: list[dict[str, int]]) -> dict[str, int]:
@@ -195,11 +195,11 @@ def _merged_counts(counts: list[dict[str, int]]) -> dict[str, int]:
 
 def waiting_entry(descriptor: NodeDescriptor) -> tuple[int, str, str]:
     """Returns the entry in `waiting` for a node that asks to join."""
-    return descriptor.number, f"{descriptor.host}:{descriptor.port}", descriptor.incarnation.hex()
+    return descriptor.node, f"{descriptor.host}:{descriptor.port}", descriptor.incarnation.hex()
 
 
 def joining_node(statuses: Iterable[Status], node: int) -> NodeDescriptor | None:
-    """Returns the facts of a joining node, or None if it has contacted none of these nodes."""
+    """Returns the descriptor of a joining node, or None if it has contacted none of these nodes."""
     for status in statuses:
         for number, address, incarnation in status["waiting"]:
             if number == node:
@@ -210,14 +210,16 @@ def joining_node(statuses: Iterable[Status], node: int) -> NodeDescriptor | None
 
 def _merged_membership(statuses: dict[int, Status], known: set[int]) -> Status:
     """Merges the nodes' views of the membership. A gone node stays gone; for leaving nodes, the leader of `s0` wins."""
-    by_knowledge = sorted(statuses.values(), key=_leads_system)
-    gone = sorted({node for status in by_knowledge for node in status["gone"]})
-    leaving = {node: successor for status in by_knowledge for node, successor in status["leaving"] if node not in gone}
-    waiting = {entry[0]: list(entry) for status in by_knowledge for entry in status["waiting"]}
+    leader_last = sorted(statuses.values(), key=_leads_system)
+    removed = sorted({node for status in leader_last for node in status["gone"]})
+    leaving = {
+        node: successor for status in leader_last for node, successor in status["leaving"] if node not in removed
+    }
+    waiting = {entry[0]: list(entry) for status in leader_last for entry in status["waiting"]}
     return {
-        "waiting": [waiting[node] for node in sorted(waiting) if node not in known.union(gone)],
+        "waiting": [waiting[node] for node in sorted(waiting) if node not in known.union(removed)],
         "leaving": [[node, leaving[node]] for node in sorted(leaving)],
-        "gone": gone,
+        "gone": removed,
     }
 
 
@@ -225,9 +227,9 @@ def _leads_system(status: Status) -> bool:
     return any(group["group"] == "s0" and group["leader"] is not None for group in status["groups"])
 
 
-def clock_ahead_ms(sent_ms: int, theirs_ms: int, received_ms: int) -> int:
+def clock_ahead_ms(sent_ms: int, remote_ms: int, received_ms: int) -> int:
     """Returns their clock minus ours, assuming that they read theirs halfway through the round trip."""
-    return theirs_ms - (sent_ms + received_ms) // 2
+    return remote_ms - (sent_ms + received_ms) // 2
 
 
 def _node_details(response: Status | None) -> Status:

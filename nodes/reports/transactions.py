@@ -27,10 +27,10 @@ SEARCH_CHARACTERS = 200
 FIRST_PAGE: Rank = (1 << 80, b"")
 
 
-def check(which: str, limit: int, after: str) -> None:
+def check(category: str, limit: int, after: str) -> None:
     """Raises BadRequest for an invalid filter, limit or cursor."""
-    if which not in FILTERS:
-        raise BadRequest(f"the filter must be one of {', '.join(FILTERS)}, not {which[:80]!r}")
+    if category not in FILTERS:
+        raise BadRequest(f"the filter must be one of {', '.join(FILTERS)}, not {category[:80]!r}")
     if not 1 <= limit <= MAX_TRANSACTIONS:
         raise BadRequest(f"limit must lie between 1 and {MAX_TRANSACTIONS}")
     rank_of_cursor(after)
@@ -47,17 +47,17 @@ def rank_of_cursor(after: str) -> Rank:
         raise BadRequest(f"after must be the `next` of a page, not {after[:80]!r}") from error
 
 
-def rank(transaction: TxnSummary, which: str) -> Rank:
+def rank(transaction: TxnSummary, category: str) -> Rank:
     """Works like `AttemptRecord.rank`, except that transactions in doubt are listed oldest first."""
     txn = ids.from_text(transaction.id)
-    if which == IN_DOUBT:
+    if category == IN_DOUBT:
         return -ids.time_of(txn), txn
-    return (transaction.duration_us if which == SLOW else transaction.begun_us), txn
+    return (transaction.duration_us if category == SLOW else transaction.begun_us), txn
 
 
-def matcher(driver: Driver, which: str, search: TxnSearch) -> Callable[[AttemptRecord], bool]:
+def matcher(driver: Driver, category: str, search: TxnSearch) -> Callable[[AttemptRecord], bool]:
     """Returns the test for records. Raises BadRequest for a search that no transaction can match."""
-    if which == IN_DOUBT:
+    if category == IN_DOUBT:
         raise BadRequest("transactions in doubt cannot be searched: use another filter", sqlstate="22023")
     if max(len(search.statement), len(search.table), len(search.key)) > SEARCH_CHARACTERS:
         raise BadRequest(f"a search term has at most {SEARCH_CHARACTERS} characters")
@@ -80,23 +80,23 @@ def _key(table: TableDef, text: str) -> bytes:
     return keys.encode(types[: len(values)], values) if values else b""
 
 
-def of_node(driver: Driver, which: str, limit: int, after: str, search: TxnSearch | None = None) -> list[TxnSummary]:
+def of_node(driver: Driver, category: str, limit: int, after: str, search: TxnSearch | None = None) -> list[TxnSummary]:
     """Returns up to `limit + 1` transactions after the cursor. The extra one shows that more follow."""
-    if which == IN_DOUBT:
-        return _page(in_doubt.of_node(driver), which, limit + 1, rank_of_cursor(after))
+    if category == IN_DOUBT:
+        return _page(in_doubt.of_node(driver), category, limit + 1, rank_of_cursor(after))
     try:
-        matches = None if search is None else matcher(driver, which, search)
+        matches = None if search is None else matcher(driver, category, search)
     except StoreError:  # the node that was asked has a newer or an older catalog
         return []
-    return driver.trace.transactions(which, limit + 1, rank_of_cursor(after), matches)
+    return driver.trace.transactions(category, limit + 1, rank_of_cursor(after), matches)
 
 
-def _page(found: list[TxnSummary], which: str, limit: int, after: Rank) -> list[TxnSummary]:
-    ranked = sorted(((rank(one, which), one) for one in found), key=lambda pair: pair[0], reverse=True)
+def _page(found: list[TxnSummary], category: str, limit: int, after: Rank) -> list[TxnSummary]:
+    ranked = sorted(((rank(one, category), one) for one in found), key=lambda pair: pair[0], reverse=True)
     return [one for place, one in ranked if place < after][:limit]
 
 
-def merged(responses: dict[int, Any], nodes: list[int], which: str, limit: int, after: str) -> Page:
+def merged(responses: dict[int, Any], nodes: list[int], category: str, limit: int, after: str) -> Page:
     """`responses` are NodeTransactionsResponse, by node."""
     found: dict[str, TxnSummary] = {}
     for response in responses.values():
@@ -106,19 +106,19 @@ def merged(responses: dict[int, Any], nodes: list[int], which: str, limit: int, 
                 found[one.id] = one
             else:
                 other.in_doubt = other.in_doubt | one.in_doubt
-                other.doubts = sorted([*other.doubts, *one.doubts], key=lambda each: each.shard)
+                other.prepared = sorted([*other.prepared, *one.prepared], key=lambda each: each.shard)
                 other.begun_us = min(other.begun_us, one.begun_us)
-    page = _page(list(found.values()), which, limit + 1, rank_of_cursor(after))
-    following = f"{rank(page[limit - 1], which)[0]}.{page[limit - 1].id}" if len(page) > limit else ""
+    page = _page(list(found.values()), category, limit + 1, rank_of_cursor(after))
+    next_cursor = f"{rank(page[limit - 1], category)[0]}.{page[limit - 1].id}" if len(page) > limit else ""
     since = {node: response.since_us for node, response in sorted(responses.items())}
-    return Page(page[:limit], following, since, [node for node in nodes if node not in responses])
+    return Page(page[:limit], next_cursor, since, [node for node in nodes if node not in responses])
 
 
 def merged_steps(responses: dict[int, Any]) -> list[TraceStep]:
     """Sorts the steps by time and removes duplicates, because a gateway may have copied another node's steps."""
     every = (step for _, response in sorted(responses.items()) for step in response.steps)
-    once = {(step.at_us, step.node, step.group, step.step, step.detail.get("group")): step for step in every}
-    return sorted(once.values(), key=lambda step: step.at_us)
+    unique = {(step.at_us, step.node, step.group, step.step, step.detail.get("group")): step for step in every}
+    return sorted(unique.values(), key=lambda step: step.at_us)
 
 
 def merged_trace(text: str, status: TxnStatus | None, responses: dict[int, Any], nodes: list[int]) -> Trace:

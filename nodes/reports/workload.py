@@ -70,15 +70,15 @@ class WorkloadReport:
             self._sizes[group.group] = sizes
 
 
-def merged(responses: Iterable[Workload], silent: list[int]) -> Workload:
-    whole = Workload(silent=silent)
+def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
+    total = Workload(unreachable=unreachable)
     for each in responses:
-        whole.running += each.running
-        whole.locks += each.locks
-        whole.periods += each.periods
-        whole.sizes += each.sizes
-        whole.left_out += each.left_out
-    return whole
+        total.running += each.running
+        total.locks += each.locks
+        total.periods += each.periods
+        total.sizes += each.sizes
+        total.omitted += each.omitted
+    return total
 
 
 def _running(driver: Driver) -> Workload:
@@ -89,7 +89,7 @@ def _running(driver: Driver) -> Workload:
     for group in driver.groups.values():
         if (participant := participant_of(group.machine)) is not None:
             locks += _locks(group, participant)
-    return Workload(running, locks, left_out=len(requests) + len(transactions) - len(running))
+    return Workload(running, locks, omitted=len(requests) + len(transactions) - len(running))
 
 
 def _cancel(driver: Driver, query: CancelRequest) -> Workload:

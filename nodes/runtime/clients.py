@@ -67,14 +67,14 @@ class ClientHandler:
         """
         if not 0 <= message.user <= ids.MAX_USER:
             reason = f"a user is a number from 0 to {ids.MAX_USER}, not {message.user}; nothing happened"
-            _send_error(connection, message.number, BadRequest(reason))
+            _send_error(connection, message.request_id, BadRequest(reason))
             return
         if connection.role == OPERATOR:
             if isinstance(message, TxnRequest | TxnLookupRequest | CancelRequest) and message.user == SYSTEM_USER:
                 message.user = ANY_USER
         elif isinstance(message, _ADMIN_COMMANDS):
             reason = "only operators may ask for this: it needs their credential, not that of clients; nothing happened"
-            _send_error(connection, message.number, Forbidden(reason))
+            _send_error(connection, message.request_id, Forbidden(reason))
             return
         if isinstance(message, _TRANSACTIONAL):
             self._on_transactional(connection, message)
@@ -82,7 +82,7 @@ class ClientHandler:
         try:
             self._on_query(connection, message)
         except Exception as error:
-            _send_error(connection, message.number, internal_error(error))
+            _send_error(connection, message.request_id, internal_error(error))
 
     def on_lost(self, connection: Connection) -> None:
         """Cancels the work of a client that has disconnected."""
@@ -92,7 +92,7 @@ class ClientHandler:
     def _on_transactional(self, connection: Connection, message: ExecuteRequest | BeginRequest | TxnRequest) -> None:
         gateway = self._gateway()
         if gateway is None:
-            _send_error(connection, message.number, not_bootstrapped())
+            _send_error(connection, message.request_id, not_bootstrapped())
         elif isinstance(message, ExecuteRequest):
             self._on_execute(gateway, connection, message)
         elif isinstance(message, BeginRequest):
@@ -102,126 +102,130 @@ class ClientHandler:
 
     def _on_query(self, connection: Connection, message: Any) -> None:
         if isinstance(message, messages.StatusRequest):
-            self._fan_out.status(message.wide, self._responder(connection, message.number, messages.StatusResponse))
+            self._fan_out.status(message.wide, self._responder(connection, message.request_id, messages.StatusResponse))
             return
         if isinstance(message, messages.MetricsRequest):
-            self._fan_out.metrics(self._responder(connection, message.number, messages.MetricsResponse))
+            self._fan_out.metrics(self._responder(connection, message.request_id, messages.MetricsResponse))
             return
         if isinstance(message, messages.TransactionsRequest | messages.TraceRequest):
             self._on_fan_out(connection, message)
             return
         gateway = self._gateway()
         if gateway is None:
-            _send_error(connection, message.number, not_bootstrapped())
+            _send_error(connection, message.request_id, not_bootstrapped())
         elif isinstance(message, messages.TablesRequest | messages.DefinitionsRequest):
             self._on_schema(gateway, connection, message)
         elif isinstance(message, messages.ChangesRequest):
             self._on_changes(gateway, connection, message)
         elif isinstance(message, messages.ShardsRequest):
-            _send(connection, messages.ShardsResponse(message.number, listing.shards(gateway.host)))
+            _send(connection, messages.ShardsResponse(message.request_id, listing.shards(gateway.host)))
         elif isinstance(message, messages.TransferLeaderRequest):
-            callback = self._responder(connection, message.number, messages.TransferLeaderResponse)
+            callback = self._responder(connection, message.request_id, messages.TransferLeaderResponse)
             gateway.rpc.transfer_leader(message.group, message.to, message.timeout_ms, callback)
         elif isinstance(message, messages.ChangeNodesRequest):
             self._on_change_nodes(gateway, connection, message)
         elif isinstance(message, messages.CommitsRequest):
-            self._fan_out.list_commits(message, self._responder(connection, message.number, messages.CommitsResponse))
+            self._fan_out.list_commits(
+                message, self._responder(connection, message.request_id, messages.CommitsResponse)
+            )
         elif isinstance(message, CancelRequest) and (refusal := cancel_error(message.id, message.user)) is not None:
-            _send_error(connection, message.number, refusal)
+            _send_error(connection, message.request_id, refusal)
         elif isinstance(message, messages.WorkloadRequest):
-            self._fan_out.workload(message, self._responder(connection, message.number, messages.WorkloadResponse))
+            self._fan_out.workload(message, self._responder(connection, message.request_id, messages.WorkloadResponse))
         elif isinstance(message, messages.AnnotateRequest):
             _on_annotate(gateway, connection, message)
         else:
-            callback = self._responder(connection, message.number, messages.TxnLookupResponse)
+            callback = self._responder(connection, message.request_id, messages.TxnLookupResponse)
             gateway.rpc.txn_status(message.id, message.fence, message.timeout_ms, callback, message.since, message.user)
 
     def _on_fan_out(
         self, connection: Connection, message: messages.TransactionsRequest | messages.TraceRequest
     ) -> None:
         if isinstance(message, messages.TransactionSearchRequest):
-            self._fan_out.search(message, self._responder(connection, message.number, messages.TransactionsResponse))
+            self._fan_out.search(
+                message, self._responder(connection, message.request_id, messages.TransactionsResponse)
+            )
         elif isinstance(message, messages.TransactionsRequest):
-            callback = self._responder(connection, message.number, messages.TransactionsResponse)
+            callback = self._responder(connection, message.request_id, messages.TransactionsResponse)
             self._fan_out.transactions(message.filter, message.limit, message.after, callback)
         else:
-            self._fan_out.trace(message.id, self._responder(connection, message.number, messages.TraceResponse))
+            self._fan_out.trace(message.id, self._responder(connection, message.request_id, messages.TraceResponse))
 
     def _on_begin(self, gateway: Gateway, connection: Connection, message: BeginRequest) -> None:
         horizon = gateway.attempts.newest_ts - at_ms(gateway.host.constants.txn_age_max_ms)
         priority = self._priority(connection, message, horizon)
         if priority is not None:
-            callback = self._responder(connection, message.number, BeginResponse)
+            callback = self._responder(connection, message.request_id, BeginResponse)
             gateway.interactive.begin(message.user, priority, callback)
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
-        if _has_values(connection, message.number, message.statements):
-            response = self._done if message.verb == COMMIT else TxnResponse
-            callback = self._responder(connection, message.number, response)
+        if _validate_params(connection, message.request_id, message.statements):
+            response = self._execute_response if message.op == COMMIT else TxnResponse
+            callback = self._responder(connection, message.request_id, response)
             running = self._running.setdefault(connection, {})
             if not message.seq:  # a client that numbers its calls may reconnect and ask for the answer
-                running[message.number] = lambda: gateway.interactive.abandon(message)
+                running[message.request_id] = lambda: gateway.interactive.abandon(message)
             gateway.interactive.handle(message, callback)
 
     def _on_execute(self, gateway: Gateway, connection: Connection, message: ExecuteRequest) -> None:
         priority = self._priority(connection, message)
-        if priority is None or not _has_values(connection, message.number, message.request.statements):
+        if priority is None or not _validate_params(connection, message.request_id, message.request.statements):
             return
 
         def on_started(txn: str) -> None:
             if not connection.is_open:
                 raise Unavailable("the client has gone, so nothing was begun")
-            _send(connection, AttemptStarted(message.number, txn))
+            _send(connection, AttemptStarted(message.request_id, txn))
 
-        callback = self._responder(connection, message.number, self._done)
+        callback = self._responder(connection, message.request_id, self._execute_response)
         running = self._running.setdefault(connection, {})
-        running[message.number] = lambda: None
+        running[message.request_id] = lambda: None
         stop = gateway.submit(message.request, message.user, message.single_attempt, priority, on_started, callback)
-        if message.number in running:  # it is not over yet
-            running[message.number] = stop
+        if message.request_id in running:  # it is not over yet
+            running[message.request_id] = stop
 
     def _on_changes(self, gateway: Gateway, connection: Connection, message: messages.ChangesRequest) -> None:
         running = self._running.setdefault(connection, {})
-        running[message.number] = lambda: None
-        stop = gateway.feeds.ask(message, self._responder(connection, message.number, messages.ChangesResponse))
-        if message.number in running:
-            running[message.number] = stop
+        running[message.request_id] = lambda: None
+        stop = gateway.feeds.handle(message, self._responder(connection, message.request_id, messages.ChangesResponse))
+        if message.request_id in running:
+            running[message.request_id] = stop
 
-    def _done(self, number: int, reply: Reply) -> ExecuteResponse:
+    def _execute_response(self, request_id: int, reply: Reply) -> ExecuteResponse:
         """Recommends the commit group's leader as gateway unless it is busy. It gets timestamps and decisions
         locally."""
         gateway = self._gateway()
         leader = gateway.host.leader_of(DEFAULT_COMMIT_GROUP) if gateway is not None else 0
         is_busy = gateway is not None and leader == gateway.host.node and self._load.is_high()
-        return ExecuteResponse(number, reply, 0 if is_busy else leader)
+        return ExecuteResponse(request_id, reply, 0 if is_busy else leader)
 
     def _on_change_nodes(self, gateway: Gateway, connection: Connection, message: messages.ChangeNodesRequest) -> None:
         """Passes an admin command to the gateway. The joining node may have contacted another node, so all are
         asked."""
 
-        def order(descriptor: NodeDescriptor | None) -> None:
-            ordered = MembershipCommand(
+        def submit(descriptor: NodeDescriptor | None) -> None:
+            command = MembershipCommand(
                 message.action, message.node, message.successor, message.fewer_replicas, descriptor
             )
-            callback = self._responder(connection, message.number, messages.ChangeNodesResponse)
-            gateway.rpc.change_nodes(ordered, message.timeout_ms, callback)
+            callback = self._responder(connection, message.request_id, messages.ChangeNodesResponse)
+            gateway.rpc.change_nodes(command, message.timeout_ms, callback)
 
         if message.action == ADD:
-            self._fan_out.joining_node(message.node, order)
+            self._fan_out.joining_node(message.node, submit)
         else:
-            order(None)
+            submit(None)
 
     def _on_schema(
         self, gateway: Gateway, connection: Connection, message: messages.TablesRequest | messages.DefinitionsRequest
     ) -> None:
         def callback(error: StoreError | None) -> None:
             if error is not None:
-                _send_error(connection, message.number, error)
+                _send_error(connection, message.request_id, error)
             elif isinstance(message, messages.TablesRequest):
-                _send(connection, messages.TablesResponse(message.number, listing.tables(gateway.catalog, message)))
+                _send(connection, messages.TablesResponse(message.request_id, listing.tables(gateway.catalog, message)))
             else:
                 definitions = listing.definitions(gateway.catalog, message.after)
-                _send(connection, messages.DefinitionsResponse(message.number, definitions))
+                _send(connection, messages.DefinitionsResponse(message.request_id, definitions))
 
         gateway.rpc.refresh_catalog(deadline_after(gateway.host.now, message.timeout_ms), callback)
 
@@ -244,18 +248,21 @@ class ClientHandler:
                 reason = "the age is older than a transaction may become: leave it out"
             else:
                 return priority
-        _send_error(connection, message.number, BadRequest(f"{reason}; nothing happened", sqlstate="22023"))
+        _send_error(connection, message.request_id, BadRequest(f"{reason}; nothing happened", sqlstate="22023"))
         return None
 
     def _responder(
-        self, connection: Connection, number: int, answer: Callable[[int, Any], messages.ToClient]
+        self, connection: Connection, request_id: int, make_response: Callable[[int, Any], messages.ToClient]
     ) -> Callable[[Any], None]:
-        """Returns the callback that answers call `number`: with ErrorResponse for an error, else with `answer`."""
+        """Returns the callback that answers the request: with ErrorResponse for an error, else with `make_response`."""
 
-        def callback(end: Any) -> None:
-            self._running.get(connection, {}).pop(number, None)
-            is_error = isinstance(end, StoreError)
-            _send(connection, ErrorResponse(number, self._signed(end.info)) if is_error else answer(number, end))
+        def callback(result: Any) -> None:
+            self._running.get(connection, {}).pop(request_id, None)
+            is_error = isinstance(result, StoreError)
+            _send(
+                connection,
+                ErrorResponse(request_id, self._signed(result.info)) if is_error else make_response(request_id, result),
+            )
 
         return callback
 
@@ -276,19 +283,19 @@ def _on_annotate(gateway: Gateway, connection: Connection, message: messages.Ann
     try:
         host.trace.annotate(trace_annotations.steps_of(message.annotations, host.cluster_id, message.user))
     except StoreError as error:
-        _send_error(connection, message.number, error)
+        _send_error(connection, message.request_id, error)
     else:
-        _send(connection, messages.AnnotateResponse(message.number))
+        _send(connection, messages.AnnotateResponse(message.request_id))
 
 
-def _has_values(connection: Connection, number: int, statements: list[Statement]) -> bool:
+def _validate_params(connection: Connection, request_id: int, statements: list[Statement]) -> bool:
     """Sends an error and returns False if a parameter is not a plain value. Nested lists could crash the node that
     encodes them again. Measured: 0.35 µs per statement with parameters, half the cost of decoding it."""
     for index, statement in enumerate(statements):
         params = statement.params
         if params and not are_values(params.values() if isinstance(params, dict) else params):
             reason = "a parameter is of a type that no column has; nothing happened"
-            _send_error(connection, number, BadRequest(reason, sqlstate="22P02", statement=index))
+            _send_error(connection, request_id, BadRequest(reason, sqlstate="22P02", statement=index))
             return False
     return True
 
@@ -297,5 +304,5 @@ def _send(connection: Connection, message: Any) -> None:
     connection.send(response_codec.encode(message))
 
 
-def _send_error(connection: Connection, number: int, error: StoreError) -> None:
-    _send(connection, ErrorResponse(number, error.info))
+def _send_error(connection: Connection, request_id: int, error: StoreError) -> None:
+    _send(connection, ErrorResponse(request_id, error.info))

@@ -93,7 +93,7 @@ def load(path: Path) -> Config:
     }
     if raw.keys() != VARIABLES.keys():
         raise ConfigError(f"{path}: these settings are missing or unknown: {sorted(raw.keys() ^ VARIABLES.keys())}")
-    return _checked(str(path), raw | rest)
+    return _validate(str(path), raw | rest)
 
 
 def from_environment(environment: Mapping[str, str]) -> Config:
@@ -107,10 +107,10 @@ def from_environment(environment: Mapping[str, str]) -> Config:
     raw["metrics"] = environment.get(METRICS)
     listed = enumerate(raw["nodes"].split(","), start=1)
     nodes = {str(number): address.strip() for number, address in listed}
-    return _checked("environment", raw | {"nodes": nodes, "advertise": environment.get(ADVERTISE)})
+    return _validate("environment", raw | {"nodes": nodes, "advertise": environment.get(ADVERTISE)})
 
 
-def _checked(path: str, raw: dict[str, Any]) -> Config:
+def _validate(path: str, raw: dict[str, Any]) -> Config:
     nodes = _addresses(path, "nodes", raw["nodes"])
     joined = _addresses(path, "joined", raw.get("joined", {}))
     if sorted(nodes) != list(range(1, len(nodes) + 1)) or len(nodes) > MAX_NODES:

@@ -92,15 +92,15 @@ class Node:
 
     def __init__(self, config: Config, fork_server: ForkServer) -> None:
         self.config = config
-        self.number = config.node
+        self.node_id = config.node
         self.driver: Driver | None = None
         self._loop = asyncio.get_running_loop()
         self._env = SystemEnvironment(self._loop, fork_server)
         self._ended: asyncio.Future[int] = self._loop.create_future()
         self._records: dict[int, list[Any]] = {}
-        self._known = KnownNodes(config.nodes, self.call_later, lambda: self._bootstrapper.cluster_identity)
-        self.addresses = self._known.addresses
-        self._saving: list[tuple[int, Callable[[], None]]] = []
+        self._peers = KnownNodes(config.nodes, self.call_later, lambda: self._bootstrapper.cluster_identity)
+        self.addresses = self._peers.addresses
+        self._sync_waiters: list[tuple[int, Callable[[], None]]] = []
         self._ticks = 0
         self._journal = Journal(
             config.data,
@@ -119,21 +119,21 @@ class Node:
 
     async def run(self) -> int:
         self._loop.set_exception_handler(self._on_unhandled_error)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._stop)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            self._loop.add_signal_handler(signum, self._stop)
         self._bootstrapper = self._make_bootstrapper(self._replay())
         started: asyncio.Future[None] = self._loop.create_future()
-        self._saving.append((self._durable_start, lambda: started.set_result(None)))
+        self._sync_waiters.append((self._durable_start, lambda: started.set_result(None)))
         await started  # incarnation and boot must be durable before any peer sees them
         self._transport = self._make_transport()
-        self._transport.on_removed = self._removed
-        self._metrics = NodeMetrics(self.number, self._boot, self._journal, self._transport, self._env.workers)
+        self._transport.on_removed = self._on_removed
+        self._metrics = NodeMetrics(self.node_id, self._boot, self._journal, self._transport, self._env.workers)
         await self._transport.start()
         if self.config.metrics is not None:
             MetricsEndpoint(self.local_metrics, self._loop).start(*self.config.metrics)
         log.info("n%d listens on %s:%d", self.config.node, *self.config.listen)
-        if self.number not in self.config.nodes and not self._bootstrapper.is_complete:
-            log.info("n%d is not an initial node: it asks to join, until an operator adds it", self.number)
+        if self.node_id not in self.config.nodes and not self._bootstrapper.is_complete:
+            log.info("n%d is not an initial node: it asks to join, until an operator adds it", self.node_id)
         if self._bootstrapper.is_complete and self._bootstrapper.cluster_identity is not None:
             self._open(self._bootstrapper.cluster_identity)
         enable_gc()
@@ -144,49 +144,51 @@ class Node:
         return code
 
     def _replay(self) -> dict[type, Any]:
-        """Fills `_records`, submits a new Boot to the journal, and returns the newest node record of each type."""
+        """Fills `_records`, submits a new BootCount to the journal, and returns the newest node record of each type."""
         self._records = read_records(self._journal.replay())
-        own: dict[type, Any] = {type(record): record for record in self._records.pop(NODE_CODE, [])}
+        local: dict[type, Any] = {type(record): record for record in self._records.pop(NODE_CODE, [])}
         new: list[Any] = []
-        if Incarnation not in own:
+        if Incarnation not in local:
             new += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
-        elif FormatMarker not in own:
+        elif FormatMarker not in local:
             raise Corrupt(DATA_TOO_OLD)
-        new.append(BootCount(own[BootCount].number + 1 if BootCount in own else 1))
-        own.update({type(record): record for record in new})
+        new.append(BootCount(local[BootCount].count + 1 if BootCount in local else 1))
+        local.update({type(record): record for record in new})
         for record in new:
             self._journal.append([encode_record((NODE_CODE, record))])
         self._durable_start = self._journal.submit()
-        return own
+        return local
 
-    def _make_bootstrapper(self, own: dict[type, Any]) -> Bootstrapper:
-        identity: ClusterIdentity | None = own.get(ClusterIdentity)
+    def _make_bootstrapper(self, local: dict[type, Any]) -> Bootstrapper:
+        identity: ClusterIdentity | None = local.get(ClusterIdentity)
         if identity is not None:
             self._check_topology(identity)
-        self._boot: int = own[BootCount].number
-        self._incarnation: bytes = own[Incarnation].incarnation
-        self._boundaries: list[SegmentBoundary] = own[SegmentBoundaries].known if SegmentBoundaries in own else []
+        self._boot: int = local[BootCount].count
+        self._incarnation: bytes = local[Incarnation].incarnation
+        self._boundaries: list[SegmentBoundary] = (
+            local[SegmentBoundaries].boundaries if SegmentBoundaries in local else []
+        )
         return Bootstrapper(
             me=self.config.node,
             nodes=tuple(sorted(self.config.nodes)),
             incarnation=self._incarnation,
             cluster_identity=identity,
-            is_complete=Bootstrapped in own,
+            is_complete=Bootstrapped in local,
             new_identity=self._new_identity,
             send=lambda node, message: self.send(node, [(NODE_CODE, message)]),
             save=self._save,
             on_complete=self._open,
-            on_refused=self._refused,
-            membership=lambda: self._known.membership,
+            on_refused=self._on_refused,
+            membership=lambda: self._peers.membership,
             address=self.config.advertise,
             contacts=tuple(self.config.joined),
         )
 
     def _check_topology(self, identity: ClusterIdentity) -> None:
-        has = (len(identity.incarnations), identity.shards, identity.replicas)
-        wanted = (len(self.config.nodes), self.config.shards, self.config.replicas)
-        if has != wanted:
-            raise ConfigError(f"the data has (nodes, shards, replicas) = {has}, the configuration {wanted}")
+        stored = (len(identity.incarnations), identity.shards, identity.replicas)
+        configured = (len(self.config.nodes), self.config.shards, self.config.replicas)
+        if stored != configured:
+            raise ConfigError(f"the data has (nodes, shards, replicas) = {stored}, the configuration {configured}")
 
     def _new_identity(self, incarnations: dict[int, bytes]) -> ClusterIdentity:
         return ClusterIdentity(secrets.token_bytes(16), incarnations, self.config.shards, self.config.replicas)
@@ -227,24 +229,24 @@ class Node:
             network=self,
             log=log,
             constants=self.config.constants,
-            own_records=lambda: self._own_records(identity),
+            node_records=lambda: self._node_records(identity),
             boundaries=self._boundaries,
         )
         log.info("n%d takes part in cluster %s (boot %d)", self.config.node, identity.cluster_id.hex(), self._boot)
 
-    def _own_records(self, identity: ClusterIdentity) -> list[bytes]:
+    def _node_records(self, identity: ClusterIdentity) -> list[bytes]:
         """Returns the node's own records, which must survive when old journal segments are deleted."""
-        own = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), FormatMarker())
-        return [encode_record((NODE_CODE, record)) for record in own]
+        local = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), FormatMarker())
+        return [encode_record((NODE_CODE, record)) for record in local]
 
     # -- the driver's Network interface
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
-        known = self._transport.other_versions.get(peer)
-        if known is not None and not is_supported(known, FormatMarker()):
+        fields = self._transport.other_versions.get(peer)
+        if fields is not None and not is_supported(fields, FormatMarker()):
             items = [(NODE_CODE, TOO_OLD)]
-        elif known is not None:
-            items = [item for item in items if item[1].__struct_config__.tag in known]
+        elif fields is not None:
+            items = [item for item in items if item[1].__struct_config__.tag in fields]
         if self._transport.is_connected(peer):
             for payload in payloads(items):
                 self._transport.send(peer, payload)
@@ -256,13 +258,13 @@ class Node:
 
     def on_membership(self, membership: ClusterMembership) -> None:
         """Handles nodes that have joined or were removed, possibly including this one."""
-        self._known.follow(membership, self._transport)
-        if self.number in membership.removed:
-            self._removed()
+        self._peers.follow(membership, self._transport)
+        if self.node_id in membership.removed:
+            self._on_removed()
 
-    def _removed(self) -> None:
+    def _on_removed(self) -> None:
         self.config.removed_file.touch()
-        log.critical("n%d %s", self.number, REMOVED)
+        log.critical("n%d %s", self.node_id, REMOVED)
         self._loop.call_later(TICK_MS / 1000, self._end, EXIT_NOT_A_MEMBER)
 
     def members(self) -> dict[str, Members]:
@@ -272,29 +274,29 @@ class Node:
         initial_members = initial_placement(len(self.config.nodes), self.config.shards, self.config.replicas)
         return {name: Members(nodes) for name, nodes in initial_members.items()}
 
-    def _waiting(self) -> list[tuple[int, str, str]]:
+    def _pending_joins(self) -> list[tuple[int, str, str]]:
         """Returns the nodes that ask to join."""
-        asking = self._known.pending_joins(self._bootstrapper.waiting, self._transport.is_active)
-        return [status.waiting_entry(descriptor) for descriptor in asking.values()]
+        pending = self._peers.pending_joins(self._bootstrapper.waiting, self._transport.is_active)
+        return [status.waiting_entry(descriptor) for descriptor in pending.values()]
 
     def _on_peer_message(self, peer: int, items: list[tuple[int, Any]]) -> None:
-        self._fan_out.on_heard(peer)
+        self._fan_out.record_contact(peer)
         if items and items[0][0] == NODE_CODE:
             for _, message in items:
                 self._on_node_message(peer, message)
         elif self.driver is not None:
             incarnation = self._transport.incarnations.get(peer)
-            self.driver.receive(peer, self._known.accepted_messages(peer, incarnation, items))
+            self.driver.receive(peer, self._peers.accepted_messages(peer, incarnation, items))
 
     def _on_node_message(self, peer: int, message: Any) -> None:
-        if isinstance(message, Announce) and peer in self._known.membership.removed:
+        if isinstance(message, Announce) and peer in self._peers.membership.removed:
             self._transport.remove_peer(peer)  # notifies the removed node, even if it has also lost its data
             return
-        is_informed = self.driver is not None and self.driver.placement.membership_slot > 0
+        has_membership = self.driver is not None and self.driver.placement.membership_slot > 0
         if (
             isinstance(message, BootstrapComplete)
-            and not is_informed
-            and descriptor_of(message.membership, self.number) is not None
+            and not has_membership
+            and descriptor_of(message.membership, self.node_id) is not None
         ):
             self.on_membership(message.membership)  # comes from the node that admitted this one; s0 will send updates
         if isinstance(message, FormatMarker):
@@ -329,7 +331,7 @@ class Node:
 
     def _save(self, record: Any, callback: Callable[[], None]) -> None:
         self._journal.append([encode_record((NODE_CODE, record))])
-        self._saving.append((self._journal.submit(), callback))
+        self._sync_waiters.append((self._journal.submit(), callback))
 
     def _synced(self, ticket: int) -> None:
         """Runs on the journal's thread."""
@@ -337,8 +339,8 @@ class Node:
             self._loop.call_soon_threadsafe(self._on_durable, ticket)
 
     def _on_durable(self, ticket: int) -> None:
-        saved = [callback for needed, callback in self._saving if needed <= ticket]
-        self._saving = [(needed, callback) for needed, callback in self._saving if needed > ticket]
+        saved = [callback for needed, callback in self._sync_waiters if needed <= ticket]
+        self._sync_waiters = [(needed, callback) for needed, callback in self._sync_waiters if needed > ticket]
         for callback in saved:
             callback()
         if self.driver is not None:
@@ -352,7 +354,7 @@ class Node:
     def is_connected(self, peer: int) -> bool:
         return self._transport.is_connected(peer)
 
-    def can_answer(self, peer: int, request: Any) -> bool:
+    def peer_supports(self, peer: int, request: Any) -> bool:
         return is_supported(self._transport.other_versions.get(peer, CAPABILITIES.from_nodes), request)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
@@ -365,18 +367,18 @@ class Node:
         return self._metrics.collect(self.driver)
 
     def local_status(self, wide: bool) -> dict[str, Any]:
-        own = status.of_node(self.driver, wide) if self.driver else status.before_bootstrap()
+        local = status.of_node(self.driver, wide) if self.driver else status.before_bootstrap()
         identity = self._bootstrapper.cluster_identity
-        return own | {
+        return local | {
             "node": self.config.node,
             "cluster_id": identity.cluster_id.hex() if identity else "",
             "version": VERSION,
             "upgraded": True,
             "boot": self._boot,
             "ready": self.driver is not None and self.driver.is_ready,
-            "waiting": self._waiting(),
-            "leaving": [list(pair) for pair in self._known.membership.leaving.items()],
-            "gone": list(self._known.membership.removed),
+            "waiting": self._pending_joins(),
+            "leaving": [list(pair) for pair in self._peers.membership.leaving.items()],
+            "gone": list(self._peers.membership.removed),
             "clock_ms": self._env.clock_ms(),
             "journal": status.of_journal(self._journal, self.driver.compaction.released if self.driver else 0),
         }
@@ -403,7 +405,7 @@ class Node:
         if not self._ended.done():
             self._ended.set_result(code)
 
-    def _refused(self, message: str) -> None:
+    def _on_refused(self, message: str) -> None:
         log.critical("n%d must not take part: %s", self.config.node, message)
         self._end(EXIT_NOT_A_MEMBER)
 

@@ -18,12 +18,12 @@ from nodes.core.replicated_log import TICK_MS, Timing
 from txstore.protocol.samples import Histogram
 
 _TICK_S = TICK_MS / 1000
-_BEAT = Timing().heartbeat
+_HEARTBEAT_TICKS = Timing().heartbeat
 _EARLY = 0.1  # a timer of the loop may fire early by this fraction of a tick
 
 
 class Ticker:
-    """Calls `tick(phase)`, where place 0 is the heartbeat. `ticket` returns the journal's last ticket. `delays` records
+    """Calls `tick(phase)`, where phase 0 is the heartbeat. `ticket` returns the journal's last ticket. `delays` records
     how late the loop wakes the ticker."""
 
     def __init__(
@@ -31,11 +31,11 @@ class Ticker:
     ) -> None:
         self._loop, self._tick, self._ticket = loop, tick, ticket
         self._delays, self._wakes_at = delays, 0.0
-        self._seen = -1  # the ticket after the last tick
-        self._done = 0  # the number of the last tick, counted from the zero of the monotonic clock
+        self._last_ticket = -1  # the ticket after the last tick
+        self._last_tick = 0  # the number of the last tick, counted from the zero of the monotonic clock
 
     def start(self) -> None:
-        self._done = self._due()
+        self._last_tick = self._due()
         self._wait()
 
     def _due(self) -> int:
@@ -43,16 +43,16 @@ class Ticker:
         return int(self._loop.time() / _TICK_S + _EARLY)
 
     def _wait(self) -> None:
-        before, self._seen = self._seen, self._ticket()
-        steps = _BEAT - self._done % _BEAT if self._seen == before else 1
-        self._wakes_at = (self._done + steps) * _TICK_S
+        before, self._last_ticket = self._last_ticket, self._ticket()
+        steps = _HEARTBEAT_TICKS - self._last_tick % _HEARTBEAT_TICKS if self._last_ticket == before else 1
+        self._wakes_at = (self._last_tick + steps) * _TICK_S
         self._loop.call_at(self._wakes_at, self._run)
 
     def _run(self) -> None:
         self._delays.observe(max(0.0, self._loop.time() - self._wakes_at))
         due = self._due()
-        self._done += max(0, due - self._done - 1) // _BEAT * _BEAT
-        while self._done < due:
-            self._done += 1
-            self._tick(self._done % _BEAT)
+        self._last_tick += max(0, due - self._last_tick - 1) // _HEARTBEAT_TICKS * _HEARTBEAT_TICKS
+        while self._last_tick < due:
+            self._last_tick += 1
+            self._tick(self._last_tick % _HEARTBEAT_TICKS)
         self._wait()

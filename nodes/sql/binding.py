@@ -61,8 +61,8 @@ class ParameterEncoder:
 
     def refuse_base64(self, params: Params) -> None:
         """Raises BadRequest if a BYTEA parameter is a string, which is allowed only in JSON requests."""
-        given = [params.get(name) for name in self.names or ()] if isinstance(params, dict) else params
-        for encode, value in zip(self.encoders, given, strict=False):
+        values = [params.get(name) for name in self.names or ()] if isinstance(params, dict) else params
+        for encode, value in zip(self.encoders, values, strict=False):
             if encode is types.encoder(BYTEA) and type(value) is str:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
@@ -97,18 +97,18 @@ LocksByShard = dict[int, list[Lock]]
 
 
 class KeyLocator:
-    """Locates rows. `named` lists column positions: the first `depth` columns of the primary key, and then the
+    """Locates rows. `key_columns` lists column positions: the first `depth` columns of the primary key, and then the
     remaining columns of the shard key."""
 
     __slots__ = ("encode_shard", "path", "shard_at", "shard_depth", "table")
 
-    def __init__(self, table: TableDef, named: Sequence[int], depth: int) -> None:
+    def __init__(self, table: TableDef, key_columns: Sequence[int], depth: int) -> None:
         self.table = table.id
-        self.path = keys.path_encoder(tuple(table.columns[i].type for i in named[:depth]))
+        self.path = keys.path_encoder(tuple(table.columns[i].type for i in key_columns[:depth]))
         width = len(table.shard_by)
-        self.shard_depth = width if width <= depth and table.shard_by == tuple(named[:width]) else 0
+        self.shard_depth = width if width <= depth and table.shard_by == tuple(key_columns[:width]) else 0
         self.encode_shard = keys.encoder(tuple(table.columns[i].type for i in table.shard_by))
-        self.shard_at = [named.index(i) for i in table.shard_by if i in named]
+        self.shard_at = [key_columns.index(i) for i in table.shard_by if i in key_columns]
 
     def locate(self, values: Sequence[Value], shards: int) -> tuple[list[bytes], int]:
         """Returns the lock-tree path over the first `depth` values, and the number of the shard."""
@@ -119,11 +119,11 @@ class KeyLocator:
             part = self.encode_shard([values[i] for i in self.shard_at])
         return path, keys.shard_of_slot(keys.slot_of(part), shards)
 
-    def locks(self, whole: Lock, path: list[bytes], intention: str, mode: str) -> list[Lock]:
-        """Returns the table lock `whole`, `intention` locks along the path, and a `mode` lock on its last node."""
+    def locks(self, table_lock: Lock, path: list[bytes], intention: str, mode: str) -> list[Lock]:
+        """Returns `table_lock`, `intention` locks along the path, and a `mode` lock on its last node."""
         if len(path) == 1:
-            return [whole, Lock(self.table, path[0], mode)]
-        locks = [whole, *[Lock(self.table, key, intention) for key in path]]
+            return [table_lock, Lock(self.table, path[0], mode)]
+        locks = [table_lock, *[Lock(self.table, key, intention) for key in path]]
         if path:
             locks[-1] = Lock(self.table, path[-1], mode)
         return locks
@@ -133,27 +133,44 @@ class KeyRouter:
     """Routes a statement over one table: finds the lock-tree nodes that its WHERE names, and their shards.
 
     A node is the table (`depth` 0), a prefix of `depth` primary key columns, or a full key. Its ancestors get intention
-    locks. `named` is as in `KeyLocator`; if it does not cover the shard key, the statement goes to every shard.
+    locks. `key_columns` is as in `KeyLocator`; if it does not cover the shard key, the statement goes to every shard.
     """
 
-    __slots__ = ("every_shard", "intention", "is_narrow", "keys", "mode", "none", "parts", "point", "single", "table")
+    __slots__ = (
+        "every_shard",
+        "intention",
+        "is_narrow",
+        "keys",
+        "mode",
+        "intention_lock",
+        "parts",
+        "point",
+        "single",
+        "table",
+    )
 
     def __init__(self, table: TableDef, route: KeyRoute) -> None:
-        named, depth, parts, intention, mode = route.named, route.depth, route.parts, route.intention, route.mode
+        key_columns, depth, parts, intention, mode = (
+            route.key_columns,
+            route.depth,
+            route.parts,
+            route.intention,
+            route.mode,
+        )
         self.point = depth == len(table.primary_key)
-        self.every_shard = not set(table.shard_by) <= set(named)
-        self.keys = KeyLocator(table, named, depth)
+        self.every_shard = not set(table.shard_by) <= set(key_columns)
+        self.keys = KeyLocator(table, key_columns, depth)
         self.parts = parts
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
         self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
         self.intention, self.mode = intention, mode
-        self.none = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
-        self.table = self.none if depth else Lock(table.id, b"", mode)
+        self.intention_lock = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
+        self.table = self.intention_lock if depth else Lock(table.id, b"", mode)
 
     def targets(self, pool: Sequence[Value], shards: int) -> LocksByShard:
         if self.single is not None:
             values: Sequence[Value] = [pool[i] for i in self.single]
-            return {1: [self.none]} if None in values else self._targets(values, shards)
+            return {1: [self.intention_lock]} if None in values else self._targets(values, shards)
         found: dict[int, dict[bytes, Lock]] = {}
         combinations = list(product(*([pool[i] for i in part] for part in self.parts)))
         check_copies(chain.from_iterable(combinations))
@@ -161,7 +178,7 @@ class KeyRouter:
             if None not in values:
                 for shard, locks in self._targets(values, shards).items():
                     found.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
-        return {shard: list(locks.values()) for shard, locks in found.items()} or {1: [self.none]}
+        return {shard: list(locks.values()) for shard, locks in found.items()} or {1: [self.intention_lock]}
 
     def _targets(self, values: Sequence[Value], shards: int) -> LocksByShard:
         """Routes one combination of values of the named columns."""
@@ -202,7 +219,7 @@ class SearchBinder:
                 FixedShardRouter(0, [Lock(table.id, b"", "S")]) if is_catalog else KeyRouter(table, search.route)
             )
 
-    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
+    def bind(self, statement: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
         search, merge = self._search, self._merge
         pool = values + search.constants if search.constants else values
         targets = self.route.targets(pool, shards)
@@ -219,14 +236,26 @@ class SearchBinder:
         if rows is not None and rows.wait == SKIP_LOCKED:  # the shard itself finds the free rows
             rows = RowLocks(rows.mode, rows.wait, rows.keys, limit)
             targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
-        fragments = {shard: self._fragment(number, texts, values, locks, rows) for shard, locks in targets.items()}
+        fragments = {shard: self._fragment(statement, texts, values, locks, rows) for shard, locks in targets.items()}
         return BoundStatement(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
 
-    def _fragment(self, number: int, texts: ShardSql, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
+    def _fragment(self, statement: int, texts: ShardSql, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
         sql, point = texts.current, self.route.point
         snapshot = texts.snapshot if rows is None else ""
         fragment = Fragment(
-            number, sql, values, self._tables, locks, self._writes, snapshot, None, -1, -1, point, rows, texts.condition
+            statement,
+            sql,
+            values,
+            self._tables,
+            locks,
+            self._writes,
+            snapshot,
+            None,
+            -1,
+            -1,
+            point,
+            rows,
+            texts.condition,
         )
         fragment.is_narrow = self.route.is_narrow
         return fragment
@@ -250,10 +279,10 @@ class InsertBinder:
         self._plan, self._insert, self._merge = plan, insert, merge
         self._table = table = insert.table
         self._keys = KeyLocator(table, table.primary_key, len(table.primary_key))
-        self._tables, self._above = [(table.id, table.version)], Lock(table.id, b"", "IX")
+        self._tables, self._table_lock = [(table.id, table.version)], Lock(table.id, b"", "IX")
         self._head = insert_head(table)
 
-    def bind(self, number: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
+    def bind(self, statement: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
         insert, width = self._insert, len(self._table.columns)
         pool = values + insert.constants
         for computed in insert.computed:
@@ -267,12 +296,12 @@ class InsertBinder:
             path, shard = self._keys.locate(self._key_of(row), shards)
             if len(path[-1]) > MAX_KEY_BYTES:
                 raise TooLarge("only PostgreSQL can judge a key of this length", detail={LONG_KEY: True})
-            locks = self._keys.locks(self._above, path, "IX", "X")
+            locks = self._keys.locks(self._table_lock, path, "IX", "X")
             locks_of.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
             order.append((shard, len(values_of.setdefault(shard, [])) // width))
             values_of[shard] += row
         fragments = {
-            shard: self._fragment(number, values, rows, list(locks_of[shard].values()))
+            shard: self._fragment(statement, values, rows, list(locks_of[shard].values()))
             for shard, rows in values_of.items()
         }
         merge = self._merge if len(fragments) == 1 else MergePlan(self._merge.decode, order=order)
@@ -287,13 +316,13 @@ class InsertBinder:
             raise ConstraintViolation(reason, sqlstate="23502")
         return key
 
-    def _fragment(self, number: int, values: list[Value], rows: list[Value], locks: list[Lock]) -> Fragment:
+    def _fragment(self, statement: int, values: list[Value], rows: list[Value], locks: list[Lock]) -> Fragment:
         """`rows` holds the values of all rows as one flat list. The parameters of RETURNING come before them."""
         returning, width = self._insert.returning, len(self._table.columns)
         if len(rows) + returning.values > MAX_PARAMETERS:
             raise TooLarge(f"an INSERT of more than {MAX_PARAMETERS} values on one shard: split it")
         sql = self._head + placeholders(width, len(rows) // width, returning.values) + returning.current
-        return Fragment(number, sql, values[: returning.values] + rows, self._tables, locks, writes=True, point=True)
+        return Fragment(statement, sql, values[: returning.values] + rows, self._tables, locks, writes=True, point=True)
 
 
 def insert_head(table: TableDef) -> str:
@@ -312,7 +341,7 @@ class Binder:
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
-        self.checked = -1  # the catalog version for which the plan was last found valid
+        self.valid_version = -1  # the catalog version for which the plan was last found valid
         self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times.zone)
         self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
         self._merge = MergePlan(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
@@ -323,17 +352,17 @@ class Binder:
             self.pushdown = InsertBinder(plan, plan.pushdown, self._merge)
 
     def bind(
-        self, number: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0, as_text: bool = False
+        self, statement: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0, as_text: bool = False
     ) -> BoundStatement:
         """Binds for `shards` user shards. `now` is the transaction's time in microseconds since 1970. Raises
         BadRequest for missing or invalid parameters."""
         plan, values = self.plan, self.arguments.values(params, now, as_text)
         if self.pushdown is not None:
-            bound = self.pushdown.bind(number, values, shards, expect_rows)
+            bound = self.pushdown.bind(statement, values, shards, expect_rows)
         else:
             bound = BoundStatement(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
         if plan.gathered is not None:
-            bound.call = GatherStatement(plan.gathered, values, plan.entries)
+            bound.gathered = GatherStatement(plan.gathered, values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
         bound.zone = plan.times.zone

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql import schema
+from nodes.sql.schema import Lock, TableDef
 from nodes.sql.values.types import to_client
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.feed import Changes, RowChange
@@ -69,7 +70,7 @@ class FeedStream(NamedTuple):
     """Describes one `part` of an entry's changes, with the commits above `after` and up to `until`. `values` has the
     engine's SQL for the `columns`, and `identity` is as in `FeedScan`."""
 
-    table: schema.TableDef
+    table: TableDef
     part: int
     after: int
     until: int
@@ -92,33 +93,31 @@ class Lineage:
     def __init__(self, lifetimes: list[schema.TableLifetime]) -> None:
         self._lifetimes = {each.table.id: each for each in lifetimes}
         self._primary_keys = {
-            (each.table.needs[0], each.end): each.table.detail.columns
+            (each.table.depends_on[0], each.end): each.table.detail.columns
             for each in lifetimes
-            if isinstance(each.table.detail, schema.IndexDef)
-            and each.table.detail.is_primary
-            and not each.table.builder
+            if isinstance(each.table.detail, schema.IndexDef) and each.table.detail.is_primary and not each.table.job_id
         }
 
-    def since(self, table: schema.TableDef, position: FeedPosition) -> list[schema.TableLifetime]:
+    def since(self, table: TableDef, position: FeedPosition) -> list[schema.TableLifetime]:
         """Returns the table's entries back to the position, newest first. Raises SnapshotTooOld or BadRequest."""
         found = [self._lifetimes[table.id]]
         while found[-1].begin > position.ts or found[-1].table.id > position.table:
             if (origin := found[-1].table.origin) is None or origin.table not in self._lifetimes:
                 break
             found.append(self._lifetimes[origin.table])
-        own = [each.table for each in found if each.table.id == position.table]
-        if not own or found[-1].begin > position.ts:
+        matching = [each.table for each in found if each.table.id == position.table]
+        if not matching or found[-1].begin > position.ts:
             message = f"the position is older than {table.name} or its history, or it belongs to another table"
             raise SnapshotTooOld(f"{message}: read the whole table again, and follow it from that snapshot")
-        if len(position.key) not in (0, len(own[0].primary_key)):
+        if len(position.key) not in (0, len(matching[0].primary_key)):
             raise invalid_position()
         return found
 
-    def streams(self, table: schema.TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
+    def streams(self, table: TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
         """Returns the streams between the position and `ts`, in order."""
         found: list[FeedStream] = []
         shown, positions = table, list[int | str](table.visible)
-        newer: schema.TableDef | None = None
+        newer: TableDef | None = None
         for lifetime in self.since(table, position):
             entry, parts = lifetime.table, []
             if newer is not None and newer.origin is not None and newer.origin.columns is not None:
@@ -142,20 +141,20 @@ class Lineage:
         return found[::-1]
 
 
-def _in_origin(copy: schema.TableDef, origins: tuple[int, ...], place: int | str) -> int | str:
+def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) -> int | str:
     """Returns a column's position before the copy, or else the SQL of the value that it has in older rows."""
-    if isinstance(place, str):
-        return place
-    if place < len(origins) and origins[place] >= 0:
-        return origins[place]
-    return schema.literal(copy.columns[place].missing_value)
+    if isinstance(position, str):
+        return position
+    if position < len(origins) and origins[position] >= 0:
+        return origins[position]
+    return schema.literal(copy.columns[position].missing_value)
 
 
 def parts_for(stream: FeedStream, position: FeedPosition, shards: int, limit: int) -> dict[str, list[schema.Fragment]]:
     """Each fragment names a lock on the whole table, so that its snapshot waits for the commits in flight."""
     table, reached = stream.table, (position.table, position.shard)
     keys = [table.columns[at].sql for at in table.primary_key]
-    entries, locks, parts = [(table.id, table.version)], [schema.Lock(table.id, b"", "S")], {}
+    entries, locks, parts = [(table.id, table.version)], [Lock(table.id, b"", "S")], {}
     for shard in range(shards):
         source = (table.id, stream.first_shard(shards) + shard)
         ts = max(stream.after, position.ts + int(position.shard > 0 and source < reached))
@@ -167,7 +166,7 @@ def parts_for(stream: FeedStream, position: FeedPosition, shards: int, limit: in
     return parts
 
 
-def columns_of(table: schema.TableDef) -> list[Column]:
+def columns_of(table: TableDef) -> list[Column]:
     return [Column(table.columns[at].name, table.columns[at].type) for at in table.visible]
 
 
@@ -197,38 +196,41 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
 
     table: int
     columns: list[Column]
-    answers: list[ShardChanges]
+    responses: list[ShardChanges]
     ts: int
     limit: int
     unread: FeedPosition | None = None
 
     @property
     def size(self) -> int:
-        return sum([memoryview(each.rows).nbytes for each in self.answers])
+        return sum([memoryview(each.rows).nbytes for each in self.responses])
 
     def run(self, evaluator: object = None) -> msgspec.Raw:
-        taken, following = self._first_changes()
-        if not following:
+        selected, next_ts = self._first_changes()
+        if not next_ts:
             end = FeedPosition(self.ts, self.table)
-        elif not taken:
+        elif not selected:
             assert self.unread is not None, "a shard that has more changes sends some"
             end = self.unread
-        elif taken[0].commit_ts < following:
-            taken, end = [each for each in taken if each.commit_ts < following], FeedPosition(following - 1, self.table)
+        elif selected[0].commit_ts < next_ts:
+            selected, end = (
+                [each for each in selected if each.commit_ts < next_ts],
+                FeedPosition(next_ts - 1, self.table),
+            )
         else:
-            last = self.answers[taken[-1].source]
-            end = FeedPosition(following - 1, last.table, last.shard, taken[-1].key)
-        page = Changes(self.columns, self._paired(taken), end.ts, end.text, following > 0)
+            last = self.responses[selected[-1].source]
+            end = FeedPosition(next_ts - 1, last.table, last.shard, selected[-1].key)
+        page = Changes(self.columns, self._paired(selected), end.ts, end.text, next_ts > 0)
         return msgspec.Raw(msgspec.msgpack.encode(page))
 
     def _first_changes(self) -> tuple[list[_RawChange], int]:
         """Returns the changes that certainly come next, and the commit timestamp of the one after them, or 0."""
         found = list[_RawChange]()
-        frontier = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.answers))
-        for source, answer in enumerate(self.answers):
-            ((changes, following),) = _decode_rows(answer.rows)[0].rows
+        frontier = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.responses))
+        for source, response in enumerate(self.responses):
+            ((changes, next_ts),) = _decode_rows(response.rows)[0].rows
             found += [_RawChange(source, *each) for each in changes]
-            frontier = min(frontier, (following, source)) if following else frontier
+            frontier = min(frontier, (next_ts, source)) if next_ts else frontier
         found = [each for each in found if (each.commit_ts, each.source) <= frontier]
         found.sort(key=lambda each: each.commit_ts)
         count = size = 0
@@ -240,17 +242,17 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
                 size += each.size
         return found, frontier[0] if frontier[0] <= self.ts else 0
 
-    def _paired(self, taken: list[_RawChange]) -> list[RowChange]:
+    def _paired(self, selected: list[_RawChange]) -> list[RowChange]:
         """Makes one change of a commit's delete and insert that have the same primary key, but other hidden keys."""
         changes: dict[int, RowChange] = {}
         deleted: dict[tuple[Value, ...], int] = {}
-        for number, each in enumerate(taken):
-            answer, row = self.answers[each.source], each.before if each.after is None else each.after
+        for number, each in enumerate(selected):
+            response, row = self.responses[each.source], each.before if each.after is None else each.after
             if row is None:  # it belongs to another stream, or a large transaction has inserted and deleted it
                 continue
             changes[number] = RowChange(each.commit_ts, self._row(each.before), self._row(each.after))
-            if answer.identity:
-                key = (each.commit_ts, answer.table, *[row[at] for at in answer.identity])
+            if response.identity:
+                key = (each.commit_ts, response.table, *[row[at] for at in response.identity])
                 if each.after is None:
                     deleted[key] = number
                 elif each.before is None and key in deleted:

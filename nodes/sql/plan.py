@@ -23,11 +23,12 @@ from txstore.protocol.requests import DEFAULT_TIMES, Column, Description, PageRe
 class KeyRoute(msgspec.Struct, array_like=True):
     """Says which nodes of the lock tree a statement names, and so which shards it needs.
 
-    `named` lists the first `depth` columns of the primary key, and then the other columns of the shard key if they are
-    known. `parts` has the pool positions of each one's values. The nodes get `mode`, and their ancestors `intention`.
+    `key_columns` lists the first `depth` columns of the primary key, and then the other columns of the shard key if
+    they are known. `parts` has the pool positions of each one's values. The nodes get `mode`, and their ancestors
+    `intention`.
     """
 
-    named: list[int]
+    key_columns: list[int]
     depth: int
     parts: list[list[int]]
     intention: str
@@ -130,11 +131,11 @@ class Scan(msgspec.Struct, array_like=True):
 
 class TopN(msgspec.Struct, array_like=True):
     """Says that the first rows of `scan` in this `order` are enough, once the statement returns as many rows as its
-    LIMIT. `limit` computes LIMIT and OFFSET. Unless the order `is_whole`, later sort keys decide between equal rows."""
+    LIMIT. `limit` computes LIMIT and OFFSET. Unless the order `is_full_order`, later sort keys break ties."""
 
     scan: int
     order: list[SortKey]
-    is_whole: bool
+    is_full_order: bool
     limit: ShardSql
 
 
@@ -164,7 +165,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     `rounds` lists the scans that are read together, in order. `written` lists the tables that may change, and
     `references` their foreign keys. `sequences` are those that the statement may use, each with the number of values
     that it certainly takes: 0 if it only looks at it, and -1 if that is unknown. A write may run page by page over the
-    rows of the scan `paged`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
+    rows of the scan `paged_scan`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
     deleted and inserted again. If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     """
 
@@ -173,8 +174,8 @@ class GatherPlan(msgspec.Struct, array_like=True):
     tables: list[IndexedTable] = []
     scans: list[Scan] = []
     rounds: list[list[int]] = []
-    first: TopN | None = None
-    paged: int = -1
+    top_n: TopN | None = None
+    paged_scan: int = -1
     written: list[int] = []
     references: list[ForeignKeyRef] = []
     resolves_conflicts: bool = False
@@ -186,7 +187,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     times: TimeSettings = DEFAULT_TIMES
 
     @property
-    def skipping(self) -> list[Scan]:
+    def skip_locked_scans(self) -> list[Scan]:
         return [scan for scan in self.scans if scan.wait == SKIP_LOCKED]
 
 
@@ -258,7 +259,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
 
     `reads_only` comes from the plan, and `from_json`, `as_text` and `is_qualified` from the statement. `reserved_table`
     names the changed table if that table is reserved for programs that hold the cluster secret. A statement with a
-    `call` is gathered, and its `fragments` are only the alternative.
+    `gathered` plan runs in PostgreSQL, and its `fragments` are only the alternative.
     """
 
     kind: str
@@ -271,7 +272,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     reserved_table: str = ""
     text: str = ""  # normalized, for the statistics
     row_count: int = 0  # known after the merge
-    call: GatherStatement | None = None
+    gathered: GatherStatement | None = None
     is_explained: bool = False
     catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
     constraints: tuple[tuple[str, ...], bool] | None = None  # see `Plan`
@@ -284,13 +285,13 @@ class BoundStatement(msgspec.Struct, array_like=True):
     @property
     def is_direct(self) -> bool:
         """Returns whether running its fragments is all that it takes."""
-        return bool(self.fragments) and self.call is None and not self.is_explained
+        return bool(self.fragments) and self.gathered is None and not self.is_explained
 
     @property
-    def relies_on(self) -> list[int]:
+    def entry_ids(self) -> list[int]:
         """Returns the ids of the entries that it was planned with."""
-        if self.call is not None:
-            return [id for _, id, _ in self.call.entries]
+        if self.gathered is not None:
+            return [id for _, id, _ in self.gathered.entries]
         return [id for fragment in self.fragments.values() for id, _ in fragment.tables]
 
     def __post_init__(self) -> None:
@@ -317,11 +318,11 @@ class PreparedRequest(msgspec.Struct, array_like=True):
         self.same_plan_as = same_plan_as
         for bound in [self.bounds[number] for number in same_plan_as]:
             bound.columns = ()
-            if bound.call is not None:
-                bound.call.plan, bound.call.entries = GatherPlan("", []), []
+            if bound.gathered is not None:
+                bound.gathered.plan, bound.gathered.entries = GatherPlan("", []), []
 
     def unpack(self) -> None:
         for bound, first in [(self.bounds[number], self.bounds[first]) for number, first in self.same_plan_as.items()]:
             bound.columns = first.columns
-            if bound.call is not None and first.call is not None:
-                bound.call.plan, bound.call.entries = first.call.plan, first.call.entries
+            if bound.gathered is not None and first.gathered is not None:
+                bound.gathered.plan, bound.gathered.entries = first.gathered.plan, first.gathered.entries

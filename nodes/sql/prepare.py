@@ -54,7 +54,7 @@ class PlanCache:
     def __init__(self, size: int = 2_000, weight: int = 4 << 20) -> None:
         """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form."""
         self._size = size
-        self._left = weight
+        self._free_bytes = weight
         self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
         self.misses = 0
 
@@ -63,19 +63,19 @@ class PlanCache:
 
     def get(self, key: PlanKey, catalog: CatalogLookup) -> Binder | None:
         found = self._plans.get(key)
-        if found is None or (found[0].checked != catalog.version and not _is_valid(found[0], catalog)):
+        if found is None or (found[0].valid_version != catalog.version and not _is_valid(found[0], catalog)):
             return None
         self._plans.move_to_end(key)
         return found[0]
 
     def put(self, key: PlanKey, binder: Binder, size: int) -> None:
         self.misses += 1
-        self._left += self._plans.pop(key, (binder, 0))[1]
+        self._free_bytes += self._plans.pop(key, (binder, 0))[1]
         if binder.plan.is_reusable:
             self._plans[key] = binder, size + len(key[0])
-            self._left -= size + len(key[0])
-        while len(self._plans) > self._size or self._left < 0:
-            self._left += self._plans.popitem(last=False)[1][1]
+            self._free_bytes -= size + len(key[0])
+        while len(self._plans) > self._size or self._free_bytes < 0:
+            self._free_bytes += self._plans.popitem(last=False)[1][1]
 
 
 def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
@@ -85,7 +85,7 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
             return False
     if binder.plan.catalog not in (-1, catalog.version):
         return False
-    binder.checked = catalog.version
+    binder.valid_version = catalog.version
     return True
 
 
@@ -99,10 +99,12 @@ def prepare(
         try:
             bounds.append(_bind(number, statement, binder_of(number), shards, now_us))
             if (bounds[number].kind == DDL) != (bounds[0].kind == DDL):
-                raise _mixed()
+                raise _mixed_ddl_error()
         except StoreError as error:
             # A query that follows a schema change cannot find what that would create.
-            reported = _mixed() if bounds and bounds[0].kind == DDL and error.info.sqlstate in _UNDEFINED else error
+            reported = (
+                _mixed_ddl_error() if bounds and bounds[0].kind == DDL and error.info.sqlstate in _UNDEFINED else error
+            )
             reported.info.statement = number
             return PreparedRequest([], reported.info, may_be_stale(reported))
         except BudgetExceeded:
@@ -112,7 +114,7 @@ def prepare(
     return PreparedRequest(bounds)
 
 
-def _mixed() -> NotSupported:
+def _mixed_ddl_error() -> NotSupported:
     message = "schema changes and other statements in one transaction: send them in separate requests"
     return NotSupported(message, sqlstate="25001")
 
@@ -124,19 +126,19 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         binder.arguments.refuse_base64(statement.params)
     now_us = statement.now_us or now_us
     bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us, statement.as_text)
-    if bound.call is not None:
-        bound.call.statement_us, bound.call.session = statement.statement_us, statement.session
-        bound.call.lock_timeout_ms = statement.lock_timeout_ms
+    if bound.gathered is not None:
+        bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
+        bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
     bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
     bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None and statement.page.shard:
-        check_shard(statement.page.shard, shards, None if bound.call is None else bound.call.plan)
-    if statement.page is not None and bound.call is not None and bound.call.plan.stream is not None:
-        bound.call.page, bound.fragments = statement.page, {}
+        check_shard(statement.page.shard, shards, None if bound.gathered is None else bound.gathered.plan)
+    if statement.page is not None and bound.gathered is not None and bound.gathered.plan.stream is not None:
+        bound.gathered.page, bound.fragments = statement.page, {}
     elif statement.page is not None and statement.page.after:
         raise invalid_cursor()
-    if bound.call is not None:
-        bound.call.is_restore = statement.is_restore
+    if bound.gathered is not None:
+        bound.gathered.is_restore = statement.is_restore
     for name in binder.plan.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
             bound.reserved_table = name

@@ -113,13 +113,13 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
 
 
 class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):
-    """Its entry needs the child table and then the parent table. Columns are positions. It `acts` if deleting or
+    """Its entry needs the child table and then the parent table. Columns are positions. It `has_action` if deleting or
     changing a parent does anything but NO ACTION."""
 
     columns: tuple[int, ...]
     parent_columns: tuple[int, ...]
     is_match_full: bool
-    acts: bool
+    has_action: bool
     timing: int
     compared_as: tuple[str, ...] = ()  # the parent's types by `references.expand_type`; older entries lack them
 
@@ -148,10 +148,10 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     """Describes an entry of the catalog. `primary_key` and `shard_by` hold positions in `columns`, in key order.
 
     `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `short_name`.
-    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `needs`. An entry without a `sql_name`
-    was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a `builder` is
-    still being filled for a schema change, and only that change knows it. A table gets a new `id` when it is
-    emptied or copied, and then has its `first_id` too.
+    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `depends_on`. An entry without a
+    `sql_name` was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a
+    `job_id` is still being filled for a schema change, and only that change knows it. A table gets a new `id` when it
+    is emptied or copied, and then has its `first_id` too.
     """
 
     id: int
@@ -166,11 +166,11 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     short_name: str = ""
     sql_name: str = ""
     script: str = ""
-    needs: tuple[str, ...] = ()
+    depends_on: tuple[str, ...] = ()
     detail: IndexDef | ForeignKeyDef | SequenceDef | None = None
     key_name: str = ""  # the constraint that a duplicate key violates
     complete_at: int = 0
-    builder: str = ""
+    job_id: str = ""
     origin: TableOrigin | None = None
     first_id: int = 0
 

@@ -81,8 +81,8 @@ def from_row(sequence: TableDef, row: Sequence[int]) -> SequenceState:
     definition = definition_of(sequence)
     if row[0] != definition.first and definition.min_value <= row[0] - definition.increment <= definition.max_value:
         return SequenceState(row[0] - definition.increment, True)
-    within = min(max(row[0], definition.min_value), definition.max_value)
-    return SequenceState(within, within != row[0])
+    clamped = min(max(row[0], definition.min_value), definition.max_value)
+    return SequenceState(clamped, clamped != row[0])
 
 
 def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:

@@ -34,31 +34,31 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
     if is_wrapped and _CUT_WORD.search(text):
         raise NotSupported("a long name with this many special characters")
     parents: list[tuple[Any, str]] = []
-    inside: Any = []
-    field = ""  # the field of the node `inside` that gets the next value
+    current: Any = []
+    field = ""  # the field of the node `current` that gets the next value
     tokens = iter(_TOKEN.findall(text))
     for token in tokens:
         value: Any = token
         if token == "{" or token == "(":
-            parents.append((inside, field))
-            inside, field = {"": next(tokens)} if token == "{" else [], ""
+            parents.append((current, field))
+            current, field = {"": next(tokens)} if token == "{" else [], ""
             continue
         if token == "}" or token == ")":
-            value = inside
-            inside, field = parents.pop()
-        elif not field and type(inside) is dict:
+            value = current
+            current, field = parents.pop()
+        elif not field and type(current) is dict:
             if token[-1] == "]":
-                inside["datum"] = _datum(token)
+                current["datum"] = _datum(token)
             else:
                 field = token.rpartition(".")[2].removeprefix(":")
             continue
         elif token == "<>":
             value = None
         if field:
-            inside[field], field = value, ""
+            current[field], field = value, ""
         else:
-            inside.append(value)
-    return inside[0]
+            current.append(value)
+    return current[0]
 
 
 def _datum(token: str) -> bytes:
@@ -71,14 +71,14 @@ def _datum(token: str) -> bytes:
 
 def walk(tree: Any) -> Iterator[Node]:
     """Yields every node of a tree or a list."""
-    left = [tree]
-    while left:
-        item = left.pop()
+    pending = [tree]
+    while pending:
+        item = pending.pop()
         if type(item) is dict:
             yield item
-            left += [value for value in item.values() if type(value) is not str]
+            pending += [value for value in item.values() if type(value) is not str]
         elif type(item) is list:
-            left += item
+            pending += item
 
 
 def numbers(items: list[str] | None) -> list[int]:

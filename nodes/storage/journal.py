@@ -13,7 +13,7 @@ The caller names the first segment that it still needs (`release`). The next seg
 once it is durable the older segments are deleted. A new segment starts early if that frees several old ones, because
 startup reads them all.
 
-The older segments cannot show that the newest one, and the promises in it, are lost. So an empty file `begun-N` names
+The older segments cannot show that the newest one, and the promises in it, are lost. So an empty file `newest-N` names
 the newest segment. It is created when that segment is durable, before its first batch.
 """
 
@@ -193,8 +193,8 @@ class Journal:
         self._needed = self._find_needed(numbers)
         self._oldest = min([*numbers, self._needed])
         last = numbers[-1] if numbers else 0
-        begun = self._numbers(_MARKER)[-1:]  # checked first, because only the newest segment knows which are needed
-        for number in (*begun, *range(self._needed, last + 1)):
+        newest = self._numbers(_MARKER)[-1:]  # checked first, because only the newest segment knows which are needed
+        for number in (*newest, *range(self._needed, last + 1)):
             if number not in numbers:
                 raise Corrupt(f"journal segment {number} is missing: {self._path(number)} {MISSING}")
         return list(range(self._needed, last + 1))
@@ -313,11 +313,11 @@ class Journal:
 
     def _write_marker(self, newest: int) -> None:
         """Records that this segment is durable, so that a later start notices if it is missing."""
-        known = self._numbers(_MARKER)
-        if known == [newest]:
+        markers = self._numbers(_MARKER)
+        if markers == [newest]:
             return
         self._files.close(self._files.open(self._marker_path(newest)))
-        for number in known:
+        for number in markers:
             if number != newest:
                 self._files.remove(self._marker_path(number))
         self._sync(self._files.sync_directory, self._directory)

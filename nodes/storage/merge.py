@@ -50,14 +50,14 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     """Merges one statement's fragments. Raises StoreError if the remaining query fails or its result is too large."""
     plan = bound.merge
     if len(rows) == 1:
-        (answer,) = rows.values()
-        found, count = answer.rows, answer.row_count
+        (response,) = rows.values()
+        found, count = response.rows, response.row_count
     elif plan.sql:
         found = _query(plan, rows)
         count = len(found)
     else:
-        found = _joined(plan, rows)
-        count = sum(answer.row_count for answer in rows.values())
+        found = _concatenate(plan, rows)
+        count = sum(response.row_count for response in rows.values())
     if bound.as_text:
         found = format_rows(found, [column.type for column in bound.columns], bound.zone)
     elif plan.decode:
@@ -73,8 +73,8 @@ def _to_client_row(row: list[Value], bound: BoundStatement) -> list[Value]:
     return row
 
 
-def _joined(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
-    if plan.order is not None and any(answer.rows for answer in rows.values()):
+def _concatenate(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
+    if plan.order is not None and any(response.rows for response in rows.values()):
         return collect_rows(rows[shard].rows[place] for shard, place in plan.order)
     return collect_rows(row for shard in sorted(rows) for row in rows[shard].rows)
 

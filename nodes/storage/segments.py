@@ -105,7 +105,7 @@ class Segment:
         header = self._data[: _HEADER.size]
         if self._has_header():
             return
-        is_torn = self._is_last and not _is_anything_in(self._data, _HEADER_BYTES)
+        is_torn = self._is_last and not _has_nonzero(self._data, _HEADER_BYTES)
         if header.startswith(_MAGIC) and len(header) == _HEADER.size:
             self._check_fields(header, is_torn)
         if not is_torn:
@@ -122,11 +122,11 @@ class Segment:
     def _check_fields(self, header: bytes, is_torn: bool) -> None:
         """Raises a specific error for a readable but wrong header. A torn header may contain anything."""
         _, format_number, number, first_sequence, _ = _HEADER.unpack(header)
-        is_whole = _CRC.pack(google_crc32c.value(header)) == self._data[_HEADER.size : _HEADER_BYTES]
-        if format_number not in (0, FORMAT) and (is_whole or not is_torn):
+        is_intact = _CRC.pack(google_crc32c.value(header)) == self._data[_HEADER.size : _HEADER_BYTES]
+        if format_number not in (0, FORMAT) and (is_intact or not is_torn):
             advice = "start the version of txstore that wrote it"
             raise self._corrupt(f"it has format number {format_number}, this program reads {FORMAT}: {advice}")
-        if is_whole:
+        if is_intact:
             raise self._corrupt(
                 f"its header says segment {number} from batch {first_sequence}, "
                 f"but it should say segment {self.number} from batch {self.next_sequence}"
@@ -158,7 +158,7 @@ class Segment:
 
     def _check_tail(self) -> None:
         """Classifies the bytes after the last batch as zeros, a torn batch, or damage."""
-        if not _is_anything_in(self._data, self.end):
+        if not _has_nonzero(self._data, self.end):
             return
         if not self._is_last:
             raise self._corrupt(f"batch {self.next_sequence} at byte {self.end} is bad, and a later segment follows")
@@ -175,6 +175,6 @@ class Segment:
         return Corrupt(f"journal segment {self.number}: {what}")
 
 
-def _is_anything_in(data: bytes, start: int) -> bool:
+def _has_nonzero(data: bytes, start: int) -> bool:
     """Returns whether any byte from `start` on is nonzero."""
     return data.count(0, start) != max(0, len(data) - start)

@@ -19,7 +19,7 @@ from nodes.core.engine import Store, StoreBlocked
 from nodes.storage.files import FileSystem
 
 _NAME = re.compile(r"(?P<group>[cs]\d+)\.(?P<number>\d+)\.db")
-_OURS = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming)")
+_STORE_FILE = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming)")
 
 
 class SqliteStores:
@@ -41,7 +41,7 @@ class SqliteStores:
         kept = {self._path(group, number).name for group, number in newest.items()}
         for path in self._directory.iterdir():
             is_kept = path.name.removesuffix("-wal").removesuffix("-shm") in kept
-            if _OURS.fullmatch(path.name) and not is_kept:
+            if _STORE_FILE.fullmatch(path.name) and not is_kept:
                 path.unlink()
         self._numbers = newest
 
@@ -110,7 +110,7 @@ class SqliteStores:
 
 
 class IncomingFile:
-    """Implements `Incoming`. It replaces any unfinished copy for the same group."""
+    """Implements `IncomingSnapshot`. It replaces any unfinished copy for the same group."""
 
     def __init__(self, stores: SqliteStores, group: str, path: Path) -> None:
         self._stores, self._group, self._path = stores, group, path

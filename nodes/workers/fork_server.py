@@ -33,13 +33,13 @@ class ForkServer:
         server = PostgresServer()
         process.socket_dir = server.socket_dir
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._all_ended, held = os.pipe()  # the fork server and its children hold this end while they run
+        self._exit_pipe, write_fd = os.pipe()  # the fork server and its children hold this end while they run
         gc.freeze()  # a collection would write to every shared page
         if os.fork() == 0:
             ours.close()
             _run(theirs, server)
         theirs.close()
-        os.close(held)
+        os.close(write_fd)
         gc.unfreeze()
         self._socket = ours
 
@@ -54,7 +54,7 @@ class ForkServer:
         """Ends the workers and PostgreSQL, and waits for that, so that a node that stops leaves nothing behind."""
         self._socket.close()
         ended = select.poll()
-        ended.register(self._all_ended)
+        ended.register(self._exit_pipe)
         ended.poll(CLOSE_TIMEOUT_MS)
 
 
@@ -64,8 +64,8 @@ def _run(channel: socket.socket, server: PostgresServer) -> None:
     os.nice(NICENESS)
     set_process_name("txstore-forksrv")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a worker's exit status
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # these are meant for the node, whose exit ends this process
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, signal.SIG_IGN)  # these are meant for the node, whose exit ends this process
     supervisor_socket = _fork_postgres_supervisor(channel, server)
     while True:
         if channel not in select.select([channel, supervisor_socket], [], [])[0]:  # the supervisor was killed

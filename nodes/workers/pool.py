@@ -115,7 +115,7 @@ class Worker(asyncio.Protocol):
         self._cpu_s = self._maintenance_s = 0.0
         self._is_in_maintenance = False
         self._is_stopped = False
-        self._splitter = FrameDecoder(MAX_NODE_BYTES)
+        self._frame_decoder = FrameDecoder(MAX_NODE_BYTES)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: Any) -> None:
@@ -124,7 +124,7 @@ class Worker(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Handles the worker's replies. A malformed reply stops the worker, not the node."""
         try:
-            received = [replies.decode(body) for body in self._splitter.feed(data)]
+            received = [replies.decode(body) for body in self._frame_decoder.feed(data)]
         except FrameError as error:
             log.error("a worker process is stopped because its result cannot be read: %s", error)
             self.stop()
@@ -319,8 +319,8 @@ class WorkerPool:
         is_background = self._needs_background(queue)
         if self._reserved in self._idle and self._may_use_reserved(queue.flow) and not is_background:
             return self._reserved
-        fitting = [each for each in reversed(self._spare()) if each.is_background == is_background]
-        return min(fitting, key=lambda each: each.is_connected == queue.flow.is_for_scans, default=None)
+        candidates = [each for each in reversed(self._spare()) if each.is_background == is_background]
+        return min(candidates, key=lambda each: each.is_connected == queue.flow.is_for_scans, default=None)
 
     def _may_use_reserved(self, flow: Flow) -> bool:
         return not flow.is_for_scans and self._usage.is_interactive(flow)
@@ -392,8 +392,8 @@ class WorkerPool:
             return True
         if not self._is_contended or worker.is_background:
             return False
-        left_out = (queue for queue in self._waiting if queue.flow not in self._busy)
-        return cpu_s > CONTENDED_LONG_CPU_S and not all(map(self._needs_background, left_out))
+        starved = (queue for queue in self._waiting if queue.flow not in self._busy)
+        return cpu_s > CONTENDED_LONG_CPU_S and not all(map(self._needs_background, starved))
 
     # -- events from workers
 

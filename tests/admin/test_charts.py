@@ -56,7 +56,7 @@ def test_an_age_is_shown_in_a_suitable_unit(ms: int, text: str) -> None:
 
 
 def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_step() -> None:
-    drawn = charts.timeline(
+    timeline = charts.timeline(
         [
             TraceStep(1_900, 2, "", "answered"),
             TraceStep(1_000, 2, "", "begun"),
@@ -65,23 +65,23 @@ def test_a_timeline_has_a_lane_for_each_group_and_node_in_order_of_their_first_s
             TraceStep(2_000, 3, "s2", "ended"),
         ]
     )
-    assert [(lane["name"], lane["node"]) for lane in drawn["lanes"]] == [("gateway", "n2"), ("s2", "n3")]
-    assert [point["left"] for point in drawn["lanes"][1]["points"]] == ["10.00", "50.00", "100.00"]
-    assert [(span["phase"], span["left"], span["width"]) for span in drawn["lanes"][1]["spans"]] == [
+    assert [(lane["name"], lane["node"]) for lane in timeline["lanes"]] == [("gateway", "n2"), ("s2", "n3")]
+    assert [point["left"] for point in timeline["lanes"][1]["points"]] == ["10.00", "50.00", "100.00"]
+    assert [(span["phase"], span["left"], span["width"]) for span in timeline["lanes"][1]["spans"]] == [
         (charts.RUN, "10.00", "40.00"),
         (charts.LOG, "50.00", "50.00"),
     ]
-    assert [tick["text"] for tick in drawn["ticks"]] == ["0 µs", "333 µs", "666 µs", "1.0 ms"]
-    assert {one["phase"] for one in drawn["phases"]} == {charts.RUN, charts.LOG}
+    assert [tick["text"] for tick in timeline["ticks"]] == ["0 µs", "333 µs", "666 µs", "1.0 ms"]
+    assert {one["phase"] for one in timeline["phases"]} == {charts.RUN, charts.LOG}
 
 
 def test_only_the_first_replica_to_apply_a_decision_extends_the_timeline() -> None:
     applied = [
         TraceStep(at_us, node, "c1", "decision applied") for at_us, node in ((90_000, 3), (1_500, 1), (80_000, 2))
     ]
-    drawn = charts.timeline([TraceStep(1_000, 1, "", "begun"), *applied, TraceStep(2_000, 1, "", "answered")])
-    assert drawn["total"] == "1.0 ms"
-    assert [lane["name"] for lane in drawn["lanes"]] == ["gateway", "c1"]
+    timeline = charts.timeline([TraceStep(1_000, 1, "", "begun"), *applied, TraceStep(2_000, 1, "", "answered")])
+    assert timeline["total"] == "1.0 ms"
+    assert [lane["name"] for lane in timeline["lanes"]] == ["gateway", "c1"]
 
 
 def test_a_single_step_lies_on_the_axis() -> None:

@@ -29,7 +29,7 @@ def test_a_healthy_cluster_shows_no_problems() -> None:
 
 @pytest.mark.django_db
 def test_the_verdict_names_a_silent_node_and_how_long_it_has_been_silent(cluster: FakeCluster) -> None:
-    cluster.answers["status"] = status(nodes=[node(1), node(2, up=False, since_ms=NOW_MS - 200_000), node(3)])
+    cluster.responses["status"] = status(nodes=[node(1), node(2, up=False, since_ms=NOW_MS - 200_000), node(3)])
     context = dashboard.cluster()["verdict"]
     (reason,) = [reason for reason in context["reasons"] if reason["kind"] == "bad"]
     assert (context["state"], reason["headline"], reason["age"]) == ("fail", "n2 has not answered", "3 min")
@@ -121,19 +121,19 @@ def test_a_change_of_an_unknown_kind_is_still_shown() -> None:
 @pytest.mark.django_db
 def test_a_silent_cluster_is_shown_with_its_last_known_state(cluster: FakeCluster) -> None:
     before = dashboard.cluster()
-    cluster.answers["status"] = Unavailable("no node answers")
+    cluster.responses["status"] = Unavailable("no node answers")
     first, second = dashboard.cluster(), dashboard.cluster()
     reason = first["verdict"]["reasons"][0]
     assert (reason["headline"], reason["words"]) == ("The cluster has not answered", "no node answers")
     assert first["verdict"]["since"] == second["verdict"]["since"]
     assert first["is_old"]
     assert [node["name"] for node in first["nodes"]] == [node["name"] for node in before["nodes"]]
-    cluster.answers["status"] = status()
+    cluster.responses["status"] = status()
     assert not dashboard.cluster()["is_old"]
 
 
 @pytest.mark.django_db
 def test_a_cluster_that_never_answered_is_shown_without_nodes(cluster: FakeCluster) -> None:
-    cluster.answers["status"] = Unavailable("this data directory has no cluster yet")
+    cluster.responses["status"] = Unavailable("this data directory has no cluster yet")
     context = dashboard.cluster()
     assert (context["nodes"], context["is_old"]) == ([], True)

@@ -41,8 +41,8 @@ def test_every_page_of_the_admin_is_guarded() -> None:
     ],
 )
 def test_a_list_refuses_lookups_other_than_its_filters(viewer: Client, path: str) -> None:
-    answer = viewer.get(f"/admin/{path}")
-    assert answer.status_code == 400, answer
+    response = viewer.get(f"/admin/{path}")
+    assert response.status_code == 400, response
 
 
 @pytest.mark.parametrize(
@@ -56,8 +56,8 @@ def test_a_list_accepts_its_filters(viewer: Client, path: str) -> None:
 def test_actions_need_the_permission_to_change(viewer: Client, admin_client: Client) -> None:
     row = PeriodicTask.objects.filter(enabled=True).first()
     assert row is not None
-    order: dict[str, Any] = {"action": "disable_tasks", "_selected_action": [row.pk]}
+    form: dict[str, Any] = {"action": "disable_tasks", "_selected_action": [row.pk]}
     for client, is_enabled in ((viewer, True), (admin_client, False)):
-        client.post("/admin/django_celery_beat/periodictask/", order)
+        client.post("/admin/django_celery_beat/periodictask/", form)
         row.refresh_from_db()
         assert row.enabled is is_enabled

@@ -14,7 +14,7 @@ from txstore.errors import NotFound, Unavailable
 from txstore.protocol.requests import TxnSummaryPage
 
 PAGES = ["/admin/cluster/", "/admin/transactions/", f"/admin/transactions/{TXN}/"]
-PARTS = ["/admin/cluster/live/", "/admin/transactions/live/"]
+FRAGMENTS = ["/admin/cluster/live/", "/admin/transactions/live/"]
 
 pytestmark = pytest.mark.django_db
 
@@ -24,14 +24,14 @@ def plain_static(settings: Any) -> None:
     settings.ALLOWED_HOSTS = ["testserver"]
 
 
-def text_of(answer: Any) -> str:
-    return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", answer.content.decode()))
+def text_of(response: Any) -> str:
+    return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", response.content.decode()))
 
 
 @pytest.mark.parametrize("path", ["/admin/", *PAGES])
 def test_a_visitor_is_redirected_to_the_login(client: Client, cluster: FakeCluster, path: str) -> None:
-    answer = client.get(path, follow=True)
-    assert answer.redirect_chain[-1][0].startswith("/admin/login/?next=/admin/")
+    response = client.get(path, follow=True)
+    assert response.redirect_chain[-1][0].startswith("/admin/login/?next=/admin/")
     assert cluster.calls == []
 
 
@@ -42,24 +42,24 @@ def test_a_user_who_is_not_staff_sees_nothing(client: Client, cluster: FakeClust
     assert cluster.calls == []
 
 
-@pytest.mark.parametrize("path", PARTS)
+@pytest.mark.parametrize("path", FRAGMENTS)
 def test_a_live_fragment_redirects_a_logged_out_page_to_the_login(
     client: Client, cluster: FakeCluster, path: str
 ) -> None:
-    answer = client.get(path)
-    assert (answer.status_code, answer.headers["HX-Redirect"]) == (401, "/admin/login/")
+    response = client.get(path)
+    assert (response.status_code, response.headers["HX-Redirect"]) == (401, "/admin/login/")
     assert cluster.calls == []
 
 
-@pytest.mark.parametrize("path", [*PAGES, *PARTS])
+@pytest.mark.parametrize("path", [*PAGES, *FRAGMENTS])
 def test_pages_refuse_post(admin_client: Client, cluster: FakeCluster, path: str) -> None:
     assert admin_client.post(path).status_code == 405
     assert cluster.calls == []
 
 
 def test_the_root_and_the_admin_lead_to_the_cluster_page(admin_client: Client, cluster: FakeCluster) -> None:
-    answer = admin_client.get("/", follow=True)
-    assert [path for path, _ in answer.redirect_chain] == ["/admin/", "/admin/cluster/"]
+    response = admin_client.get("/", follow=True)
+    assert [path for path, _ in response.redirect_chain] == ["/admin/", "/admin/cluster/"]
 
 
 def test_the_navigation_begins_with_the_pages_of_the_store(admin_client: Client, cluster: FakeCluster) -> None:
@@ -79,8 +79,8 @@ def test_nothing_is_loaded_from_another_host(admin_client: Client, cluster: Fake
 
 def test_the_cluster_page_shows_nodes_groups_and_rates(admin_client: Client, cluster: FakeCluster) -> None:
     text = text_of(admin_client.get("/admin/cluster/"))
-    for words in ("n1", "n3", "c1", "s1", "ballot 3.n1", "term 7", "Transactions a second", "In doubt", "in step"):
-        assert words in text
+    for expected in ("n1", "n3", "c1", "s1", "ballot 3.n1", "term 7", "Transactions a second", "In doubt", "in step"):
+        assert expected in text
     assert "has not answered" not in text
     assert "Nothing has changed since the nodes started." in text
 
@@ -88,9 +88,9 @@ def test_the_cluster_page_shows_nodes_groups_and_rates(admin_client: Client, clu
 def test_the_cluster_page_reports_a_silent_node_and_a_silent_cluster(
     admin_client: Client, cluster: FakeCluster
 ) -> None:
-    cluster.answers["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
+    cluster.responses["status"] = status(nodes=[node(1), node(2, up=False), node(3)])
     assert "n2 has not answered since" in text_of(admin_client.get("/admin/cluster/live/"))
-    cluster.answers["status"] = Unavailable("no node answers: refused")
+    cluster.responses["status"] = Unavailable("no node answers: refused")
     text = text_of(admin_client.get("/admin/cluster/live/"))
     assert "The cluster has not answered since" in text
     assert "no node answers: refused" in text
@@ -98,20 +98,20 @@ def test_the_cluster_page_reports_a_silent_node_and_a_silent_cluster(
 
 
 def test_the_page_says_when_the_cluster_is_not_bootstrapped_yet(admin_client: Client, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = status(nodes=[], groups=[])
+    cluster.responses["status"] = status(nodes=[], groups=[])
     assert "not bootstrapped yet" in text_of(admin_client.get("/admin/cluster/"))
 
 
 def test_the_list_applies_the_filter_and_links_to_the_next_page(admin_client: Client, cluster: FakeCluster) -> None:
     one = transaction(state="aborted", cause="was <wounded>")
-    cluster.answers["transactions"] = TxnSummaryPage([one], f"17.{TXN}", {1: 5}, [3])
-    answer = admin_client.get("/admin/transactions/?filter=aborted")
+    cluster.responses["transactions"] = TxnSummaryPage([one], f"17.{TXN}", {1: 5}, [3])
+    response = admin_client.get("/admin/transactions/?filter=aborted")
     assert cluster.calls == [("transactions", ("aborted", 25, ""))]
-    text = answer.content.decode()
+    text = response.content.decode()
     assert "was &lt;wounded&gt;" in text
     assert f'href="/admin/transactions/{TXN}/"' in text
     assert f"?filter=aborted&amp;after=17.{TXN}" in text
-    assert "n3 did not answer" in text_of(answer)
+    assert "n3 did not answer" in text_of(response)
 
 
 def test_only_the_first_page_of_a_list_refreshes_itself(admin_client: Client, cluster: FakeCluster) -> None:
@@ -125,26 +125,26 @@ def test_an_unknown_filter_shows_the_newest_transactions(admin_client: Client, c
 
 
 def test_an_id_is_looked_up(admin_client: Client, cluster: FakeCluster) -> None:
-    answer = admin_client.get(f"/admin/transactions/?id=+{TXN}+")
-    assert answer.headers["Location"] == f"/admin/transactions/{TXN}/"
+    response = admin_client.get(f"/admin/transactions/?id=+{TXN}+")
+    assert response.headers["Location"] == f"/admin/transactions/{TXN}/"
     for text in ("a/b", "..", "?", "%00", "x" * 500):
         assert admin_client.get("/admin/transactions/", {"id": text}, follow=True).status_code in (200, 404)
 
 
 def test_the_transaction_page_shows_all_details(admin_client: Client, cluster: FakeCluster) -> None:
-    trace = cluster.answers["trace"]
+    trace = cluster.responses["trace"]
     trace.transaction, trace.steps = transaction(), STEPS
-    answer = admin_client.get(f"/admin/transactions/{TXN}/")
-    text = text_of(answer)
-    for words in (
+    response = admin_client.get(f"/admin/transactions/{TXN}/")
+    text = text_of(response)
+    for expected in (
         "UPDATE t SET x = $1",
         "1 parameter: integer. Their values are not kept.",
         "by c1 in ballot 3.n1, slot 12",
         "yes (term 4, slot 99)",
         "waits for a lock",
     ):
-        assert words in text
-    assert f'href="/admin/transactions/{OTHER}/"' in answer.content.decode()
+        assert expected in text
+    assert f'href="/admin/transactions/{OTHER}/"' in response.content.decode()
 
 
 def test_the_page_says_when_no_node_remembers_a_transaction(admin_client: Client, cluster: FakeCluster) -> None:
@@ -153,15 +153,15 @@ def test_the_page_says_when_no_node_remembers_a_transaction(admin_client: Client
 
 
 def test_an_unknown_transaction_is_not_found(admin_client: Client, cluster: FakeCluster) -> None:
-    cluster.answers["trace"] = NotFound("no such transaction")
-    answer = admin_client.get("/admin/transactions/nonsense/")
-    assert (answer.status_code, "There is no such transaction." in text_of(answer)) == (404, True)
+    cluster.responses["trace"] = NotFound("no such transaction")
+    response = admin_client.get("/admin/transactions/nonsense/")
+    assert (response.status_code, "There is no such transaction." in text_of(response)) == (404, True)
 
 
 @pytest.mark.parametrize("path", PAGES)
 def test_every_page_reports_an_unreachable_cluster(admin_client: Client, cluster: FakeCluster, path: str) -> None:
-    for question in cluster.answers:
-        cluster.answers[question] = Unavailable("no node answers: refused")
-    answer = admin_client.get(path)
-    assert answer.status_code == 200
-    assert "no node answers: refused" in text_of(answer)
+    for method in cluster.responses:
+        cluster.responses[method] = Unavailable("no node answers: refused")
+    response = admin_client.get(path)
+    assert response.status_code == 200
+    assert "no node answers: refused" in text_of(response)

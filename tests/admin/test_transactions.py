@@ -167,9 +167,9 @@ def test_a_cause_that_equals_the_reason_is_shown_once() -> None:
 
 
 def test_repeated_steps_of_a_group_are_collapsed() -> None:
-    asks = [TraceStep(BEGUN_US + each * 300_000, 3, "s1", "in doubt", {"asks": "home"}) for each in range(1, 5)]
+    retries = [TraceStep(BEGUN_US + each * 300_000, 3, "s1", "in doubt", {"asks": "home"}) for each in range(1, 5)]
     other = TraceStep(BEGUN_US + 700_000, 1, "s4", "in doubt", {"asks": "home"})
-    steps = context_of(steps=[STEPS[0], asks[0], asks[1], other, asks[2], STEPS[-1], asks[3]])["steps"]
+    steps = context_of(steps=[STEPS[0], retries[0], retries[1], other, retries[2], STEPS[-1], retries[3]])["steps"]
     assert [(each["group"], each["step"], each["times"], each["until"]) for each in steps] == [
         ("gateway", "begun", 1, ""),
         ("s1", "in doubt", 3, "900 ms"),

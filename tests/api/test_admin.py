@@ -22,8 +22,8 @@ def admin_pages(client: Any) -> Any:
     return client
 
 
-def make(pages: Any, user: User, end: timedelta) -> Any:
-    at = timezone.now() + end
+def create_token(pages: Any, user: User, lifetime: timedelta) -> Any:
+    at = timezone.now() + lifetime
     return pages.post(
         f"{LIST}add/", {"user": user.pk, "expiry_0": at.strftime("%Y-%m-%d"), "expiry_1": at.strftime("%H:%M:%S")}
     )
@@ -31,7 +31,7 @@ def make(pages: Any, user: User, end: timedelta) -> Any:
 
 def test_a_token_is_created_shown_once_and_revoked(admin_pages: Any, client: Any, cluster: FakeCluster) -> None:
     bob = User.objects.create_user("bob")
-    page = make(admin_pages, bob, timedelta(days=3))
+    page = create_token(admin_pages, bob, timedelta(days=3))
     assert page.status_code == 200
     assert "no-store" in page["Cache-Control"]
     token = re.search(r'<code id="token"[^>]*>([0-9a-f]{64})</code>', page.content.decode())
@@ -46,14 +46,14 @@ def test_a_token_is_created_shown_once_and_revoked(admin_pages: Any, client: Any
 
 
 @pytest.mark.parametrize(
-    ("end", "message"),
+    ("lifetime", "message"),
     [
         (timedelta(hours=-1), "This date is in the past."),
         (timedelta(days=400), "A token must expire at most 366 days from now."),
     ],
 )
-def test_an_expiry_in_the_past_or_too_far_ahead_is_refused(admin_pages: Any, end: timedelta, message: str) -> None:
-    page = make(admin_pages, User.objects.create_user("bob"), end)
+def test_an_expiry_in_the_past_or_too_far_ahead_is_refused(admin_pages: Any, lifetime: timedelta, message: str) -> None:
+    page = create_token(admin_pages, User.objects.create_user("bob"), lifetime)
     assert page.status_code == 200
     assert re.findall(r"This date [^<]*|A token must [^<]*", page.content.decode()) == [message]
     assert not AuthToken.objects.exists()
@@ -71,5 +71,5 @@ def test_only_superusers_can_see_or_create_tokens(client: Any) -> None:
     assert client.get("/admin/").url == "/admin/cluster/"
     for path in (LIST, f"{LIST}add/"):
         assert client.get(path).status_code == 403
-    assert make(client, User.objects.get(username="admin"), timedelta(days=1)).status_code == 403
+    assert create_token(client, User.objects.get(username="admin"), timedelta(days=1)).status_code == 403
     assert not AuthToken.objects.exists()

@@ -23,7 +23,7 @@ from tests.support.fake_api import TOKEN, FakeCluster
 from txstore.server.api import auth
 from txstore.server.config.data_dir import write_atomically
 
-ANY = "/api/v1/tokens"
+TOKENS_PATH = "/api/v1/tokens"
 
 
 def get(client: Any, token: str, path: str = "/api/v1/shards") -> Any:
@@ -58,7 +58,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
 
 def test_a_knox_token_authenticates_its_user(client: Any, bob: str) -> None:
     assert get(client, bob).status_code == 200
-    assert [row["user"] for row in get(client, bob, ANY).json()["results"]] == ["bob"]
+    assert [row["user"] for row in get(client, bob, TOKENS_PATH).json()["results"]] == ["bob"]
 
 
 def test_only_the_hash_of_a_token_is_kept(bob: str) -> None:
@@ -88,13 +88,13 @@ def test_a_cached_token_needs_no_database_query(client: Any, bob: str, token: st
         connection,
     ) as queries:
         assert get(client, token).status_code == 200
-        answer = client.post(
+        response = client.post(
             "/api/v1/transactions",
             {"statements": [{"sql": "SELECT 1"}]},
             content_type="application/json",
             HTTP_AUTHORIZATION=f"Bearer {token}",
         )
-        assert answer.status_code == 200
+        assert response.status_code == 200
     assert len(queries) == 0, queries.captured_queries
 
 
@@ -158,10 +158,10 @@ def test_a_lookup_that_raced_with_a_change_is_not_cached(client: Any, bob: str, 
 
 def test_the_token_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "MAX_CACHED_TOKENS", 3)
-    memory, entry = auth.TokenCache(), auth.CachedToken(User(), None, 1e18, 1e18)
+    cache, entry = auth.TokenCache(), auth.CachedToken(User(), None, 1e18, 1e18)
     for number in range(10):
-        memory.put(bytes([number]), entry, memory.generation)
-    assert 0 < sum(memory.get(bytes([number])) is not None for number in range(10)) <= 3
+        cache.put(bytes([number]), entry, cache.generation)
+    assert 0 < sum(cache.get(bytes([number])) is not None for number in range(10)) <= 3
 
 
 # -- the data directory's own token

@@ -30,7 +30,7 @@ def test_the_status_shows_problems(cluster: FakeCluster) -> None:
     reported["groups"][1]["replicas"] = []
     reported["groups"][0]["replicas"][0]["stopped"] = "slot 7"
     reported["in_doubt"] = {"count": 2, "oldest_ms": 950}
-    cluster.answers["status"] = reported
+    cluster.responses["status"] = reported
     printed = run("status")
     assert row(printed, "n2")[2:4] == ["down: did not [red]answer[/]", "-"]
     assert row(printed, "s0")[2:] == ["none", "3", "no replica answers"]
@@ -39,7 +39,7 @@ def test_the_status_shows_problems(cluster: FakeCluster) -> None:
 
 
 def test_an_unreachable_cluster_gives_a_command_error(cluster: FakeCluster) -> None:
-    cluster.answers["status"] = Unavailable("no node answers: 127.0.0.1:7101")
+    cluster.responses["status"] = Unavailable("no node answers: 127.0.0.1:7101")
     with pytest.raises(CommandError, match="no node answers"):
         run("status")
 
@@ -94,7 +94,7 @@ def test_transfer_leader_takes_a_group_and_a_node_by_name(cluster: FakeCluster) 
 
 
 def test_a_refused_operation_is_logged_too(cluster: FakeCluster) -> None:
-    cluster.answers["transfer_leader"] = Unavailable("n2 is behind; the leader has not changed")
+    cluster.responses["transfer_leader"] = Unavailable("n2 is behind; the leader has not changed")
     with pytest.raises(CommandError, match="is behind"):
         run("transfer-leader", "s1", "n2")
     row = Operation.objects.get()

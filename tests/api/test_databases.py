@@ -115,5 +115,5 @@ def test_only_listed_users_listed_groups_and_superusers_may_use_a_database(monke
     row.users.add(users["alice"])
     row.groups.add(group)
     users["admin"] = User.objects.get(username="admin")
-    may = {name for name, user in users.items() if registry.usable(user, ["billing", "nowhere"])}
-    assert may == {"alice", "bob", "admin"}
+    allowed = {name for name, user in users.items() if registry.usable(user, ["billing", "nowhere"])}
+    assert allowed == {"alice", "bob", "admin"}

@@ -16,7 +16,7 @@ from txstore.server.pages.docs import SECTIONS, Heading, _anchor
 PAGES = {f"/{path.relative_to(ROOT).with_suffix('')}" for path in (ROOT / "docs").rglob("*.md")}
 
 
-def shown(client: Any, address: str) -> str:
+def page_html(client: Any, address: str) -> str:
     page = client.get(address)
     assert page.status_code == 200, address
     return str(page.content.decode())
@@ -25,26 +25,26 @@ def shown(client: Any, address: str) -> str:
 @pytest.mark.parametrize("code", PROBLEM_TYPES)
 def test_the_type_of_an_error_leads_to_its_heading(client: Any, code: str) -> None:
     address, _, anchor = problem(ErrorInfo(code, "title"))["type"].partition("#")
-    assert f'<h2 id="{anchor}">{code}</h2>' in shown(client, address)
+    assert f'<h2 id="{anchor}">{code}</h2>' in page_html(client, address)
 
 
 def test_the_index_names_every_page(client: Any) -> None:
-    assert set(re.findall(r'<li><a href="([^"]+)"', shown(client, "/docs/"))) == PAGES - {"/docs/README"}
+    assert set(re.findall(r'<li><a href="([^"]+)"', page_html(client, "/docs/"))) == PAGES - {"/docs/README"}
 
 
 def test_the_runbook_link_of_each_check_leads_to_its_heading(client: Any) -> None:
-    assert set(TITLES) <= set(re.findall(r'<h3 id="(\w+)"', shown(client, "/docs/monitoring")))
+    assert set(TITLES) <= set(re.findall(r'<h3 id="(\w+)"', page_html(client, "/docs/monitoring")))
 
 
 def test_a_page_is_also_served_without_its_section(client: Any) -> None:
     for address in PAGES:
         section, _, name = address.removeprefix("/docs/").partition("/")
         if section in SECTIONS:
-            assert shown(client, f"/docs/{name}") == shown(client, address)
+            assert page_html(client, f"/docs/{name}") == page_html(client, address)
 
 
 def test_every_link_of_a_page_leads_to_something_that_is_served(client: Any) -> None:
-    texts = {address: shown(client, address) for address in PAGES}
+    texts = {address: page_html(client, address) for address in PAGES}
     links = {
         (path or address, anchor)
         for address, text in texts.items()
@@ -61,9 +61,9 @@ def test_every_link_of_a_page_leads_to_something_that_is_served(client: Any) -> 
 
 def test_pictures_and_examples_are_sent_as_they_are(client: Any) -> None:
     for name, kind in (("images/cluster.png", "image/png"), ("examples/shop/orders.py", "text/plain; charset=utf-8")):
-        answer = client.get(f"/docs/{name}")
-        assert answer["Content-Type"] == kind
-        assert b"".join(answer.streaming_content) == (ROOT / "docs" / name).read_bytes()
+        response = client.get(f"/docs/{name}")
+        assert response["Content-Type"] == kind
+        assert b"".join(response.streaming_content) == (ROOT / "docs" / name).read_bytes()
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from txstore.server.api.examples import PROBLEMS
 from txstore.server.api.openapi import document
 
 SCHEMAS = document()["components"]["schemas"]
-OPEN = {"/healthz", "/readyz", "/metrics", "/api/schema/", "/api/docs/"}
+PUBLIC_PATHS = {"/healthz", "/readyz", "/metrics", "/api/schema/", "/api/docs/"}
 
 
 @pytest.fixture
@@ -66,21 +66,21 @@ def validator_for(name: str) -> Draft202012Validator:
 
 def test_every_address_of_the_api_is_described_and_no_other(openapi: dict[str, Any]) -> None:
     routes = {str(each.pattern) for each in urls.urlpatterns if isinstance(each, URLPattern)}
-    named = {"/" + re.sub("<[a-z]+:([a-z]+)>", r"{\1}", route) for route in routes if not route.startswith("^")}
-    assert set(openapi["paths"]) == named - {"/"}
+    paths = {"/" + re.sub("<[a-z]+:([a-z]+)>", r"{\1}", route) for route in routes if not route.startswith("^")}
+    assert set(openapi["paths"]) == paths - {"/"}
 
 
 def test_every_path_is_described_with_the_methods_that_it_takes(openapi: dict[str, Any], api: Any) -> None:
     for path, methods in openapi["paths"].items():
-        if path not in OPEN:
+        if path not in PUBLIC_PATHS:
             refused = api.generic("PATCH", re.sub("{.*?}", "0", path))
-            taken = {method.strip().lower() for method in refused["Allow"].split(",")} - {"head"}
-            assert (path, set(methods)) == (path, taken)
+            allowed = {method.strip().lower() for method in refused["Allow"].split(",")} - {"head"}
+            assert (path, set(methods)) == (path, allowed)
 
 
 def test_every_operation_lists_the_common_errors(openapi: dict[str, Any]) -> None:
     for path, _, operation in operations(openapi):
-        if path in OPEN:
+        if path in PUBLIC_PATHS:
             assert operation["security"] == [{}]
             continue
         assert operation["security"] == [{"bearer": []}]
@@ -107,15 +107,15 @@ def test_every_status_and_code_of_the_table_has_its_answer_with_an_example(opena
 def test_an_error_example_agrees_with_its_class(info: ErrorInfo) -> None:
     from txstore.errors import StoreError
 
-    known = type(StoreError.of(info))
-    assert (info.outcome, info.retryable) == (known.outcome, known.retryable) or known is StoreError
+    error_class = type(StoreError.of(info))
+    assert (info.outcome, info.retryable) == (error_class.outcome, error_class.retryable) or error_class is StoreError
 
 
 def test_every_reference_resolves(openapi: dict[str, Any]) -> None:
     def references(value: Any) -> list[str]:
         if isinstance(value, dict):
-            own = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
-            return own + [each for inner in value.values() for each in references(inner)]
+            direct = [value["$ref"]] if isinstance(value.get("$ref"), str) else []
+            return direct + [each for inner in value.values() for each in references(inner)]
         return [each for inner in value for each in references(inner)] if isinstance(value, list) else []
 
     found = set(references(openapi))

@@ -50,7 +50,7 @@ def test_a_reply_is_encoded_as_documented(api: Any, cluster: FakeCluster) -> Non
     columns = [Column("i", "INT"), Column("b", "BIGINT"), Column("t", "TEXT"), Column("o", "BOOLEAN")]
     columns.append(Column("n", "NUMERIC"))
     rows = [[1, 2**53, "é", True, 12], [-1, 2**53 + 1, "", False, "1.50"], [0, -(2**63), "1", None, None], [None] * 5]
-    cluster.answers["submit"] = Reply(TXN, "committed", 2**60, 2, ["s1", "s4"], [Result(columns, rows, 4), Result()])
+    cluster.responses["submit"] = Reply(TXN, "committed", 2**60, 2, ["s1", "s4"], [Result(columns, rows, 4), Result()])
     response = api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
     assert response["Content-Type"] == "application/json"
     assert response.json() == {
@@ -95,13 +95,13 @@ VALUES: list[tuple[str, Any, Any]] = [
 
 @pytest.mark.parametrize(("type", "value", "encoded"), VALUES)
 def test_a_value_is_encoded_as_documented(api: Any, cluster: FakeCluster, type: str, value: Any, encoded: Any) -> None:
-    cluster.answers["submit"] = Reply(TXN, "committed", 9, 1, [], [Result([Column("v", type)], [[value]], 1)])
+    cluster.responses["submit"] = Reply(TXN, "committed", 9, 1, [], [Result([Column("v", type)], [[value]], 1)])
     response = api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
     assert response.json()["results"][0]["rows"] == [[encoded]]
 
 
 def test_a_commit_whose_results_were_lost_says_so(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = Reply(TXN, "committed", 9, 1, [], [], results_lost=True)
+    cluster.responses["submit"] = Reply(TXN, "committed", 9, 1, [], [], results_lost=True)
     response = api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json").json()
     assert (response["state"], response["commit_ts"], response["results"], response["results_lost"]) == (
         "committed",
@@ -125,7 +125,7 @@ def test_get_returns_the_status_of_a_transaction(api: Any, cluster: FakeCluster)
 
 
 def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = Reply(TXN, "committed", 5 << 16, 1, ["s1"], [], repeated=True)
+    cluster.responses["submit"] = Reply(TXN, "committed", 5 << 16, 1, ["s1"], [], repeated=True)
     body = {"statements": [{"sql": "SELECT 1"}]}
     response = api.post(PATH, body, content_type="application/json", HTTP_IDEMPOTENCY_KEY=KEY.upper())
     assert response.json()["repeated"] is True
@@ -133,8 +133,8 @@ def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeC
 
 
 def test_a_key_can_be_used_in_place_of_an_id(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["txn_status"] = TxnStatus(KEY, "committed", "happened", 5 << 16, "", TXN)
-    cluster.answers["fence"] = NotFound("nothing is known", transaction=KEY, detail={"known_since": 1 << 16})
+    cluster.responses["txn_status"] = TxnStatus(KEY, "committed", "happened", 5 << 16, "", TXN)
+    cluster.responses["fence"] = NotFound("nothing is known", transaction=KEY, detail={"known_since": 1 << 16})
     encoded = api.get(f"{PATH}/{KEY}").json()
     assert (encoded["id"], encoded["transaction"], encoded["known_since"]) == (KEY, TXN, None)
     problem = check_problem(api.post(f"{PATH}/{KEY.upper()}/fence", content_type="application/json"), 404, "not_found")
@@ -159,7 +159,7 @@ def test_healthz_needs_neither_the_store_nor_a_token(client: Any, cluster: FakeC
 
 
 def test_readyz_lists_each_check_without_naming_nodes(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = status(second_up=False)
+    cluster.responses["status"] = status(second_up=False)
     response = client.get("/readyz")
     assert response.status_code == 200
     first, *lines = response.content.decode().splitlines()
@@ -170,7 +170,7 @@ def test_readyz_lists_each_check_without_naming_nodes(client: Any, cluster: Fake
 
 
 def test_readyz_is_503_while_a_group_has_no_leader(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = status(leader=None)
+    cluster.responses["status"] = status(leader=None)
     response = client.get("/readyz")
     assert response.status_code == 503
     assert response.content.decode().startswith("fail\tnot ready\n")
@@ -179,7 +179,7 @@ def test_readyz_is_503_while_a_group_has_no_leader(client: Any, cluster: FakeClu
 
 @pytest.mark.parametrize("error", [Unavailable("no node answers")])
 def test_readyz_is_503_while_the_store_does_not_answer(client: Any, cluster: FakeCluster, error: Exception) -> None:
-    cluster.answers["status"] = error
+    cluster.responses["status"] = error
     response = client.get("/readyz")
     assert response.status_code == 503
     assert response.content.decode().startswith("fail\tnot ready\nfail\tnode_answers\n")

@@ -18,10 +18,10 @@ STORE_ERRORS = sorted(
     (cls for cls in vars(store_errors).values() if isinstance(cls, type) and issubclass(cls, StoreError)),
     key=lambda cls: cls.code,
 )
-ONE = {"statements": [{"sql": "SELECT 1"}]}
+SELECT_ONE = {"statements": [{"sql": "SELECT 1"}]}
 
 
-def post(api: Any, path: str = "/api/v1/transactions", data: Any = ONE, **headers: Any) -> Any:
+def post(api: Any, path: str = "/api/v1/transactions", data: Any = SELECT_ONE, **headers: Any) -> Any:
     return api.post(path, data, content_type="application/json", **headers)
 
 
@@ -29,7 +29,7 @@ def post(api: Any, path: str = "/api/v1/transactions", data: Any = ONE, **header
 def test_each_store_error_has_the_status_that_its_class_names(
     api: Any, cluster: FakeCluster, error: type[StoreError]
 ) -> None:
-    cluster.answers["submit"] = error("in words", transaction=TXN)
+    cluster.responses["submit"] = error("in words", transaction=TXN)
     body = check_problem(post(api), error.status, error.code)
     assert body["detail"] == "in words"
     assert body["outcome"] == error.outcome
@@ -45,19 +45,19 @@ def test_the_error_table_and_the_classes_agree_on_statuses() -> None:
 
 
 def test_unavailable_sets_retry_after(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = store_errors.Unavailable("no quorum")
+    cluster.responses["submit"] = store_errors.Unavailable("no quorum")
     response = post(api)
     assert response["Retry-After"] == "1"
     assert response.json()["outcome"] == "did_not_happen"
 
 
 def test_an_unknown_outcome_says_where_to_ask(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = store_errors.OutcomeUnknown("lost", transaction=TXN)
+    cluster.responses["submit"] = store_errors.OutcomeUnknown("lost", transaction=TXN)
     assert post(api)["Location"] == f"/api/v1/transactions/{TXN}"
 
 
 def test_an_unknown_outcome_without_an_id_has_no_location(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = store_errors.OutcomeUnknown("lost")
+    cluster.responses["submit"] = store_errors.OutcomeUnknown("lost")
     response = post(api)
     assert "Location" not in response
     assert "transaction" not in response.json()
@@ -67,7 +67,7 @@ def test_a_conflict_names_the_winning_transaction(api: Any, cluster: FakeCluster
     moment = datetime(2026, 1, 2, tzinfo=UTC)
     key = [2, 2**60, "a", True, math.nan, b"ab", moment]
     lost_to = ConflictInfo(TXN, "accounts", key, 12, "wounded", "try again")
-    cluster.answers["submit"] = store_errors.Conflict("wounded", statement=1, conflict=lost_to)
+    cluster.responses["submit"] = store_errors.Conflict("wounded", statement=1, conflict=lost_to)
     body = check_problem(post(api), 409, "conflict")
     assert body["statement"] == 1
     assert body["conflict"] == {
@@ -81,7 +81,7 @@ def test_a_conflict_names_the_winning_transaction(api: Any, cluster: FakeCluster
 
 
 def test_a_sqlstate_of_the_store_wins_over_the_class(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = store_errors.ConstraintViolation("twice", sqlstate="23505")
+    cluster.responses["submit"] = store_errors.ConstraintViolation("twice", sqlstate="23505")
     assert check_problem(post(api), 409, "constraint")["sqlstate"] == "23505"
 
 
@@ -94,14 +94,14 @@ def test_a_code_of_a_newer_node_is_internal_and_keeps_its_outcome() -> None:
 def test_a_crash_during_a_write_hides_its_details_and_leaves_the_outcome_unknown(
     api: Any, cluster: FakeCluster
 ) -> None:
-    cluster.answers["submit"] = ZeroDivisionError("a secret")
+    cluster.responses["submit"] = ZeroDivisionError("a secret")
     response = post(api)
     assert check_problem(response, 500, "internal")["outcome"] == "unknown"
     assert b"secret" not in response.content
 
 
 def test_a_crash_during_a_read_reports_that_nothing_happened(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = ZeroDivisionError()
+    cluster.responses["status"] = ZeroDivisionError()
     assert check_problem(api.get("/api/v1/cluster"), 500, "internal")["outcome"] == "did_not_happen"
 
 
@@ -194,5 +194,5 @@ def test_a_malformed_id_is_not_found(api: Any, cluster: FakeCluster, id: str) ->
 
 
 def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["txn_status"] = store_errors.NotFound("an id of another cluster")
+    cluster.responses["txn_status"] = store_errors.NotFound("an id of another cluster")
     check_problem(api.get(f"/api/v1/transactions/{TXN}"), 404, "not_found")

@@ -67,7 +67,7 @@ def test_an_invalid_body_is_refused(client: Any, cluster: FakeCluster, body: Any
 def test_a_refusal_by_the_cluster_is_reported_and_logged(
     client: Any, cluster: FakeCluster, error: Any, status: int, code: str
 ) -> None:
-    cluster.answers["transfer_leader"] = error
+    cluster.responses["transfer_leader"] = error
     check_problem(put(client, user("operators"), {"node": 2}), status, code)
     row = Operation.objects.get()
     assert (row.outcome, row.message) == (error.info.outcome, str(error))
@@ -95,10 +95,10 @@ def test_a_choice_on_the_page_is_carried_out_and_logged(client: Any, cluster: Fa
 
 def test_a_refusal_is_shown_on_the_page(client: Any, cluster: FakeCluster) -> None:
     client.force_login(user("operators", is_staff=True))
-    cluster.answers["transfer_leader"] = Unavailable("n2 is far behind")
+    cluster.responses["transfer_leader"] = Unavailable("n2 is far behind")
     response = client.post("/admin/cluster/groups/s0/", {"node": "2"}, follow=True)
     assert "n2 is far behind" in response.content.decode()
-    cluster.answers["status"] = Unavailable("no node answers")
+    cluster.responses["status"] = Unavailable("no node answers")
     response = client.get("/admin/cluster/groups/s0/")
     assert response.status_code == 503
     assert "no node answers" in response.content.decode()

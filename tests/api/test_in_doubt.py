@@ -48,15 +48,17 @@ def operator(client: Any) -> Any:
 
 def in_doubt(decision: DecisionInfo | None = None, waiting: int = 1) -> TxnSummaryPage:
     locks = [TableLockCount("accounts", "IX", 0), TableLockCount("accounts", "X", 2)]
-    held = [InDoubtParticipant("s4", 2, 65_000, locks, [OTHER] * min(waiting, 1), waiting)]
-    one = TxnSummary(TXN, 1, UNDECIDED, 1, shards=["s1", "s4"], in_doubt={"s4": 65_000}, doubts=held, decision=decision)
+    participants = [InDoubtParticipant("s4", 2, 65_000, locks, [OTHER] * min(waiting, 1), waiting)]
+    one = TxnSummary(
+        TXN, 1, UNDECIDED, 1, shards=["s1", "s4"], in_doubt={"s4": 65_000}, prepared=participants, decision=decision
+    )
     return TxnSummaryPage([one], "", {1: 1}, [3])
 
 
 def test_the_page_shows_participants_votes_locks_waiters_and_the_missing_decision(
     operator: Any, cluster: FakeCluster
 ) -> None:
-    cluster.answers["transactions"] = in_doubt(waiting=4)
+    cluster.responses["transactions"] = in_doubt(waiting=4)
     response = operator.get(PAGE)
     text = text_of(response)
     for message in (
@@ -72,20 +74,20 @@ def test_the_page_shows_participants_votes_locks_waiters_and_the_missing_decisio
 
 
 def test_a_decision_is_shown_with_its_ballot_slot_and_replicas(operator: Any, cluster: FakeCluster) -> None:
-    known = DecisionInfo("c1", True, 77, "", "3.n2", 41, [1, 3], [1, 2, 3])
-    cluster.answers["transactions"] = in_doubt(known)
+    decision = DecisionInfo("c1", True, 77, "", "3.n2", 41, [1, 3], [1, 2, 3])
+    cluster.responses["transactions"] = in_doubt(decision)
     assert "commit at 77, by c1, in ballot 3.n2, slot 41; applied by n1, n3, of n1, n2, n3" in text_of(
         operator.get(PAGE)
     )
     forgotten = DecisionInfo("c1", False, 0, "fenced", "", 0, [1], [1, 2, 3])
-    cluster.answers["transactions"] = in_doubt(forgotten)
+    cluster.responses["transactions"] = in_doubt(forgotten)
     message = "abort (fenced), by c1, its ballot and slot are forgotten; applied by n1, of n1, n2, n3"
     assert message in text_of(operator.get(PAGE))
 
 
 def test_the_page_says_when_nothing_is_in_doubt(operator: Any, cluster: FakeCluster) -> None:
     assert "Nothing is in doubt" in text_of(operator.get(PAGE))
-    cluster.answers["transactions"] = Unavailable("no node answers")
+    cluster.responses["transactions"] = Unavailable("no node answers")
     response = operator.get(PAGE)
     assert (response.status_code, "Nothing is in doubt" in text_of(response)) == (503, False)
     assert "no node answers" in text_of(response)
@@ -94,34 +96,34 @@ def test_the_page_says_when_nothing_is_in_doubt(operator: Any, cluster: FakeClus
 DATABASES = f"{PAGE}databases/"
 
 
-def late(count: int) -> list[list[Any]]:
+def overdue_rows(count: int) -> list[list[Any]]:
     """Returns rows for databases that have waited for a minute."""
     decided = timezone.now() - timedelta(seconds=60)
     return [[KEY, 0, f"billing{number}", decided - timedelta(seconds=1), decided] for number in range(count)]
 
 
 def test_databases_that_have_not_committed_are_listed_with_what_to_do(operator: Any, cluster: FakeCluster) -> None:
-    cluster.answers["query"] = late(26)
+    cluster.responses["query"] = overdue_rows(26)
     response = operator.get(DATABASES)
     text = text_of(response)
     for message in ("billing0 waits for 60 s", "start it", "manage.py settle_prepared", "Newer entries are not shown"):
         assert message in text, message
     assert "billing25" not in text
     assert f"/admin/transactions/?table=txstore_decisions&amp;key={KEY}%2C0" in response.content.decode()
-    ((_, (before, most)),) = cluster.calls
-    assert (timezone.now() - before >= timedelta(seconds=5), most) == (True, 26)
+    ((_, (before, limit)),) = cluster.calls
+    assert (timezone.now() - before >= timedelta(seconds=5), limit) == (True, 26)
 
 
 def test_the_section_is_empty_when_no_database_waits(operator: Any, cluster: FakeCluster) -> None:
     assert text_of(operator.get(DATABASES)).strip() == ""
-    cluster.answers["query"] = BadRequest('relation "txstore_decisions" does not exist', sqlstate="42P01")
+    cluster.responses["query"] = BadRequest('relation "txstore_decisions" does not exist', sqlstate="42P01")
     assert text_of(operator.get(DATABASES)).strip() == ""
-    cluster.answers["query"] = Unavailable("s2 has no leader")
+    cluster.responses["query"] = Unavailable("s2 has no leader")
     assert "cannot be read now. s2 has no leader" in text_of(operator.get(DATABASES))
 
 
 def test_staff_that_may_not_read_the_store_sees_databases_without_ids(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["query"] = late(1)
+    cluster.responses["query"] = overdue_rows(1)
     assert client.get(DATABASES).status_code == 401
     client.force_login(user(is_staff=True))
     response = client.get(DATABASES).content.decode()
@@ -129,7 +131,7 @@ def test_staff_that_may_not_read_the_store_sees_databases_without_ids(client: An
 
 
 def test_only_operators_can_resolve_a_transaction(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = in_doubt()
+    cluster.responses["transactions"] = in_doubt()
     assert client.get(PAGE).status_code == 302
     client.force_login(user("writers", is_staff=True))
     assert "Resolve t" not in text_of(client.get(PAGE))
@@ -155,7 +157,7 @@ def test_resolving_asks_for_confirmation_and_fences_the_transaction(operator: An
 
 
 def test_resolving_a_committed_transaction_reports_its_commit(operator: Any, cluster: FakeCluster) -> None:
-    cluster.answers["fence"] = TxnStatus(TXN, "committed", "happened", 77)
+    cluster.responses["fence"] = TxnStatus(TXN, "committed", "happened", 77)
     assert f"{TXN} was committed at 77" in text_of(operator.post(RESOLVE, follow=True))
     assert Operation.objects.get().message == "committed"
 
@@ -170,7 +172,7 @@ def test_resolving_a_committed_transaction_reports_its_commit(operator: Any, clu
 def test_a_failure_to_resolve_is_shown_and_logged(
     operator: Any, cluster: FakeCluster, error: Any, message: str
 ) -> None:
-    cluster.answers["fence"] = error
+    cluster.responses["fence"] = error
     assert message in text_of(operator.post(RESOLVE, follow=True))
     row = Operation.objects.get()
     assert (row.outcome, row.message) == (error.info.outcome, str(error))

@@ -35,7 +35,7 @@ def test_a_table_name_may_contain_special_characters(api: Any, cluster: FakeClus
 
 
 def test_a_missing_table_is_not_found(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["table"] = NotFound('relation "b" does not exist', sqlstate="42P01")
+    cluster.responses["table"] = NotFound('relation "b" does not exist', sqlstate="42P01")
     assert check_problem(api.get("/api/v1/tables/b"), 404, "not_found")["sqlstate"] == "42P01"
     check_problem(api.get("/api/v1/tables/a%00b"), 404, "not_found")
     check_problem(api.get("/api/v1/tables/"), 404, "not_found")
@@ -43,7 +43,7 @@ def test_a_missing_table_is_not_found(api: Any, cluster: FakeCluster) -> None:
 
 
 def test_a_list_gives_503_when_the_store_is_unavailable(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["tables"] = Unavailable("s0 has no leader")
+    cluster.responses["tables"] = Unavailable("s0 has no leader")
     check_problem(api.get("/api/v1/tables"), 503, "unavailable")
 
 
@@ -55,7 +55,7 @@ def test_shards_are_shown_with_their_slots(api: Any, cluster: FakeCluster) -> No
 
 
 def test_shards_come_in_the_order_of_their_numbers(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["shards"] = [ShardInfo(f"s{number}", [(0, 1)], [1]) for number in range(12)]
+    cluster.responses["shards"] = [ShardInfo(f"s{number}", [(0, 1)], [1]) for number in range(12)]
     found, path = [], "/api/v1/shards?limit=5"
     while path:
         page = api.get(path).json()
@@ -66,7 +66,7 @@ def test_shards_come_in_the_order_of_their_numbers(api: Any, cluster: FakeCluste
 
 
 def test_the_next_page_starts_after_the_last_entry(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["tables"] = [TableInfo(name, 1, [], [], []) for name in ("a", "b&c", "d")]
+    cluster.responses["tables"] = [TableInfo(name, 1, [], [], []) for name in ("a", "b&c", "d")]
     page = api.get("/api/v1/tables?limit=2&after=Z").json()
     assert [table["name"] for table in page["results"]] == ["a", "b&c"]
     assert page["next"] == "/api/v1/tables?limit=2&after=b%26c"

@@ -86,10 +86,10 @@ def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
     olga.save()
     monkeypatch.delenv(KEEP_PRIORITY)
     monkeypatch.setattr(hashing, "_background", ThreadPoolExecutor(1, initializer=hashing._lower_priority))
-    seen, encode, own = [], PBKDF2PasswordHasher.encode, os.nice(0)
+    seen, encode, niceness = [], PBKDF2PasswordHasher.encode, os.nice(0)
     monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: seen.append(os.nice(0)) or encode(*args))
     assert [log_in(client).status_code, log_in(client, PASSWORD).status_code] == [200, 302]
-    assert seen == [own, min(own + hashing.NICENESS, 19)], "each thread has its own priority"
+    assert seen == [niceness, min(niceness + hashing.NICENESS, 19)], "each thread has its own priority"
 
 
 def test_setting_the_clock_back_does_not_extend_a_lockout(client: Any, clock: Clock) -> None:

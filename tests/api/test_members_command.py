@@ -9,7 +9,7 @@ import pytest
 from django.core.management import CommandError
 
 from tests.api.commands import row, run
-from tests.support.fake_api import FakeCluster, changing, status
+from tests.support.fake_api import FakeCluster, replacing_status, status
 from txstore.errors import NotFound, Unavailable
 from txstore.protocol.requests import NodeRemovals
 from txstore.server.models import Operation
@@ -28,12 +28,12 @@ def joining(**facts: Any) -> dict[str, Any]:
     return reported
 
 
-def gone() -> dict[str, Any]:
-    return changing(leaving=[], gone=[2, 3], nodes=status()["nodes"][:1])
+def after_removal() -> dict[str, Any]:
+    return replacing_status(leaving=[], gone=[2, 3], nodes=status()["nodes"][:1])
 
 
 def test_members_shows_the_state_of_each_node(cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     printed = run("members")
     assert row(printed, "n1") == ["n1", "member", "127.0.0.1:7101", "yes", "2"]
     assert row(printed, "n2")[1:] == ["leaving, n4 takes its place", "127.0.0.1:7102", "no", "1"]
@@ -45,7 +45,7 @@ def test_members_shows_the_state_of_each_node(cluster: FakeCluster) -> None:
 def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
     waits = status() | {"waiting": [[4, "127.0.0.1:7104", "aa"]]}
     statuses = [status(), waits, joining(up=False, ready=None), joining(ready=False), joining()]
-    cluster.answers["status"] = statuses
+    cluster.responses["status"] = statuses
     printed = run("add-node", "n4")
     assert printed.splitlines() == [
         "n4 was added, but does not know it yet",
@@ -70,9 +70,9 @@ def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
 def test_the_command_waits_until_a_leaving_node_is_gone(
     cluster: FakeCluster, command: list[str], calls: Any, first: str
 ) -> None:
-    empty = changing()
+    empty = replacing_status()
     empty["groups"][1]["members"] = [1, 4]
-    cluster.answers["status"] = [changing(), Unavailable("no node answers"), empty, gone()]
+    cluster.responses["status"] = [replacing_status(), Unavailable("no node answers"), empty, after_removal()]
     assert run(*command).splitlines() == [
         first,
         "n2 is still in 1 of 2 groups: s0",
@@ -91,13 +91,13 @@ def test_no_wait_still_sends_the_command(cluster: FakeCluster, command: list[str
 
 
 def test_the_command_does_not_wait_for_a_node_that_is_already_gone(cluster: FakeCluster) -> None:
-    cluster.answers["remove_node"] = NodeRemovals({}, [2])
+    cluster.responses["remove_node"] = NodeRemovals({}, [2])
     assert run("remove-node", "n2") == "n2 is gone.\n"
     assert len(cluster.calls) == 1
 
 
 def test_a_timeout_says_that_the_cluster_continues(cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     with pytest.raises(CommandError, match=r"Not done after 0.01 s: n2 is still in .* continues by itself"):
         run("remove-node", "n2", "--timeout", "0.01")
 
@@ -113,7 +113,7 @@ def test_ctrl_c_only_stops_the_waiting_and_says_so(cluster: FakeCluster, monkeyp
 
 
 def test_a_refusal_is_reported_and_logged_without_waiting(cluster: FakeCluster) -> None:
-    cluster.answers["add_node"] = NotFound("n4 has not asked to join")
+    cluster.responses["add_node"] = NotFound("n4 has not asked to join")
     with pytest.raises(CommandError, match="has not asked"):
         run("add-node", "n4")
     assert [method for method, _ in cluster.calls] == ["add_node"]

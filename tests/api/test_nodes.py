@@ -10,7 +10,7 @@ from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
 
 from tests.api.problems import check_problem
-from tests.support.fake_api import FakeCluster, changing
+from tests.support.fake_api import FakeCluster, replacing_status
 from txstore.errors import BadRequest, NotFound, OutcomeUnknown, Unavailable
 from txstore.protocol.requests import NodeRemovals
 from txstore.server.models import Operation
@@ -31,7 +31,7 @@ def send(client: Any, method: str, path: str, body: Any = None, caller: User | N
 
 
 def test_the_list_shows_the_state_of_each_node(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     listed = send(client, "get", "", caller=user("readers")).json()["results"]
     assert [(each["node"], each["state"], each["successor"], each["up"]) for each in listed] == [
         (1, "member", None, True),
@@ -69,7 +69,7 @@ def test_an_operator_changes_the_membership_and_it_is_logged(
 
 
 def test_removing_a_removed_node_reports_that_it_is_gone(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["remove_node"] = NodeRemovals({}, [2])
+    cluster.responses["remove_node"] = NodeRemovals({}, [2])
     assert send(client, "delete", "/2").json() == {"node": 2, "state": "gone", "successor": None}
     assert Operation.objects.get().message == "is gone"
 
@@ -120,7 +120,7 @@ def test_an_invalid_command_is_refused(
 def test_a_refusal_by_the_cluster_is_reported_and_logged(
     client: Any, cluster: FakeCluster, error: Any, status: int, code: str
 ) -> None:
-    cluster.answers["remove_node"] = error
+    cluster.responses["remove_node"] = error
     check_problem(send(client, "delete", "/2"), status, code)
     row = Operation.objects.get()
     assert (row.outcome, row.message) == (error.info.outcome, str(error))
@@ -136,7 +136,7 @@ def text_of(response: Any) -> str:
 
 
 def test_the_page_shows_members_waiting_nodes_and_the_progress_of_a_removal(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     client.force_login(user("operators", is_staff=True))
     page = client.get(PAGE)
     shown = text_of(page)
@@ -163,7 +163,7 @@ def test_a_page_on_which_nothing_changes_does_not_refresh_itself(client: Any, cl
 
 
 def test_a_reader_sees_the_nodes_but_cannot_change_them(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     client.force_login(user("readers", is_staff=True))
     shown = text_of(client.get(PAGE))
     assert "n5 asks to join" in shown
@@ -185,7 +185,7 @@ def test_a_visitor_sees_nothing(client: Any, cluster: FakeCluster) -> None:
 
 
 def test_the_confirmation_page_says_what_will_happen(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     client.force_login(user("operators", is_staff=True))
     shown = text_of(client.get(f"{PAGE}1/leave/?successor="))
     for message in ("n1 leaves the cluster for good", "Any node with room takes its place in 2 groups", "Remove n1"):
@@ -222,9 +222,9 @@ def test_a_command_from_the_page_is_sent_confirmed_and_logged(
 
 def test_a_refusal_and_a_silent_cluster_are_shown(client: Any, cluster: FakeCluster) -> None:
     client.force_login(user("operators", is_staff=True))
-    cluster.answers["remove_node"] = BadRequest("without n2 there are 2 nodes for 3 replicas")
+    cluster.responses["remove_node"] = BadRequest("without n2 there are 2 nodes for 3 replicas")
     assert "there are 2 nodes for 3 replicas" in text_of(client.post(f"{PAGE}2/leave/", follow=True))
-    cluster.answers["status"] = Unavailable("no node answers")
+    cluster.responses["status"] = Unavailable("no node answers")
     for path, status in ((PAGE, 503), (f"{PAGE}2/leave/", 503), (f"{PAGE}live/", 200)):
         response = client.get(path)
         assert response.status_code == status
@@ -233,13 +233,13 @@ def test_a_refusal_and_a_silent_cluster_are_shown(client: Any, cluster: FakeClus
 
 @pytest.mark.parametrize("path", ["9/leave/", "5/leave/", "3/leave/", "1/leave/?successor=9", "1/leave/?successor=n2"])
 def test_the_removal_page_needs_existing_members(client: Any, cluster: FakeCluster, path: str) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     client.force_login(user("operators", is_staff=True))
     assert client.get(PAGE + path).status_code == 404
 
 
 def test_the_page_of_a_group_shows_its_learners(client: Any, cluster: FakeCluster) -> None:
-    cluster.answers["status"] = changing()
+    cluster.responses["status"] = replacing_status()
     client.force_login(user("operators", is_staff=True))
     assert "n4 is copying the group" in text_of(client.get("/admin/cluster/groups/s0/"))
     assert "learn" not in text_of(client.get("/admin/cluster/groups/c1/"))

@@ -71,7 +71,7 @@ def test_the_request_of_a_reader_is_always_read_only(
 
 def test_a_write_by_a_reader_is_forbidden(client_for: Any, cluster: FakeCluster) -> None:
     send = client_for(["readers"])
-    cluster.answers["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
+    cluster.responses["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
     problem = check_problem(send("post", "transactions", {"statements": [{"sql": "DELETE FROM a"}]}), 403, "forbidden")
     assert (problem["sqlstate"], problem["outcome"]) == ("42501", "did_not_happen")
     assert "bob" in problem["detail"]
@@ -81,7 +81,7 @@ def test_a_write_by_a_reader_is_forbidden(client_for: Any, cluster: FakeCluster)
 def test_a_reader_gets_other_errors_unchanged(client_for: Any, cluster: FakeCluster) -> None:
     send = client_for(["readers"])
     for error in (BadRequest("no such table", sqlstate="42P01"), NotSupported("DROP TABLE")):
-        cluster.answers["submit"] = error
+        cluster.responses["submit"] = error
         check_problem(send("post", "transactions", {"statements": [{"sql": "x"}]}), 400, error.code)
 
 
@@ -99,7 +99,7 @@ def test_writers_and_superusers_may_write_and_fence(client_for: Any, cluster: Fa
 
 
 def test_a_writer_who_writes_in_a_read_only_request_gets_400(client_for: Any, cluster: FakeCluster) -> None:
-    cluster.answers["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
+    cluster.responses["submit"] = BadRequest("the transaction is read only and a statement writes", sqlstate="25006")
     body = {"statements": [{"sql": "DELETE FROM a"}], "read_only": True}
     check_problem(client_for(["writers"])("post", "transactions", body), 400, "bad_request")
 
@@ -119,7 +119,7 @@ def test_the_nodes_receive_the_user_and_check_ownership(client_for: Any, cluster
     send = client_for(["writers"])
     assert send("post", f"transactions/{TXN}/{action}", BODIES.get(action, {})).status_code == 200
     assert cluster.users == [User.objects.get(username="bob").pk]
-    cluster.answers |= dict.fromkeys(("fence", "run", "commit", "rollback", "savepoint", "rollback_to"), NOT_OWNER)
+    cluster.responses |= dict.fromkeys(("fence", "run", "commit", "rollback", "savepoint", "rollback_to"), NOT_OWNER)
     problem = check_problem(send("post", f"transactions/{TXN}/{action}", BODIES.get(action, {})), 403, "forbidden")
     assert problem["detail"] == str(NOT_OWNER)
 

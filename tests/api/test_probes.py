@@ -7,7 +7,7 @@ from urllib.request import build_opener
 
 import pytest
 
-from tests.support.webhook import receiving
+from tests.support.webhook import webhook_server
 from txstore import http_client
 from txstore.server.worker import probes
 
@@ -20,10 +20,10 @@ def secret(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_token_does_not_go_to_an_outgoing_proxy(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    with receiving() as proxy, receiving() as server:
+    with webhook_server() as proxy, webhook_server() as server:
         monkeypatch.setenv("http_proxy", proxy.url)
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setattr(http_client, "_opener", build_opener())  # it reads the environment only once
         settings.SERVERS = [server.url]
         probes.probe_servers()
-    assert (len(proxy.got), len(server.got)) == (0, 1)
+    assert (len(proxy.received), len(server.received)) == (0, 1)

@@ -11,7 +11,7 @@ from monitoring.pages.redaction import redact
 from monitoring.pages.views import READ as READ_OF_THE_PAGES
 from tests.support.fake_admin import status
 from tests.support.fake_api import TXN, FakeCluster
-from tests.support.urls import SAMPLES, addresses
+from tests.support.urls import SAMPLES, all_paths
 from txstore.protocol import ids
 from txstore.protocol.requests import (
     ABORTED,
@@ -48,7 +48,7 @@ def secret_cluster(cluster: FakeCluster) -> FakeCluster:
     """Returns a cluster whose answers contain the secret."""
     txn_status = TxnStatus(TXN, ABORTED, "did_not_happen", 0, f"row ({SECRET})")
     steps = [TraceStep(5, 2, "s1", "turned down", {"cause": f"row ({SECRET})", "winner": OTHER})]
-    cluster.answers |= {
+    cluster.responses |= {
         "status": status(),
         "transactions": TxnSummaryPage([with_secret()], f"7.{OTHER}", {1: 1}),
         "trace": Trace(TXN, txn_status, with_secret(), steps),
@@ -71,7 +71,7 @@ def staff(client: Any, *permissions: str) -> Any:
 
 
 def pages() -> list[str]:
-    return [path for path in addresses({**SAMPLES, "id": TXN}) if path.startswith("/admin/")]
+    return [path for path in all_paths({**SAMPLES, "id": TXN}) if path.startswith("/admin/")]
 
 
 def test_no_page_shows_statements_values_or_ids_to_staff_without_the_permission(

@@ -33,7 +33,7 @@ def test_an_instance_belongs_to_its_user_and_only_operators_order_probes(monkeyp
     with pytest.raises(TooLarge):
         registry.register(alice, "shop", "two", **TTL)
     assert registry.instances("shop") == [("one", "here:1", "")]
-    assert registry.register(olga, "shop", "one", **{**TTL, "kind": "tcp"}).why == "it has not been probed yet"
+    assert registry.register(olga, "shop", "one", **{**TTL, "kind": "tcp"}).failure == "it has not been probed yet"
     with pytest.raises(Forbidden):
         registry.remove(alice, "shop", "one")
     registry.remove(olga, "shop", "one")

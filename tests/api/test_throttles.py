@@ -15,7 +15,7 @@ from tests.support.fake_api import FakeCluster
 from txstore.server.api.throttles import CallerThrottle
 from txstore.server.config import api_settings
 
-ONE = {"statements": [{"sql": "SELECT 1"}]}
+SELECT_ONE = {"statements": [{"sql": "SELECT 1"}]}
 
 
 class Clock:
@@ -37,13 +37,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 def statuses(api: Any, count: int) -> list[int]:
-    answers = [api.post("/api/v1/transactions", ONE, content_type="application/json") for _ in range(count)]
+    answers = [api.post("/api/v1/transactions", SELECT_ONE, content_type="application/json") for _ in range(count)]
     return [answer.status_code for answer in answers]
 
 
 def test_a_throttled_request_gets_retry_after(api: Any, cluster: FakeCluster, clock: Clock) -> None:
     assert statuses(api, 3) == [200] * 3
-    response = api.post("/api/v1/transactions", ONE, content_type="application/json")
+    response = api.post("/api/v1/transactions", SELECT_ONE, content_type="application/json")
     problem = check_problem(response, 429, "too_many_requests")
     assert (problem["outcome"], problem["retryable"]) == ("did_not_happen", True)
     assert response["Retry-After"] == "20"

@@ -49,8 +49,8 @@ def test_a_token_is_made_used_shown_and_revoked(bob: Any, client: Any) -> None:
     left = datetime.fromisoformat(reported["expires_at"]) - datetime.now(UTC)
     assert timedelta(seconds=50) < left <= timedelta(seconds=60)
     assert client.get(PATH, HTTP_AUTHORIZATION=f"Bearer {token}").status_code == 200
-    gone = bob("delete", f"{PATH}/{id}")
-    assert (gone.status_code, gone.content) == (204, b"")
+    deleted = bob("delete", f"{PATH}/{id}")
+    assert (deleted.status_code, deleted.content) == (204, b"")
     check_problem(client.get(PATH, HTTP_AUTHORIZATION=f"Bearer {token}"), 401, "unauthenticated")
     check_problem(bob("delete", f"{PATH}/{id}"), 404, "not_found")
 
@@ -141,10 +141,10 @@ def test_a_token_is_valid_again_after_a_fast_clock_is_corrected(client: Any) -> 
     row, token = AuthToken.objects.create(User.objects.create_user("bob"))
     ahead = timedelta(days=40)
     AuthToken.objects.update(expiry=row.expiry - ahead)
-    ask = partial(client.get, PATH, HTTP_AUTHORIZATION=f"Bearer {token}")
-    check_problem(ask(), 401, "unauthenticated")
+    request = partial(client.get, PATH, HTTP_AUTHORIZATION=f"Bearer {token}")
+    check_problem(request(), 401, "unauthenticated")
     AuthToken.objects.update(expiry=row.expiry)
-    assert ask().status_code == 200
+    assert request().status_code == 200
 
 
 def test_a_user_has_a_bounded_number_of_tokens(bob: Any, monkeypatch: pytest.MonkeyPatch) -> None:

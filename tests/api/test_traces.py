@@ -23,7 +23,7 @@ from txstore.protocol.requests import (
 )
 
 PATH = "/api/v1/transactions"
-ONE = TxnSummary(
+SUMMARY = TxnSummary(
     TXN,
     2,
     ABORTED,
@@ -32,19 +32,19 @@ ONE = TxnSummary(
     attempt=3,
     shards=["s1", "s4"],
     statements=[StatementText("UPDATE t SET x = $1", ["integer"])],
-    left_out=2,
+    omitted=2,
     code="conflict",
     cause="was wounded",
     retried_as=TXN,
     in_doubt={"s4": 700},
-    doubts=[InDoubtParticipant("s4", 2, 700, [TableLockCount("accounts", "X", 2)], [TXN], 3)],
+    prepared=[InDoubtParticipant("s4", 2, 700, [TableLockCount("accounts", "X", 2)], [TXN], 3)],
     decision=DecisionInfo("c1", True, 5 << 16, "", "3.n2", 41, [1, 3], [1, 2, 3]),
 )
 
 
 def test_the_list_has_every_recorded_field_of_a_transaction(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = TxnSummaryPage(
-        [ONE], "", {1: 1_700_000_000_000_000, 2: 1_600_000_000_000_000}, [3]
+    cluster.responses["transactions"] = TxnSummaryPage(
+        [SUMMARY], "", {1: 1_700_000_000_000_000, 2: 1_600_000_000_000_000}, [3]
     )
     response = api.get(PATH)
     assert response.status_code == 200
@@ -95,10 +95,10 @@ def test_the_list_has_every_recorded_field_of_a_transaction(api: Any, cluster: F
 
 
 def test_the_link_to_the_next_page_works(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = TxnSummaryPage([ONE], f"17.{TXN}", {1: 5}, [])
-    following = api.get(f"{PATH}?filter=aborted&limit=1").json()["next"]
-    assert following == f"{PATH}?filter=aborted&limit=1&after=17.{TXN}"
-    assert api.get(following).status_code == 200
+    cluster.responses["transactions"] = TxnSummaryPage([SUMMARY], f"17.{TXN}", {1: 5}, [])
+    next_url = api.get(f"{PATH}?filter=aborted&limit=1").json()["next"]
+    assert next_url == f"{PATH}?filter=aborted&limit=1&after=17.{TXN}"
+    assert api.get(next_url).status_code == 200
     assert cluster.calls[-1] == ("transactions", ("aborted", 1, f"17.{TXN}"))
 
 
@@ -110,7 +110,7 @@ def test_an_invalid_query_is_refused_before_the_store_is_asked(api: Any, cluster
 
 
 def test_the_store_refuses_an_invalid_cursor(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = BadRequest("after must be the `next` of a page")
+    cluster.responses["transactions"] = BadRequest("after must be the `next` of a page")
     assert api.get(f"{PATH}?after=x").status_code == 400
 
 
@@ -126,7 +126,7 @@ def test_a_trace_has_the_ordered_steps_the_status_and_the_statements(api: Any, c
         TraceStep(1_700_000_000_001_000, 0, "billing", "committed"),
     ]
     txn_status = TxnStatus(TXN, COMMITTED, "happened", 5 << 16)
-    cluster.answers["trace"] = Trace(TXN, txn_status, ONE, steps, {1: 1_600_000_000_000_000}, [2])
+    cluster.responses["trace"] = Trace(TXN, txn_status, SUMMARY, steps, {1: 1_600_000_000_000_000}, [2])
     body = api.get(f"{PATH}/{TXN}/trace").json()
     assert body["fate"] == {
         "id": TXN,
@@ -165,7 +165,9 @@ def test_a_trace_has_the_ordered_steps_the_status_and_the_statements(api: Any, c
 
 
 def test_a_trace_without_steps_still_has_the_status_and_known_since(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["trace"] = Trace(TXN, TxnStatus(TXN, "undecided", "unknown"), None, [], {1: 1_600_000_000_000_000})
+    cluster.responses["trace"] = Trace(
+        TXN, TxnStatus(TXN, "undecided", "unknown"), None, [], {1: 1_600_000_000_000_000}
+    )
     response = api.get(f"{PATH}/{TXN}/trace")
     body = response.json()
     assert (response.status_code, body["steps"], body["transaction"]) == (200, [], None)
@@ -173,14 +175,14 @@ def test_a_trace_without_steps_still_has_the_status_and_known_since(api: Any, cl
 
 
 def test_the_status_is_null_if_the_commit_group_did_not_answer(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["trace"] = Trace(TXN, None, None, [], {1: 5})
+    cluster.responses["trace"] = Trace(TXN, None, None, [], {1: 5})
     assert api.get(f"{PATH}/{TXN}/trace").json()["fate"] is None
 
 
 def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:
     assert api.get(f"{PATH}/t1/trace").status_code == 404
     assert cluster.calls == []
-    cluster.answers["trace"] = NotFound("no such transaction: the id was minted by another cluster")
+    cluster.responses["trace"] = NotFound("no such transaction: the id was minted by another cluster")
     assert api.get(f"{PATH}/{TXN}/trace").status_code == 404
 
 
@@ -190,5 +192,5 @@ def test_both_endpoints_need_a_token(client: Any, cluster: FakeCluster) -> None:
 
 
 def test_an_unreachable_cluster_gives_503(api: Any, cluster: FakeCluster) -> None:
-    cluster.answers["transactions"] = Unavailable("no node answers")
+    cluster.responses["transactions"] = Unavailable("no node answers")
     assert api.get(PATH).status_code == 503

@@ -76,7 +76,7 @@ def client() -> FakeClient:
 
 
 @pytest.fixture(autouse=True)
-def fresh(settings: Any) -> FakeClient:
+def reset_store(settings: Any) -> FakeClient:
     settings.STORE_CLIENT = f"{__name__}.client"
     store.__init__()  # type: ignore[misc]
     return store
@@ -124,12 +124,12 @@ def test_an_exception_rolls_back_and_skips_the_commit_hooks() -> None:
 
 
 def test_a_conflict_is_retried_and_the_commit_hooks_run_once() -> None:
-    losses = [Conflict("wounded"), None]
+    conflicts = [Conflict("wounded"), None]
 
     @transactional(timeout=3.0)
     def work() -> None:
         inner("in")
-        if (error := losses.pop(0)) is not None:
+        if (error := conflicts.pop(0)) is not None:
             raise error
 
     work()
@@ -229,9 +229,9 @@ def test_a_block_is_reusable_and_reentrant() -> None:
 
 
 def test_current_and_on_commit_raise_outside_a_transaction() -> None:
-    for ask in (current_transaction, lambda: on_commit(lambda: None)):
+    for call in (current_transaction, lambda: on_commit(lambda: None)):
         with pytest.raises(RuntimeError, match="@transactional"):
-            ask()
+            call()
     inner("work")
     with pytest.raises(RuntimeError):
         current_transaction()
@@ -249,12 +249,12 @@ def test_another_thread_has_a_transaction_of_its_own() -> None:
 
 
 def test_coroutines_and_generators_are_refused() -> None:
-    async def later() -> None: ...
+    async def coroutine() -> None: ...
 
-    def lazy() -> Any:
+    def generator() -> Any:
         yield
 
-    for function in (later, lazy):
+    for function in (coroutine, generator):
         with pytest.raises(TypeError, match="aio"):
             transactional(function)
 
@@ -278,6 +278,6 @@ def test_a_view_that_fails_answers_with_the_problem(error: StoreError, status: i
     post = View.as_view()
     assert post(APIRequestFactory().post("/")).data == {"done": True}
     store.fails["work" if status == 409 else "commit"] = error
-    answer = post(APIRequestFactory().post("/"))
-    assert (answer.status_code, answer.content_type) == (status, "application/problem+json")
-    assert (answer.data["code"], answer.data["outcome"]) == (error.info.code, error.info.outcome)
+    response = post(APIRequestFactory().post("/"))
+    assert (response.status_code, response.content_type) == (status, "application/problem+json")
+    assert (response.data["code"], response.data["outcome"]) == (error.info.code, error.info.outcome)

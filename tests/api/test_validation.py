@@ -49,43 +49,43 @@ def statement(**fields: Any) -> dict[str, Any]:
     return {"statements": [{"sql": "SELECT 1"}, {"sql": "SELECT $1", "params": [1], **fields}]}
 
 
-ONE = {"statements": [{"sql": "SELECT 1"}]}
-WRONG_FORM: dict[str, Any] = {
-    "a list": [ONE],
+VALID = {"statements": [{"sql": "SELECT 1"}]}
+MALFORMED: dict[str, Any] = {
+    "a list": [VALID],
     "null": None,
     "a text": "SELECT 1",
     "nothing": {},
     "no statements": {"statements": []},
     "statements an object": {"statements": {"sql": "SELECT 1"}},
     "statement a text": {"statements": ["SELECT 1"]},
-    "unknown field": {**ONE, "isolation": "serializable"},
-    "timeout 0": {**ONE, "timeout_ms": 0},
-    "timeout too long": {**ONE, "timeout_ms": 60_001},
-    "timeout a text": {**ONE, "timeout_ms": "100"},
-    "timeout a float": {**ONE, "timeout_ms": 1.0},
-    "timeout true": {**ONE, "timeout_ms": True},
-    "timeout null": {**ONE, "timeout_ms": None},
-    "read_only a number": {**ONE, "read_only": 1},
-    "another mode": {**ONE, "mode": "batch"},
-    "mode a list": {**ONE, "mode": ["interactive"]},
-    "mode null": {**ONE, "mode": None},
-    "half a surrogate in a field's name": {**ONE, "\ud800": 1},
-    "half a surrogate in as_of": {**ONE, "as_of": "\ud800"},
-    "session_token with a newline": {**ONE, "session_token": "5\n"},
-    "timeout beyond 64 bits": {**ONE, "timeout_ms": 2**70},
-    "as_of a number": {**ONE, "as_of": 5},
-    "as_of empty": {**ONE, "as_of": ""},
-    "as_of null": {**ONE, "as_of": None},
-    "max_staleness_ms 0": {**ONE, "max_staleness_ms": 0},
-    "max_staleness_ms a text": {**ONE, "max_staleness_ms": "5"},
-    "max_staleness_ms null": {**ONE, "max_staleness_ms": None},
-    "max_staleness_ms of two hours": {**ONE, "max_staleness_ms": 7_200_000},
-    "session_token a number": {**ONE, "session_token": 5},
-    "session_token empty": {**ONE, "session_token": ""},
-    "session_token null": {**ONE, "session_token": None},
-    "session_token signed": {**ONE, "session_token": "+5"},
-    "session_token of other digits": {**ONE, "session_token": "\u0665"},
-    "session_token too large": {**ONE, "session_token": "9223372036854775808"},
+    "unknown field": {**VALID, "isolation": "serializable"},
+    "timeout 0": {**VALID, "timeout_ms": 0},
+    "timeout too long": {**VALID, "timeout_ms": 60_001},
+    "timeout a text": {**VALID, "timeout_ms": "100"},
+    "timeout a float": {**VALID, "timeout_ms": 1.0},
+    "timeout true": {**VALID, "timeout_ms": True},
+    "timeout null": {**VALID, "timeout_ms": None},
+    "read_only a number": {**VALID, "read_only": 1},
+    "another mode": {**VALID, "mode": "batch"},
+    "mode a list": {**VALID, "mode": ["interactive"]},
+    "mode null": {**VALID, "mode": None},
+    "half a surrogate in a field's name": {**VALID, "\ud800": 1},
+    "half a surrogate in as_of": {**VALID, "as_of": "\ud800"},
+    "session_token with a newline": {**VALID, "session_token": "5\n"},
+    "timeout beyond 64 bits": {**VALID, "timeout_ms": 2**70},
+    "as_of a number": {**VALID, "as_of": 5},
+    "as_of empty": {**VALID, "as_of": ""},
+    "as_of null": {**VALID, "as_of": None},
+    "max_staleness_ms 0": {**VALID, "max_staleness_ms": 0},
+    "max_staleness_ms a text": {**VALID, "max_staleness_ms": "5"},
+    "max_staleness_ms null": {**VALID, "max_staleness_ms": None},
+    "max_staleness_ms of two hours": {**VALID, "max_staleness_ms": 7_200_000},
+    "session_token a number": {**VALID, "session_token": 5},
+    "session_token empty": {**VALID, "session_token": ""},
+    "session_token null": {**VALID, "session_token": None},
+    "session_token signed": {**VALID, "session_token": "+5"},
+    "session_token of other digits": {**VALID, "session_token": "\u0665"},
+    "session_token too large": {**VALID, "session_token": "9223372036854775808"},
 }
 WRONG_STATEMENT: dict[str, Any] = {
     "unknown statement field": statement(args=[]),
@@ -111,7 +111,7 @@ WRONG_VALUE = {
 }
 
 
-@pytest.mark.parametrize("body", WRONG_FORM.values(), ids=WRONG_FORM.keys())
+@pytest.mark.parametrize("body", MALFORMED.values(), ids=MALFORMED.keys())
 def test_a_malformed_request_is_refused(api: Any, cluster: FakeCluster, body: Any) -> None:
     problem = check_problem(api.post(PATH, body, content_type="application/json"), 400, "bad_request")
     assert problem["outcome"] == "did_not_happen"
@@ -133,7 +133,7 @@ def test_a_value_that_cannot_be_sent_is_refused(api: Any, cluster: FakeCluster, 
 
 @pytest.mark.parametrize("key", ["", "0197", KEY.replace("-", ""), f"{{{KEY}}}", KEY.replace("0", "x")])
 def test_a_key_that_is_not_a_uuid_is_refused(api: Any, cluster: FakeCluster, key: str) -> None:
-    response = api.post(PATH, ONE, content_type="application/json", HTTP_IDEMPOTENCY_KEY=key)
+    response = api.post(PATH, VALID, content_type="application/json", HTTP_IDEMPOTENCY_KEY=key)
     assert "Idempotency-Key" in check_problem(response, 400, "bad_request")["detail"]
     assert cluster.calls == []
 
@@ -147,7 +147,7 @@ def test_a_key_is_refused_where_it_has_no_meaning(api: Any, cluster: FakeCluster
 
 def test_a_query_parameter_is_refused_not_ignored(api: Any, cluster: FakeCluster) -> None:
     check_problem(api.get("/api/v1/cluster?wide=0"), 400, "bad_request")
-    check_problem(api.post(f"{PATH}?timeout_ms=1", ONE, content_type="application/json"), 400, "bad_request")
+    check_problem(api.post(f"{PATH}?timeout_ms=1", VALID, content_type="application/json"), 400, "bad_request")
     assert cluster.calls == []
 
 

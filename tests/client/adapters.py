@@ -13,14 +13,14 @@ from txstore.client.environment import ClientEnvironment
 from txstore.errors import TransactionAborted
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT
 
-VERB_NAMES = {RUN: "run", COMMIT: "commit", ROLLBACK: "rollback", SAVEPOINT: "save", ROLLBACK_TO: "back to"}
+OP_NAMES = {RUN: "run", COMMIT: "commit", ROLLBACK: "rollback", SAVEPOINT: "save", ROLLBACK_TO: "back to"}
 NOT_OPEN = TransactionAborted("no such transaction is open", sqlstate="25P01")
 lost = closes_before_id  # the node reads the request and closes the connection
 
 
-def sent_verbs(*nodes: FakeNode) -> list[tuple[str, int]]:
-    """Returns (verb, sequence number) for each request, node by node."""
-    return [(VERB_NAMES[each.verb], each.seq) for node in nodes for each in node.txn_requests]
+def sent_ops(*nodes: FakeNode) -> list[tuple[str, int]]:
+    """Returns (op, sequence number) for each request, node by node."""
+    return [(OP_NAMES[each.op], each.seq) for node in nodes for each in node.txn_requests]
 
 
 def run_with_client(
@@ -35,7 +35,7 @@ def run_with_client(
         "env": env,
     }
 
-    async def whole() -> Any:
+    async def main() -> Any:
         is_blocking = client_kind == "blocking"
         connect = Cluster.connect if is_blocking else aio.AsyncCluster.connect
         cluster: Any = connect(addresses, **options)
@@ -45,7 +45,7 @@ def run_with_client(
         finally:
             await cluster.close()
 
-    return asyncio.run(whole())
+    return asyncio.run(main())
 
 
 class AsyncClusterAdapter:
@@ -96,5 +96,5 @@ class AsyncTransactionAdapter:
         self._inner.__enter__()
         return self
 
-    async def __aexit__(self, *how: Any) -> None:
-        self._inner.__exit__(*how)
+    async def __aexit__(self, *exc_info: Any) -> None:
+        self._inner.__exit__(*exc_info)

@@ -52,8 +52,8 @@ def client(client_kind: str, env: NoSleepEnvironment) -> Iterator[Callable[..., 
 
     def make(*nodes: FakeNode, **options: Any) -> Cluster | BlockingAdapter:
         addresses = ",".join(f"{host}:{port}" for host, port in (each.address for each in nodes))
-        own = type(env)(env.sleeps)
-        options = {"timeout": 5.0, "connect_timeout": TIMEOUT_S, "secret": SECRET, "env": own, **options}
+        client_env = type(env)(env.sleeps)
+        options = {"timeout": 5.0, "connect_timeout": TIMEOUT_S, "secret": SECRET, "env": client_env, **options}
         if client_kind == "blocking":
             clients.append(Cluster.connect(addresses, **options))
         else:

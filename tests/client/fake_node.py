@@ -155,7 +155,7 @@ class FakeNode:
     ) -> None:
         self.number = number
         self.secret = secret
-        self.script = list(script) or [answered]
+        self.script = list(script) or [responds]
         self.begin: list[Handler] = [accepts_begin]
         self.txn_script: list[Handler] = [runs_statements]
         self.txn_status: Any = txn_status or committed_status
@@ -211,16 +211,16 @@ class FakeNode:
             self._on_lookup(peer, message)
         elif isinstance(message, StatusRequest):
             self.on_status()
-            peer.send(StatusResponse(message.number, {"node": self.number, "wide": message.wide}))
+            peer.send(StatusResponse(message.request_id, {"node": self.number, "wide": message.wide}))
         elif isinstance(message, TransactionsRequest):
             page = TxnSummaryPage([], f"{message.filter} {message.limit} {message.after}", {self.number: 5})
-            peer.send(TransactionsResponse(message.number, page))
+            peer.send(TransactionsResponse(message.request_id, page))
         elif isinstance(message, TraceRequest):
-            peer.send(TraceResponse(message.number, Trace(message.id, None, None, [], {self.number: 5})))
+            peer.send(TraceResponse(message.request_id, Trace(message.id, None, None, [], {self.number: 5})))
         elif isinstance(message, AnnotateRequest):
-            peer.send(AnnotateResponse(message.number))
+            peer.send(AnnotateResponse(message.request_id))
         elif isinstance(message, TablesRequest):
-            peer.send(TablesResponse(message.number, self._page(message)))
+            peer.send(TablesResponse(message.request_id, self._page(message)))
 
     def drop_connections(self) -> None:
         """Resets all connections and keeps listening, like a node after a fast restart."""
@@ -241,14 +241,16 @@ class FakeNode:
     def _on_lookup(self, peer: FakeConnection, lookup: TxnLookupRequest) -> None:
         txn_status = self.txn_status(lookup)
         if isinstance(txn_status, StoreError):
-            peer.send(ErrorResponse(lookup.number, txn_status.info))
+            peer.send(ErrorResponse(lookup.request_id, txn_status.info))
         elif txn_status is not None:
-            peer.send(TxnLookupResponse(lookup.number, txn_status))
+            peer.send(TxnLookupResponse(lookup.request_id, txn_status))
 
-    def _page(self, asked: TablesRequest) -> list[TableInfo]:
+    def _page(self, request: TablesRequest) -> list[TableInfo]:
         """Returns the requested page of the tables named in `tables`."""
-        names = [name for name in sorted(self.tables) if (name == asked.name if asked.name else name > asked.after)]
-        return [TableInfo(name, 1, [], [], []) for name in names[: asked.limit]]
+        names = [
+            name for name in sorted(self.tables) if (name == request.name if request.name else name > request.after)
+        ]
+        return [TableInfo(name, 1, [], [], []) for name in names[: request.limit]]
 
     def _accept(self) -> None:
         while True:
@@ -289,12 +291,12 @@ def trickles(peer: FakeConnection) -> None:
 
 def send_attempt_id(peer: FakeConnection, call: ExecuteRequest) -> str:
     """Sends the attempt's id, whose counter is the call's number."""
-    txn = txn_id(call.number)
-    peer.send(AttemptStarted(call.number, txn))
+    txn = txn_id(call.request_id)
+    peer.send(AttemptStarted(call.request_id, txn))
     return txn
 
 
-def answered(peer: FakeConnection, call: ExecuteRequest) -> None:
+def responds(peer: FakeConnection, call: ExecuteRequest) -> None:
     """Sends `AttemptStarted`, then `ExecuteResponse` with one row: the node's number and the first parameter, if
     any."""
     txn = send_attempt_id(peer, call)
@@ -302,27 +304,29 @@ def answered(peer: FakeConnection, call: ExecuteRequest) -> None:
     row = [peer.node.number, params[0] if isinstance(params, list) and params else None]
     result = Result([Column("node", "INT"), Column("param", "INT")], [row], 1)
     reply = Reply(txn, COMMITTED, 77, 1, ["s1"], [result] * len(call.request.statements))
-    peer.send(ExecuteResponse(call.number, reply, peer.node.gateway))
+    peer.send(ExecuteResponse(call.request_id, reply, peer.node.gateway))
 
 
 def accepts_begin(peer: FakeConnection, begin: BeginRequest) -> None:
-    peer.send(BeginResponse(begin.number, OpenTxnInfo(txn_id(begin.number, peer.node.number), 30_000, 300_000)))
+    peer.send(BeginResponse(begin.request_id, OpenTxnInfo(txn_id(begin.request_id, peer.node.number), 30_000, 300_000)))
 
 
 def runs_statements(peer: FakeConnection, request: TxnRequest) -> None:
     """Answers each statement with one row: the node's number and the first parameter, if any."""
-    if request.verb == COMMIT:
-        peer.send(ExecuteResponse(request.number, Reply(request.id, COMMITTED, 77, 1, ["s1"], [])))
+    if request.op == COMMIT:
+        peer.send(ExecuteResponse(request.request_id, Reply(request.id, COMMITTED, 77, 1, ["s1"], [])))
         return
-    rows = [[peer.node.number, *list(each.params)[:1]] for each in request.statements] if request.verb == RUN else []
+    rows = [[peer.node.number, *list(each.params)[:1]] for each in request.statements] if request.op == RUN else []
     peer.send(
-        TxnResponse(request.number, [Result([Column("node", "INT"), Column("param", "INT")], [row], 1) for row in rows])
+        TxnResponse(
+            request.request_id, [Result([Column("node", "INT"), Column("param", "INT")], [row], 1) for row in rows]
+        )
     )
 
 
 def refused(error: StoreError) -> Handler:
-    def step(peer: FakeConnection, asked: Any) -> None:
-        peer.send(ErrorResponse(asked.number, error.info))
+    def step(peer: FakeConnection, request: Any) -> None:
+        peer.send(ErrorResponse(request.request_id, error.info))
 
     return step
 
@@ -330,7 +334,7 @@ def refused(error: StoreError) -> Handler:
 def failed(error: StoreError) -> Handler:
     def step(peer: FakeConnection, call: ExecuteRequest) -> None:
         send_attempt_id(peer, call)
-        peer.send(ErrorResponse(call.number, error.info))
+        peer.send(ErrorResponse(call.request_id, error.info))
 
     return step
 
@@ -344,7 +348,7 @@ def resets_before_id(peer: FakeConnection, call: ExecuteRequest) -> None:
 
 
 def closes_within_id(peer: FakeConnection, call: ExecuteRequest) -> None:
-    peer.send_half(AttemptStarted(call.number, txn_id(call.number)))
+    peer.send_half(AttemptStarted(call.request_id, txn_id(call.request_id)))
     peer.close()
 
 
@@ -372,7 +376,7 @@ def silent_after_id(peer: FakeConnection, call: ExecuteRequest) -> None:
 
 def half_response(peer: FakeConnection, call: ExecuteRequest) -> None:
     txn = send_attempt_id(peer, call)
-    peer.send_half(ExecuteResponse(call.number, Reply(txn, COMMITTED, 77, 1, ["s1"], [Result()])))
+    peer.send_half(ExecuteResponse(call.request_id, Reply(txn, COMMITTED, 77, 1, ["s1"], [Result()])))
 
 
 def unrelated_responses(peer: FakeConnection, call: ExecuteRequest) -> None:

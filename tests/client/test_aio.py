@@ -13,10 +13,10 @@ import uvloop
 from tests.client.fake_node import (
     SECRET,
     FakeNode,
-    answered,
     closes_after_id,
     failed,
     hangs,
+    responds,
     silent,
     silent_after_id,
 )
@@ -33,11 +33,11 @@ def run_scenario(request: pytest.FixtureRequest) -> RunScenario:
     """Runs a scenario on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
 
     def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        unseen: list[dict[str, Any]] = []
+        unhandled: list[dict[str, Any]] = []
         with asyncio.Runner(loop_factory=request.param) as runner:
-            runner.get_loop().set_exception_handler(lambda _, context: unseen.append(context))
+            runner.get_loop().set_exception_handler(lambda _, context: unhandled.append(context))
             runner.run(asyncio.wait_for(scenario(), 60))
-        assert unseen == []
+        assert unhandled == []
 
     return run
 
@@ -75,29 +75,29 @@ STEPS: dict[str, tuple[dict[str, Any], list[Any], Callable[[FakeNode], bool]]] =
 def test_a_call_that_is_cancelled_ends_at_once_and_leaves_nothing_behind(
     node: MakeNode, run_scenario: RunScenario, step: str
 ) -> None:
-    options, script, has_come = STEPS[step]
+    options, script, is_reached = STEPS[step]
     n1 = node(1, *script, **options)
 
     async def scenario() -> None:
         async with connect(n1, max_connections=1, connect_timeout=30.0) as cluster:
             task = asyncio.create_task(cluster.execute("UPDATE"))
-            await until(n1, has_come)
+            await until(n1, is_reached)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
             await until(n1, lambda _: n1.open_connections <= (step == "between attempts"))
-            n1.script, n1.greet = [answered], None
+            n1.script, n1.greet = [responds], None
             assert (await cluster.execute("SELECT 1")).row_count == 1
 
     run_scenario(scenario)
 
 
 def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2 = node(1, silent, answered), node(2)
+    n1, n2 = node(1, silent, responds), node(2)
 
     async def scenario() -> None:
         async with connect(n1, n2) as cluster:
-            for n1.script in ([silent], [answered]):
+            for n1.script in ([silent], [responds]):
                 tasks = [asyncio.create_task(cluster.execute("SELECT 1")) for _ in range(2)]
                 await until(n1, has_calls)
                 await asyncio.wait(tasks, timeout=0.1)
@@ -110,7 +110,7 @@ def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, run_s
 
 
 def test_a_call_that_is_cancelled_in_the_queue_is_not_served(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1 = node(1, silent_after_id, answered)
+    n1 = node(1, silent_after_id, responds)
 
     async def scenario() -> None:
         async with connect(n1, max_connections=1) as cluster:
@@ -129,7 +129,7 @@ def test_a_call_that_is_cancelled_in_the_queue_is_not_served(node: MakeNode, run
 def test_a_call_that_is_cancelled_just_as_its_turn_comes_passes_it_on(
     node: MakeNode, run_scenario: RunScenario
 ) -> None:
-    n1 = node(1, silent_after_id, answered)
+    n1 = node(1, silent_after_id, responds)
 
     async def scenario() -> None:
         async with connect(n1, max_connections=1) as cluster:
@@ -144,7 +144,7 @@ def test_a_call_that_is_cancelled_just_as_its_turn_comes_passes_it_on(
 
 
 def test_a_time_limit_around_a_call_cancels_it(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1 = node(1, silent, answered)
+    n1 = node(1, silent, responds)
 
     async def scenario() -> None:
         async with connect(n1) as cluster:

@@ -24,52 +24,52 @@ Pair = tuple[BlockingSocket, socket.socket]
 @pytest.fixture
 def pair() -> Iterator[Pair]:
     with socket.create_server(("127.0.0.1", 0)) as server:
-        local_info = socket.create_connection(server.getsockname())
-        other, _ = server.accept()
-    with local_info, other:
-        yield BlockingSocket(local_info), other
+        client = socket.create_connection(server.getsockname())
+        peer, _ = server.accept()
+    with client, peer:
+        yield BlockingSocket(client), peer
 
 
 def test_receive_waits_for_enough_bytes_and_returns_all_of_them(pair: Pair) -> None:
-    local_info, other = pair
-    other.sendall(b"x" * 10)
-    other.sendall(b"y" * 10)
-    assert run(local_info.receive(30, min_bytes=20)) == b"x" * 10 + b"y" * 10
+    client, peer = pair
+    peer.sendall(b"x" * 10)
+    peer.sendall(b"y" * 10)
+    assert run(client.receive(30, min_bytes=20)) == b"x" * 10 + b"y" * 10
 
 
 @pytest.mark.alone
 def test_receive_returns_partial_data_at_the_timeout(pair: Pair) -> None:
     """Tries three times, because in rare cases an interruption makes the kernel return the data early."""
-    local_info, other = pair
+    client, peer = pair
     waited_s = []
     for _ in range(3):
-        other.sendall(b"x" * 10)
+        peer.sendall(b"x" * 10)
         started = time.monotonic()
-        assert run(local_info.receive(0.2, min_bytes=20)) == b"x" * 10
+        assert run(client.receive(0.2, min_bytes=20)) == b"x" * 10
         waited_s.append(time.monotonic() - started)
     assert max(waited_s) >= 0.15
     with pytest.raises(TimeoutError):
-        run(local_info.receive(0.05))
+        run(client.receive(0.05))
 
 
 def test_receive_returns_at_once_at_the_end_of_the_stream(pair: Pair) -> None:
-    local_info, other = pair
-    other.sendall(b"x" * 10)
-    other.shutdown(socket.SHUT_WR)
-    assert run(local_info.receive(30, min_bytes=20)) == b"x" * 10
-    assert run(local_info.receive(30, min_bytes=20)) == b""
+    client, peer = pair
+    peer.sendall(b"x" * 10)
+    peer.shutdown(socket.SHUT_WR)
+    assert run(client.receive(30, min_bytes=20)) == b"x" * 10
+    assert run(client.receive(30, min_bytes=20)) == b""
 
 
 def test_a_socket_is_quiet_until_something_arrives(pair: Pair) -> None:
-    local_info, other = pair
-    assert local_info.is_idle()
-    run(local_info.send(b"?", 30))
-    other.sendall(b"x")
-    assert run(local_info.receive(30)) == b"x"
-    other.shutdown(socket.SHUT_WR)
-    eventually(lambda: not local_info.is_idle())
-    local_info.close()
-    assert not local_info.is_idle()
+    client, peer = pair
+    assert client.is_idle()
+    run(client.send(b"?", 30))
+    peer.sendall(b"x")
+    assert run(client.receive(30)) == b"x"
+    peer.shutdown(socket.SHUT_WR)
+    eventually(lambda: not client.is_idle())
+    client.close()
+    assert not client.is_idle()
 
 
 def test_no_final_response_is_shorter_than_attempt_started() -> None:

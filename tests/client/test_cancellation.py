@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from tests.client.fake_node import SECRET, FakeNode, answered, hangs, send_attempt_id
+from tests.client.fake_node import SECRET, FakeNode, hangs, responds, send_attempt_id
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.client.cancellation import Cancelled, CancelScope
@@ -33,11 +33,11 @@ def connect(node: FakeNode, **options: int) -> Cluster:
 def begin(threads: ThreadPoolExecutor, scope: CancelScope, call: Callable[[], object]) -> Future[object]:
     """Starts the call in another thread as part of `scope`."""
 
-    def within() -> object:
+    def in_scope() -> object:
         with scope:
             return call()
 
-    return threads.submit(within)
+    return threads.submit(in_scope)
 
 
 def check_cancelled(call: Future[object]) -> None:
@@ -61,7 +61,7 @@ def test_a_call_that_waits_for_its_answer_ends_and_the_node_sees_its_connection_
 
 
 def test_a_call_that_waits_for_a_connection_ends_and_leaves_the_queue(node: Node, threads: ThreadPoolExecutor) -> None:
-    silent = node(1, send_attempt_id, answered)
+    silent = node(1, send_attempt_id, responds)
     with connect(silent, max_connections=1) as client:
         first, second = CancelScope(), CancelScope()
         calls = [begin(threads, first, lambda: client.execute(WRITE))]

@@ -13,13 +13,13 @@ from tests.client.fake_node import (
     MakeClient,
     MakeNode,
     aborted_status,
-    answered,
     closes_after_id,
     closes_before_id,
     closes_within_id,
     failed,
     garbage_before_id,
     resets_before_id,
+    responds,
     send_attempt_id,
     silent,
     silent_after_id,
@@ -146,7 +146,7 @@ def test_a_loss_before_the_attempt_id_proves_nothing_unless_the_stream_ended_cle
 def test_a_lost_commit_reply_is_resolved_by_its_status(node: MakeNode, client: MakeClient) -> None:
     n1, n2 = node(1, closes_after_id), node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
-    assert (reply.id, reply.state, reply.commit_ts) == (txn_id(n1.calls[0].number), "committed", 99)
+    assert (reply.id, reply.state, reply.commit_ts) == (txn_id(n1.calls[0].request_id), "committed", 99)
     assert (reply.results, reply.results_lost) == ([], True)
     assert [(each.id, each.fence) for each in n2.lookups] == [(reply.id, True)]
     assert n2.calls == []
@@ -157,7 +157,7 @@ def test_execute_raises_results_lost_after_a_lost_commit_reply(node: MakeNode, c
     with pytest.raises(ResultsLost) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.outcome == "happened"
-    assert caught.value.info.transaction == txn_id(n1.calls[0].number)
+    assert caught.value.info.transaction == txn_id(n1.calls[0].request_id)
 
 
 def test_a_lost_attempt_that_was_aborted_is_retried(node: MakeNode, client: MakeClient) -> None:
@@ -181,7 +181,7 @@ def test_an_outcome_is_unknown_only_if_the_status_is_unknown(
     n1, n2 = node(1, closes_after_id, txn_status=txn_status), node(2, txn_status=txn_status)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).execute("UPDATE")
-    assert caught.value.info.transaction == txn_id(n1.calls[0].number)
+    assert caught.value.info.transaction == txn_id(n1.calls[0].request_id)
     assert n2.calls == []
 
 
@@ -241,7 +241,7 @@ def test_a_request_of_plain_selects_is_read_only_by_default(node: MakeNode, clie
 def test_a_conflict_is_retried_with_the_priority_it_names(
     node: MakeNode, client: MakeClient, env: NoSleepEnvironment
 ) -> None:
-    n1 = node(1, failed(Conflict("wounded", detail={"age": "00ff"})), failed(Conflict("wounded")), answered)
+    n1 = node(1, failed(Conflict("wounded", detail={"age": "00ff"})), failed(Conflict("wounded")), responds)
     reply = client(n1).execute_many([("UPDATE", [])])
     assert [call.priority for call in n1.calls] == ["", "00ff", "00ff"]
     assert reply.attempts == 3
@@ -250,7 +250,7 @@ def test_a_conflict_is_retried_with_the_priority_it_names(
 
 
 def test_each_attempt_is_given_less_time(node: MakeNode, client: MakeClient) -> None:
-    n1 = node(1, *[failed(Unavailable("later"))] * 6, answered)
+    n1 = node(1, *[failed(Unavailable("later"))] * 6, responds)
     client(n1).execute("UPDATE")
     times = [call.request.timeout_ms for call in n1.calls]
     assert times == sorted(times, reverse=True)
@@ -303,22 +303,22 @@ def test_a_wrong_secret_fails_at_once(node: MakeNode, client: MakeClient, env: N
 
 def test_answers_to_other_requests_are_ignored(node: MakeNode, client: MakeClient) -> None:
     def stray(peer: FakeConnection, call: ExecuteRequest) -> None:
-        peer.send(StatusResponse(call.number - 1, {}))
-        answered(peer, call)
+        peer.send(StatusResponse(call.request_id - 1, {}))
+        responds(peer, call)
 
     assert client(node(1, stray)).execute("SELECT 1").rows == [[1, None]]
 
 
 def test_an_answer_of_the_wrong_type_counts_as_lost(node: MakeNode, client: MakeClient) -> None:
-    def confused(peer: FakeConnection, call: ExecuteRequest) -> None:
+    def wrong_type(peer: FakeConnection, call: ExecuteRequest) -> None:
         send_attempt_id(peer, call)
-        peer.send(StatusResponse(call.number, {}))
+        peer.send(StatusResponse(call.request_id, {}))
 
     def garbage(peer: FakeConnection, call: ExecuteRequest) -> None:
         send_attempt_id(peer, call)
         peer.send_bytes(b"\xc1")
 
-    for step in (confused, garbage):
+    for step in (wrong_type, garbage):
         assert client(node(1, step), node(2)).submit(Request([Statement("UPDATE")], 5_000)).results_lost
 
 
@@ -365,9 +365,9 @@ def test_malformed_addresses_are_refused(addresses: str) -> None:
 
 
 def test_a_response_is_accepted_without_a_preceding_attempt_id(node: MakeNode, client: MakeClient) -> None:
-    def unnamed(peer: FakeConnection, call: ExecuteRequest) -> None:
+    def without_id(peer: FakeConnection, call: ExecuteRequest) -> None:
         from txstore.protocol.requests import Reply, Result
 
-        peer.send(ExecuteResponse(call.number, Reply(txn_id(1), "committed", 1, 1, [], [Result()])))
+        peer.send(ExecuteResponse(call.request_id, Reply(txn_id(1), "committed", 1, 1, [], [Result()])))
 
-    assert client(node(1, unnamed)).execute("SELECT 1").row_count == 0
+    assert client(node(1, without_id)).execute("SELECT 1").row_count == 0

@@ -38,16 +38,16 @@ timeouts = st.sampled_from((0.001, 0.05, 0.4, 1.0, 5.0, 10.0))
 class Scenario:
     """A client of virtual nodes."""
 
-    def __init__(self, cast: list[list[FaultPlan]], timeout: float) -> None:
+    def __init__(self, node_plans: list[list[FaultPlan]], timeout: float) -> None:
         self.model = ClusterModel()
         self.timeout = timeout
-        self.env = VirtualEnvironment(self.model, dict(enumerate([list(plans) for plans in cast], 1)))
+        self.env = VirtualEnvironment(self.model, dict(enumerate([list(plans) for plans in node_plans], 1)))
         addresses = [("n", node) for node in self.env.plans]
         self.calls = BaseCluster(
-            ConnectionPool(addresses, Credential.given(CLIENT, SECRET), self.env, PoolLimits()), timeout
+            ConnectionPool(addresses, Credential.load(CLIENT, SECRET), self.env, PoolLimits()), timeout
         )
 
-    def ask(self, call: Any) -> Any:
+    def timed_call(self, call: Any) -> Any:
         """Returns the call's result or its StoreError, and asserts that it ended within the timeout."""
         started = self.model.now
         try:
@@ -58,7 +58,7 @@ class Scenario:
             assert self.model.now - started <= self.timeout + 1e-6
 
     def submit(self, statements: list[Statement], key: str = "") -> Any:
-        return self.ask(self.calls.submit(Request(statements, round(self.timeout * 1000), key=key)))
+        return self.timed_call(self.calls.submit(Request(statements, round(self.timeout * 1000), key=key)))
 
     def all_released(self) -> bool:
         """Returns whether every connection permit was released."""
@@ -68,9 +68,9 @@ class Scenario:
 @settings(max_examples=1_000, deadline=None)
 @given(cluster_plans, timeouts, st.sampled_from(("", KEY)))
 def test_a_write_ends_in_time_and_reports_its_true_outcome(
-    cast: list[list[FaultPlan]], timeout: float, key: str
+    node_plans: list[list[FaultPlan]], timeout: float, key: str
 ) -> None:
-    scenario = Scenario(cast, timeout)
+    scenario = Scenario(node_plans, timeout)
     outcome = scenario.submit(WRITE, key)
     committed = scenario.model.committed()
     assert len(committed) <= 1, "the write committed twice"
@@ -87,8 +87,8 @@ def test_a_write_ends_in_time_and_reports_its_true_outcome(
 
 @settings(max_examples=300, deadline=None)
 @given(cluster_plans, timeouts)
-def test_a_read_ends_in_time_and_is_never_unknown(cast: list[list[FaultPlan]], timeout: float) -> None:
-    scenario = Scenario(cast, timeout)
+def test_a_read_ends_in_time_and_is_never_unknown(node_plans: list[list[FaultPlan]], timeout: float) -> None:
+    scenario = Scenario(node_plans, timeout)
     outcome = scenario.submit(READ)
     assert not isinstance(outcome, StoreError) or outcome.info.outcome == DID_NOT_HAPPEN
     assert scenario.all_released()
@@ -96,22 +96,24 @@ def test_a_read_ends_in_time_and_is_never_unknown(cast: list[list[FaultPlan]], t
 
 @settings(max_examples=300, deadline=None)
 @given(cluster_plans, timeouts, st.booleans())
-def test_lookup_fence_and_status_end_in_time(cast: list[list[FaultPlan]], timeout: float, fence: bool) -> None:
-    scenario = Scenario(cast, timeout)
-    scenario.ask(scenario.calls.fence(txn_id(1)) if fence else scenario.calls.txn_status(txn_id(1)))
-    scenario.ask(scenario.calls.status())
+def test_lookup_fence_and_status_end_in_time(node_plans: list[list[FaultPlan]], timeout: float, fence: bool) -> None:
+    scenario = Scenario(node_plans, timeout)
+    scenario.timed_call(scenario.calls.fence(txn_id(1)) if fence else scenario.calls.txn_status(txn_id(1)))
+    scenario.timed_call(scenario.calls.status())
     assert scenario.all_released()
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.lists(plans, min_size=1, max_size=3), min_size=2, max_size=2))
-def test_one_healthy_node_suffices_for_a_read_unless_another_keeps_it_waiting(cast: list[list[FaultPlan]]) -> None:
+def test_one_healthy_node_suffices_for_a_read_unless_another_keeps_it_waiting(
+    node_plans: list[list[FaultPlan]],
+) -> None:
     """The client assumes that a node is still working as long as it keeps sending."""
     keeps_waiting = ("trickles", "strays", "named, trickles", "named, strays")
-    for plan in (plan for plans in cast for plan in plans):
+    for plan in (plan for plans in node_plans for plan in plans):
         plan.handshake = "hangs" if plan.handshake in keeps_waiting else plan.handshake
         plan.call = "silent" if plan.call in keeps_waiting else plan.call
-    scenario = Scenario([*cast, [FaultPlan()]], 10.0)
+    scenario = Scenario([*node_plans, [FaultPlan()]], 10.0)
     assert not isinstance(scenario.submit(READ), StoreError)
 
 
@@ -138,11 +140,11 @@ def test_the_client_survives_every_recoverable_fault(step: str) -> None:
         broken = FaultPlan(**{step: behavior})  # type: ignore[arg-type]
         scenario = Scenario([[FaultPlan()], [broken]], 10.0)  # the client tries the second node first
         outcome = scenario.submit(WRITE)
-        keyed = Scenario([[FaultPlan()], [broken]], 10.0).submit(WRITE, KEY)
-        assert isinstance(keyed, StoreError) == ((step, behavior) == ("call", "strays")), (behavior, keyed)
-        is_hopeless = step == "call" and (
+        with_key = Scenario([[FaultPlan()], [broken]], 10.0).submit(WRITE, KEY)
+        assert isinstance(with_key, StoreError) == ((step, behavior) == ("call", "strays")), (behavior, with_key)
+        is_ambiguous = step == "call" and (
             behavior.startswith(("silent", "resets", "half name", "garbage", "strays")) and "named" not in behavior
         )
-        assert isinstance(outcome, StoreError) == is_hopeless, (behavior, outcome)
-        if is_hopeless:
+        assert isinstance(outcome, StoreError) == is_ambiguous, (behavior, outcome)
+        if is_ambiguous:
             assert outcome.info.outcome == UNKNOWN

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.fake_node import SECRET, FakeNode, answered, silent
+from tests.client.fake_node import SECRET, FakeNode, responds, silent
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -45,7 +45,7 @@ print("parent", sockets(), cluster.execute("SELECT $1", [8]).rows[0][1], flush=T
 os._exit(0)
 """
 
-AWAITED = """
+ASYNCIO = """
 async def child(cluster):
     before = sockets()
     print("child", before, (await cluster.execute("SELECT $1", [7])).rows[0][1], sockets(), flush=True)
@@ -69,11 +69,11 @@ asyncio.run(parent())
 """
 
 
-@pytest.mark.parametrize("program", [BLOCKING, AWAITED], ids=["blocking", "awaited"])
+@pytest.mark.parametrize("program", [BLOCKING, ASYNCIO], ids=["blocking", "awaited"])
 def test_a_forked_child_shares_no_connection_and_both_processes_keep_working(
     node: Callable[..., FakeNode], program: str
 ) -> None:
-    n1 = node(1, answered, silent, answered)
+    n1 = node(1, responds, silent, responds)
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "SECRET": SECRET.decode()}
     address = "{}:{}".format(*n1.address)
     command = [sys.executable, "-c", SOCKETS + program, address]

@@ -13,12 +13,12 @@ MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Any]
 
 
-def asked(cluster: Any, count: int) -> list[int]:
+def served_by(cluster: Any, count: int) -> list[int]:
     """Makes `count` calls and returns the nodes that answered."""
     return [cluster.execute("UPDATE").rows[0][0] for _ in range(count)]
 
 
-def hinting(node: MakeNode, *gateways: int) -> list[FakeNode]:
+def nodes_with_hints(node: MakeNode, *gateways: int) -> list[FakeNode]:
     nodes = [node(number) for number in range(1, len(gateways) + 1)]
     for each, gateway in zip(nodes, gateways, strict=True):
         each.gateway = gateway
@@ -26,38 +26,38 @@ def hinting(node: MakeNode, *gateways: int) -> list[FakeNode]:
 
 
 def test_calls_go_to_the_recommended_node(node: MakeNode, client: MakeClient) -> None:
-    cluster = client(*hinting(node, 2, 2, 2))
-    assert asked(cluster, 6) == [1, 2, 2, 2, 2, 2]
+    cluster = client(*nodes_with_hints(node, 2, 2, 2))
+    assert served_by(cluster, 6) == [1, 2, 2, 2, 2, 2]
 
 
 def test_without_a_gateway_hint_each_call_begins_with_another_node(node: MakeNode, client: MakeClient) -> None:
-    cluster = client(*hinting(node, 0, 0, 0))
-    assert asked(cluster, 6) == [1, 2, 3, 1, 2, 3]
+    cluster = client(*nodes_with_hints(node, 0, 0, 0))
+    assert served_by(cluster, 6) == [1, 2, 3, 1, 2, 3]
 
 
 def test_a_recommended_node_is_preferred_once_the_client_has_met_it(node: MakeNode, client: MakeClient) -> None:
-    cluster = client(*hinting(node, 3, 3, 3))
-    assert asked(cluster, 6) == [1, 2, 3, 3, 3, 3]
+    cluster = client(*nodes_with_hints(node, 3, 3, 3))
+    assert served_by(cluster, 6) == [1, 2, 3, 3, 3, 3]
 
 
 def test_calls_are_spread_for_a_while_when_the_recommended_node_is_overloaded(
     node: MakeNode, client: MakeClient, env: NoSleepEnvironment
 ) -> None:
-    nodes = hinting(node, 1, 1, 1)
+    nodes = nodes_with_hints(node, 1, 1, 1)
     cluster = client(*nodes)
-    assert asked(cluster, 3) == [1, 1, 1]
+    assert served_by(cluster, 3) == [1, 1, 1]
     nodes[0].gateway = 0
-    assert sorted(asked(cluster, 7)[1:]) == [1, 1, 2, 2, 3, 3]
+    assert sorted(served_by(cluster, 7)[1:]) == [1, 1, 2, 2, 3, 3]
     nodes[0].gateway = 1
-    assert sorted(asked(cluster, 3)) == [1, 2, 3]
+    assert sorted(served_by(cluster, 3)) == [1, 2, 3]
     env.sleeps.append(SPREAD_S)
-    assert asked(cluster, 4)[1:] == [1, 1, 1]
+    assert served_by(cluster, 4)[1:] == [1, 1, 1]
 
 
 def test_the_client_does_not_wait_for_a_dead_recommended_node(node: MakeNode, client: MakeClient) -> None:
-    nodes = hinting(node, 1, 1, 1)
+    nodes = nodes_with_hints(node, 1, 1, 1)
     cluster = client(*nodes)
-    asked(cluster, 2)
+    served_by(cluster, 2)
     nodes[0].kill()
     cluster.query("SELECT 1")
-    assert set(asked(cluster, 4)) == {2, 3}
+    assert set(served_by(cluster, 4)) == {2, 3}

@@ -32,8 +32,8 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import Request, Statement
 
 TIMEOUT_S, GRACE_S = 0.5, 1.0  # the grace allows for a busy machine; test_deadlines.py has none
-GREETINGS: list[Any] = [hangs, half_a_hello, closes, trickles]
-STEPS: list[Any] = [silent, stopped, silent_after_id, half_response, closes_within_id, unrelated_responses]
+HANDSHAKE_FAULTS: list[Any] = [hangs, half_a_hello, closes, trickles]
+REQUEST_FAULTS: list[Any] = [silent, stopped, silent_after_id, half_response, closes_within_id, unrelated_responses]
 
 
 def no_answer(lookup: object) -> None:
@@ -59,7 +59,7 @@ def connect(client_kind: str) -> Iterator[Callable[[str], Any]]:
 def assert_calls_end_in_time(cluster: Any) -> None:
     """Makes every kind of call concurrently, and asserts that each fails in time."""
 
-    def take(call: Callable[[], Any]) -> float:
+    def time_call(call: Callable[[], Any]) -> float:
         started = time.monotonic()
         with pytest.raises(StoreError):
             call()
@@ -74,8 +74,8 @@ def assert_calls_end_in_time(cluster: Any) -> None:
         lambda: cluster.fence(txn_id(1)),
     ]
     with ThreadPoolExecutor(len(calls)) as threads:
-        took = list(threads.map(take, calls))
-    assert max(took) < TIMEOUT_S + GRACE_S, took
+        durations = list(threads.map(time_call, calls))
+    assert max(durations) < TIMEOUT_S + GRACE_S, durations
 
 
 def addresses_of(*nodes: FakeNode) -> str:
@@ -83,7 +83,7 @@ def addresses_of(*nodes: FakeNode) -> str:
 
 
 @pytest.mark.alone
-@pytest.mark.parametrize("greet", GREETINGS)
+@pytest.mark.parametrize("greet", HANDSHAKE_FAULTS)
 def test_calls_end_in_time_if_no_node_greets(
     node: Callable[..., FakeNode], connect: Callable[[str], Any], greet: Any
 ) -> None:
@@ -91,7 +91,7 @@ def test_calls_end_in_time_if_no_node_greets(
 
 
 @pytest.mark.alone
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", REQUEST_FAULTS)
 def test_calls_end_in_time_if_no_node_answers(
     node: Callable[..., FakeNode], connect: Callable[[str], Any], step: Any
 ) -> None:

@@ -13,11 +13,11 @@ from tests.client.fake_node import (
     FakeConnection,
     FakeNode,
     aborted_status,
-    answered,
     closes_after_id,
     closes_before_id,
     failed,
     resets_before_id,
+    responds,
     silent,
     silent_after_id,
     stopped,
@@ -49,7 +49,7 @@ def repeated(id: str = FIRST) -> Callable[[FakeConnection, ExecuteRequest], None
 
     def step(peer: FakeConnection, call: ExecuteRequest) -> None:
         results = [Result([], [], 1)]
-        peer.send(ExecuteResponse(call.number, Reply(id, COMMITTED, 77, 1, ["s1"], results, 77, repeated=True)))
+        peer.send(ExecuteResponse(call.request_id, Reply(id, COMMITTED, 77, 1, ["s1"], results, 77, repeated=True)))
 
     return step
 
@@ -87,7 +87,7 @@ def test_resending_recovers_a_lost_answer_with_its_results(node: MakeNode, clien
 
 def test_a_commit_by_the_same_call_is_not_marked_as_repeated(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1, closes_after_id)
-    n2 = node(2, lambda peer, call: repeated(txn_id(n1.calls[0].number))(peer, call))
+    n2 = node(2, lambda peer, call: repeated(txn_id(n1.calls[0].request_id))(peer, call))
     reply = client(n1, n2).submit(INSERT)
     assert (reply.repeated, reply.results_lost) == (False, False)
 
@@ -96,14 +96,14 @@ def test_a_refusal_after_a_loss_is_raised_once_the_lost_attempt_is_fenced(node: 
     n1, n2 = node(1, closes_after_id), node(2, failed(ConstraintViolation("there is one")), txn_status=aborted_status)
     with pytest.raises(ConstraintViolation):
         client(n1, n2).submit(INSERT)
-    assert [(lookup.id, lookup.fence) for lookup in n2.lookups] == [(txn_id(n1.calls[0].number), True)]
+    assert [(lookup.id, lookup.fence) for lookup in n2.lookups] == [(txn_id(n1.calls[0].request_id), True)]
 
 
 def test_the_commit_of_a_lost_attempt_overrides_a_later_refusal(node: MakeNode, client: MakeClient) -> None:
     """The first attempt committed, so the second one collided with its row."""
     n1, n2 = node(1, closes_after_id), node(2, failed(ConstraintViolation("there is one")))
     reply = client(n1, n2).submit(INSERT)
-    assert (reply.id, reply.commit_ts, reply.results_lost) == (txn_id(n1.calls[0].number), 99, True)
+    assert (reply.id, reply.commit_ts, reply.results_lost) == (txn_id(n1.calls[0].request_id), 99, True)
 
 
 def test_a_refusal_after_an_attempt_without_an_id_leaves_the_outcome_unknown(
@@ -129,7 +129,7 @@ def test_key_reused_also_settles_the_earlier_attempts(node: MakeNode, client: Ma
 
 
 def test_the_request_is_resent_if_the_gateway_does_not_know_the_outcome(node: MakeNode, client: MakeClient) -> None:
-    n1 = node(1, failed(OutcomeUnknown("too late", transaction=KEY)), answered)
+    n1 = node(1, failed(OutcomeUnknown("too late", transaction=KEY)), responds)
     assert client(n1).submit(INSERT).attempts == 2
 
 
@@ -147,11 +147,11 @@ def test_attempts_with_ids_are_fenced_after_a_timeout(node: MakeNode, client: Ma
     n1 = node(1, silent_after_id, txn_status=aborted_status)
     with pytest.raises(Unavailable):
         client(n1).submit(Request([Statement("INSERT")], 2_000, key=KEY))
-    assert [lookup.id for lookup in n1.lookups] == [txn_id(call.number) for call in n1.calls]
+    assert [lookup.id for lookup in n1.lookups] == [txn_id(call.request_id) for call in n1.calls]
 
 
 def test_a_conflict_is_tried_again_under_the_same_key(node: MakeNode, client: MakeClient) -> None:
-    n1 = node(1, failed(Conflict("lost", detail={"age": "ab" * 20})), answered)
+    n1 = node(1, failed(Conflict("lost", detail={"age": "ab" * 20})), responds)
     client(n1).submit(INSERT)
     assert [(call.request.key, call.priority) for call in n1.calls] == [(KEY, ""), (KEY, "ab" * 20)]
 
@@ -168,8 +168,8 @@ def test_status_and_fence_take_a_key_and_a_time(node: MakeNode, client: MakeClie
     cluster.txn_status(KEY)
     cluster.fence(KEY, since=12)
     cluster.txn_status(KEY, since=when)
-    asked = [(lookup.id, lookup.fence, lookup.since) for lookup in n1.lookups]
-    assert asked == [(KEY, False, 0), (KEY, True, 12), (KEY, False, ids.timestamp_at(when))]
+    lookups = [(lookup.id, lookup.fence, lookup.since) for lookup in n1.lookups]
+    assert lookups == [(KEY, False, 0), (KEY, True, 12), (KEY, False, ids.timestamp_at(when))]
 
 
 @pytest.mark.parametrize("since", [datetime(2026, 1, 2), -1])  # noqa: DTZ001 (the point of it)

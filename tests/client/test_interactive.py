@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.client.adapters import lost, run_with_client, sent_verbs
+from tests.client.adapters import lost, run_with_client, sent_ops
 from tests.client.environments import NoSleepAsyncio
 from tests.client.fake_node import FakeNode, refused, runs_statements, silent, txn_id
 from txstore.errors import BadRequest, ConstraintViolation, NotFound, Unavailable
@@ -34,13 +34,13 @@ def test_a_block_begins_sends_its_requests_in_order_and_commits(node: MakeNode, 
 
     run_scenario([n1], scenario)
     expected = [("run", 1), ("run", 2), ("run", 3), ("save", 4), ("back to", 5), ("commit", 6)]
-    assert sent_verbs(n1) == expected
+    assert sent_ops(n1) == expected
     assert [each.expect_rows for each in n1.txn_requests[2].statements] == [1, 7]
     assert [each.name for each in n1.txn_requests] == ["", "", "", "here", "here", ""]
     assert all(3_000 < each.timeout_ms < 5_000 for each in n1.txn_requests)
 
 
-async def fail_within(cluster: Any) -> None:
+async def fail_in_txn(cluster: Any) -> None:
     async with cluster.transaction() as txn:
         await txn.execute("UPDATE")
         raise ZeroDivisionError
@@ -52,10 +52,10 @@ def test_an_exception_rolls_back_and_propagates(node: MakeNode, run_scenario: Ru
 
     async def scenario(cluster: Any) -> None:
         with pytest.raises(ZeroDivisionError):
-            await fail_within(cluster)
+            await fail_in_txn(cluster)
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("rollback", 0)]
+    assert sent_ops(n1) == [("run", 1), ("rollback", 0)]
 
 
 @pytest.mark.usefixtures("no_latency")
@@ -65,10 +65,10 @@ def test_a_failed_rollback_does_not_mask_the_exception(node: MakeNode, run_scena
 
     async def scenario(cluster: Any) -> None:
         with pytest.raises(ZeroDivisionError):
-            await fail_within(cluster)
+            await fail_in_txn(cluster)
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1)[-1] == ("rollback", 0)
+    assert sent_ops(n1)[-1] == ("rollback", 0)
 
 
 @pytest.mark.parametrize("end", ["commit", "rollback"])
@@ -83,7 +83,7 @@ def test_an_ended_transaction_refuses_further_calls(node: MakeNode, run_scenario
                     await call
 
     run_scenario([n1], scenario)
-    assert [what for what, _ in sent_verbs(n1)] == [end]
+    assert [what for what, _ in sent_ops(n1)] == [end]
 
 
 def test_use_before_begin_and_a_second_begin_are_refused(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -110,7 +110,7 @@ def test_the_caller_can_recover_from_a_failed_statement(node: MakeNode, run_scen
             await txn.rollback_to("s")
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("save", 1), ("run", 2), ("back to", 3), ("commit", 4)]
+    assert sent_ops(n1) == [("save", 1), ("run", 2), ("back to", 3), ("commit", 4)]
 
 
 def test_an_unsendable_statement_uses_no_sequence_number(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -123,7 +123,7 @@ def test_an_unsendable_statement_uses_no_sequence_number(node: MakeNode, run_sce
             await txn.execute("SELECT 1")
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("commit", 2)]
+    assert sent_ops(n1) == [("run", 1), ("commit", 2)]
 
 
 def test_requests_go_first_to_the_node_that_holds_the_transaction(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -138,7 +138,7 @@ def test_requests_go_first_to_the_node_that_holds_the_transaction(node: MakeNode
     run_scenario([n1, n2, n3], scenario)
     for each in (n1, n2, n3):
         assert {request.id for request in each.txn_requests} == {
-            txn_id(message.number, each.number) for message in each.received if isinstance(message, BeginRequest)
+            txn_id(message.request_id, each.number) for message in each.received if isinstance(message, BeginRequest)
         }
 
 
@@ -170,7 +170,7 @@ def test_concurrent_calls_are_refused(node: MakeNode) -> None:
             await txn.rollback()
 
     run_with_client("awaited", NoSleepAsyncio([]), [n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("rollback", 0)]
+    assert sent_ops(n1) == [("run", 1), ("rollback", 0)]
 
 
 # -- adopted transactions, which another program began
@@ -187,7 +187,7 @@ def test_requests_in_an_attached_transaction_have_no_sequence_number(node: MakeN
         await cluster.attach(txn.id).commit()
 
     run_scenario([n1, n2], scenario)
-    assert (sent_verbs(n1), sent_verbs(n2)) == ([], [("run", 0), ("commit", 0)])
+    assert (sent_ops(n1), sent_ops(n2)) == ([], [("run", 0), ("commit", 0)])
 
 
 def test_a_lost_statement_in_an_attached_transaction_is_not_repeated(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -200,7 +200,7 @@ def test_a_lost_statement_in_an_attached_transaction_is_not_repeated(node: MakeN
         assert not caught.value.info.retryable
 
     run_scenario([n1, n2], scenario)
-    assert sent_verbs(n1, n2) == [("run", 0)]
+    assert sent_ops(n1, n2) == [("run", 0)]
 
 
 def test_a_lost_commit_of_an_attached_transaction_is_resolved(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -211,7 +211,7 @@ def test_a_lost_commit_of_an_attached_transaction_is_resolved(node: MakeNode, ru
         assert (await cluster.attach(txn_id(5)).commit()).commit_ts == 99
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("commit", 0)]
+    assert sent_ops(n1) == [("commit", 0)]
 
 
 @pytest.mark.parametrize("id", ["t1", "", "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.client.adapters import NOT_OPEN, lost, sent_verbs
+from tests.client.adapters import NOT_OPEN, lost, sent_ops
 from tests.client.fake_node import FakeNode, aborted_status, refused, runs_statements
 from txstore.errors import BadRequest, Conflict, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 
@@ -30,8 +30,8 @@ def test_a_lost_request_is_resent_to_another_node_with_the_same_number(
 
     n2.begin = [refused(Unavailable("later"))]
     run_scenario([n1, n2], scenario)
-    assert sent_verbs(n1)[0] == ("run", 1)
-    assert sent_verbs(n2) == [("run", 1), ("commit", 2)]
+    assert sent_ops(n1)[0] == ("run", 1)
+    assert sent_ops(n2) == [("run", 1), ("commit", 2)]
 
 
 @pytest.mark.usefixtures("no_latency")
@@ -49,8 +49,8 @@ def test_the_client_eventually_gives_up_on_an_unreachable_gateway(node: MakeNode
             await txn.rollback()
 
     run_scenario([n1], scenario)
-    assert set(sent_verbs(n1)[:-1]) == {("run", 1)}
-    assert 5 < len(sent_verbs(n1)) < 30
+    assert set(sent_ops(n1)[:-1]) == {("run", 1)}
+    assert 5 < len(sent_ops(n1)) < 30
 
 
 @pytest.mark.parametrize("error", [Conflict("wounded", detail={"age": "ab" * 20}), NOT_OPEN])
@@ -73,7 +73,7 @@ def test_a_lost_transaction_raises_the_same_error_on_every_later_call(
             await txn.commit()
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("run", 2)]
+    assert sent_ops(n1) == [("run", 1), ("run", 2)]
 
 
 def test_any_error_with_a_priority_ends_the_transaction(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -86,7 +86,7 @@ def test_any_error_with_a_priority_ends_the_transaction(node: MakeNode, run_scen
                 await txn.execute("UPDATE")
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1)]
+    assert sent_ops(n1) == [("run", 1)]
 
 
 @pytest.mark.usefixtures("no_latency")
@@ -104,7 +104,7 @@ def test_only_rollback_is_allowed_after_a_statement_timed_out(node: MakeNode, ru
             await txn.rollback()
 
     run_scenario([n1], scenario)
-    assert set(sent_verbs(n1)) == {("run", 1), ("rollback", 0)}
+    assert set(sent_ops(n1)) == {("run", 1), ("rollback", 0)}
 
 
 @pytest.mark.parametrize("error", [NOT_OPEN, Conflict("wounded"), TransactionAborted("it was idle", sqlstate="25P03")])
@@ -118,7 +118,7 @@ def test_rolling_back_a_lost_transaction_succeeds(node: MakeNode, run_scenario: 
             await txn.rollback()
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("rollback", 0)]
+    assert sent_ops(n1) == [("run", 1), ("rollback", 0)]
 
 
 def test_a_lost_commit_is_resent(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -131,7 +131,7 @@ def test_a_lost_commit_is_resent(node: MakeNode, run_scenario: RunScenario) -> N
         assert (txn.reply.commit_ts, txn.reply.shards) == (77, ["s1"])
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("commit", 2), ("commit", 2)]
+    assert sent_ops(n1) == [("run", 1), ("commit", 2), ("commit", 2)]
     assert n1.lookups == []
 
 
@@ -160,7 +160,7 @@ def test_a_commit_that_is_fenced_did_not_happen(node: MakeNode, run_scenario: Ru
         assert (caught.value.info.transaction, caught.value.info.outcome) == (txn.id, "did_not_happen")
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("commit", 1)]
+    assert sent_ops(n1) == [("commit", 1)]
 
 
 def test_an_unresolvable_commit_raises_outcome_unknown(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -203,7 +203,7 @@ def test_a_failed_transaction_may_go_back_to_a_savepoint(node: MakeNode, run_sce
             await txn.rollback_to("s")
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("back to", 2), ("commit", 3)]
+    assert sent_ops(n1) == [("run", 1), ("back to", 2), ("commit", 3)]
 
 
 @pytest.mark.parametrize("error", [TransactionAborted("a statement had failed"), Conflict("wounded")])
@@ -217,5 +217,5 @@ def test_a_refused_commit_ends_the_transaction(node: MakeNode, run_scenario: Run
                 pass
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("commit", 1)]
+    assert sent_ops(n1) == [("commit", 1)]
     assert n1.lookups == []

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.client.environments import NoSleepEnvironment
-from tests.client.fake_node import SECRET, FakeConnection, FakeNode, answered, hangs, silent, stopped
+from tests.client.fake_node import SECRET, FakeConnection, FakeNode, hangs, responds, silent, stopped
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 
@@ -29,7 +29,7 @@ class Gate:
     def __call__(self, peer: FakeConnection, call: Any) -> None:
         self.waiting.append((peer, call))
         self._is_open.wait(30)
-        answered(peer, call)
+        responds(peer, call)
 
     def open(self) -> None:
         self._is_open.set()
@@ -82,7 +82,7 @@ def test_a_call_that_waits_is_served_when_the_one_before_it_fails(
         resume.wait(30)
         peer.close()
 
-    n1 = node(1, lost, answered)
+    n1 = node(1, lost, responds)
     cluster = client(n1, max_connections=1, timeout=30.0)
     first = threads.submit(cluster.execute, "UPDATE")
     assert reached.wait(30)
@@ -145,7 +145,7 @@ def test_connections_are_replaced_when_the_credential_changes(
 ) -> None:
     file = tmp_path / "secret"
     file.write_bytes(SECRET)
-    n1 = node(1, answered)
+    n1 = node(1, responds)
     cluster = client(n1, secret=file)
     for text, connections in ((SECRET, 1), (b"the secret that comes next\n" + SECRET, 2), (SECRET, 3)):
         file.write_bytes(text)
@@ -183,7 +183,7 @@ def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distruste
     cluster = client(n1, n2, timeout=30.0, connect_timeout=0.2)
     assert cluster.query("SELECT 1")[0][0] == 2
     n1.running.set()
-    n1.script = [answered]
+    n1.script = [responds]
     assert cluster.query("SELECT 1")[0][0] == 2
 
 
@@ -199,7 +199,7 @@ def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
         def answer() -> None:
             for _ in range(4):
                 assert pings.acquire(timeout=30)
-            answered(peer, call)
+            responds(peer, call)
 
         threading.Thread(target=answer, daemon=True).start()
 
@@ -213,7 +213,7 @@ def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
 @pytest.mark.alone
 def test_a_timeout_closes_only_the_connection_of_its_call(node: MakeNode, client: MakeClient, threads: Any) -> None:
     gate = Gate()
-    n1 = node(1, gate, gate, silent, answered)
+    n1 = node(1, gate, gate, silent, responds)
     cluster = client(n1, timeout=30.0)
     calls = call_all(threads, cluster, 2)
     n1.until(lambda _: len(gate.waiting) == 2)

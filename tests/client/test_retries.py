@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.client.adapters import NOT_OPEN, lost, sent_verbs
+from tests.client.adapters import NOT_OPEN, lost, sent_ops
 from tests.client.fake_node import FakeNode, aborted_status, accepts_begin, closes, refused, runs_statements
 from txstore.client.submission import MIN_ATTEMPT_S
 from txstore.errors import (
@@ -37,7 +37,7 @@ def test_run_commits_and_returns_the_result_of_the_function(node: MakeNode, run_
         assert await cluster.run(transfer, 1, amount=10, timeout=3.0) == 11
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("commit", 2)]
+    assert sent_ops(n1) == [("run", 1), ("commit", 2)]
 
 
 @pytest.mark.parametrize("error", [Conflict("wounded"), NOT_OPEN])
@@ -61,7 +61,7 @@ def test_a_retry_keeps_the_priority_of_the_first_attempt(
     run_scenario([n1], scenario)
     priorities = [each.priority for each in n1.received if isinstance(each, BeginRequest)]
     assert (priorities[0], len(priorities), priorities[1] == priorities[2] != "") == ("", 3, True)
-    assert sent_verbs(n1)[-2:] == [("run", 1), ("commit", 2)]
+    assert sent_ops(n1)[-2:] == [("run", 1), ("commit", 2)]
 
 
 def test_a_retry_uses_the_priority_from_the_error(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -99,7 +99,7 @@ def test_an_error_that_a_retry_cannot_fix_rolls_back_and_is_raised(
             await cluster.run(work)
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("rollback", 0)]
+    assert sent_ops(n1) == [("run", 1), ("rollback", 0)]
 
 
 @pytest.mark.usefixtures("no_latency")
@@ -119,7 +119,7 @@ def test_a_function_that_exceeds_its_timeout_leaves_no_locks(
             await cluster.run(work, timeout=2.0)
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1)] * (len(before) + 1) + [("rollback", 0)]
+    assert sent_ops(n1) == [("run", 1)] * (len(before) + 1) + [("rollback", 0)]
 
 
 def test_a_lock_timeout_is_retried_if_the_caller_has_time_left(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -133,7 +133,7 @@ def test_a_lock_timeout_is_retried_if_the_caller_has_time_left(node: MakeNode, r
         await cluster.run(work, timeout=30.0)
 
     run_scenario([n1], scenario)
-    assert sent_verbs(n1) == [("run", 1), ("run", 1), ("commit", 2)]
+    assert sent_ops(n1) == [("run", 1), ("run", 1), ("commit", 2)]
 
 
 def test_a_function_is_retried_if_its_commit_was_fenced(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -150,7 +150,7 @@ def test_a_function_is_retried_if_its_commit_was_fenced(node: MakeNode, run_scen
     assert len({each.id for each in n1.txn_requests}) == 2
 
 
-def lose_for_ever(node: MakeNode, run_scenario: RunScenario) -> FakeNode:
+def run_always_wounded(node: MakeNode, run_scenario: RunScenario) -> FakeNode:
     """Runs a function for two seconds against a node that wounds every attempt."""
     n1 = node(1)
     n1.txn_script = [refused(Conflict("wounded"))]
@@ -168,7 +168,7 @@ def lose_for_ever(node: MakeNode, run_scenario: RunScenario) -> FakeNode:
 
 @pytest.mark.usefixtures("no_latency")
 def test_retries_end_at_the_timeout(node: MakeNode, run_scenario: RunScenario) -> None:
-    assert len(lose_for_ever(node, run_scenario).txn_requests) > 5
+    assert len(run_always_wounded(node, run_scenario).txn_requests) > 5
 
 
 def test_a_node_that_closes_at_once_costs_only_one_try(node: MakeNode, run_scenario: RunScenario) -> None:
@@ -179,7 +179,7 @@ def test_a_node_that_closes_at_once_costs_only_one_try(node: MakeNode, run_scena
             await txn.execute("UPDATE")
 
     run_scenario([n1, n2], scenario)
-    assert sent_verbs(n2) == [("run", 1), ("commit", 2)]
+    assert sent_ops(n2) == [("run", 1), ("commit", 2)]
 
 
 @pytest.mark.usefixtures("no_latency")
@@ -188,7 +188,7 @@ def test_retries_back_off_exponentially_with_jitter_within_the_timeout(
 ) -> None:
     chances = itertools.cycle([0.0, 0.999, 0.5])
     env.random = lambda: next(chances)
-    lose_for_ever(node, run_scenario)
+    run_always_wounded(node, run_scenario)
     sleeps = env.sleeps
     limit = [min(0.005 * 2**tries, 0.25) for tries in range(len(sleeps))]
     shares = [slept / longest for slept, longest in zip(sleeps, limit, strict=True)]

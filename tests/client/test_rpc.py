@@ -1,4 +1,4 @@
-"""Tests the idempotent calls of both clients: status, fence and status."""
+"""Tests the idempotent calls of both clients: txn_status, fence and status."""
 
 from __future__ import annotations
 

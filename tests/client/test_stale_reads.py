@@ -27,8 +27,8 @@ def test_the_request_carries_max_staleness_and_the_session_token(
     cluster.query("SELECT", [3], max_staleness=staleness, session_token=2**63 - 1)
     cluster.execute_many([("SELECT", [3])], max_staleness=0.0001)
     cluster.query("SELECT", [3])
-    stated = [(call.request.max_staleness_ms, call.request.session_token) for call in n1.calls]
-    assert stated == [(2_000, 2**63 - 1), (1, 0), (0, 0)]
+    sent = [(call.request.max_staleness_ms, call.request.session_token) for call in n1.calls]
+    assert sent == [(2_000, 2**63 - 1), (1, 0), (0, 0)]
 
 
 def test_a_session_token_is_the_newest_timestamp_of_a_reply(node: MakeNode, client: MakeClient) -> None:

@@ -21,8 +21,8 @@ def test_all_tables_are_fetched_in_several_pages(node: MakeNode, client: MakeCli
     n1 = node(1)
     n1.tables = NAMES
     assert [table.name for table in client(n1).tables()] == NAMES
-    asked = [message for message in n1.received if isinstance(message, TablesRequest)]
-    assert [(each.after, each.limit) for each in asked] == [("", 2), ("b", 2), ("d", 2)]
+    requests = [message for message in n1.received if isinstance(message, TablesRequest)]
+    assert [(each.after, each.limit) for each in requests] == [("", 2), ("b", 2), ("d", 2)]
 
 
 @pytest.mark.parametrize(

@@ -35,8 +35,8 @@ from txstore.protocol.messages import (
 )
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, Reply, Result, TxnStatus
 
-requests: Codec[FromClient] = Codec(FromClient)
-answers: Codec[ToClient] = Codec(ToClient)
+request_codec: Codec[FromClient] = Codec(FromClient)
+response_codec: Codec[ToClient] = Codec(ToClient)
 
 # The possible behaviours of a node when it is dialled, in the handshake, on a call and on a request about a status.
 DIALS = ("healthy", "refused", "hangs")
@@ -70,7 +70,7 @@ class ClusterModel:
 
     now: float = 100.0
     states: dict[str, str] = field(default_factory=dict)
-    bound: dict[str, str] = field(default_factory=dict)  # key -> the id that was committed under it
+    txn_by_key: dict[str, str] = field(default_factory=dict)  # key -> the id that was committed under it
     counter: Callable[[], int] = field(default_factory=lambda: itertools.count(1).__next__)
     _pending: list[tuple[float, str, str]] = field(default_factory=list)  # (when it would commit, id, key)
 
@@ -100,7 +100,7 @@ class ClusterModel:
         while self._pending and self._pending[0][0] <= until:
             _, txn, key = heapq.heappop(self._pending)
             if self.states[txn] == ACTIVE:
-                is_first = not key or self.bound.setdefault(key, txn) == txn
+                is_first = not key or self.txn_by_key.setdefault(key, txn) == txn
                 self.states[txn] = COMMITTED if is_first else ABORTED
 
 
@@ -160,32 +160,32 @@ class VirtualSocket:
     async def send(self, data: bytes, seconds: float) -> None:
         if not self.is_open:
             raise ConnectionError("closed")
-        if self._node.takes_nothing:
+        if self._node.is_stalled:
             self._model.now += max(0.0, seconds)
             raise TimeoutError("not taken")
         self._node.receive(data)
 
     async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
         assert self.is_open, "the client read from a closed connection"
-        until, taken = self._model.now + max(0.0, seconds), b""
-        while len(taken) < min_bytes:
+        until, received = self._model.now + max(0.0, seconds), b""
+        while len(received) < min_bytes:
             if not self._pending or self._pending[0][0] > until:
                 self._model.now = until
                 break
             at, order, data = heapq.heappop(self._pending)
             self._model.now = max(self._model.now, at)
             piece = data() if callable(data) else data
-            if not piece and taken:  # earlier bytes are delivered before a close or reset
+            if not piece and received:  # earlier bytes are delivered before a close or reset
                 heapq.heappush(self._pending, (at, order, piece))
                 break
             if piece is None:
                 raise ConnectionResetError("reset")
             if not piece:
                 return b""
-            taken += piece
-        if not taken:
+            received += piece
+        if not received:
             raise TimeoutError
-        return taken
+        return received
 
     def is_idle(self) -> bool:
         return self.is_open and not any(at <= self._model.now for at, _, _ in self._pending)
@@ -201,7 +201,7 @@ class VirtualNode:
     """Follows its plan on one socket."""
 
     def __init__(self, socket: VirtualSocket, model: ClusterModel, plan: FaultPlan) -> None:
-        self.takes_nothing = False
+        self.is_stalled = False
         self._socket, self._model, self._plan = socket, model, plan
         self._handshake = Handshake(
             {CLIENT: SECRET}, PeerInfo(WIRE_VERSION, NODE, 1, b"", b"i", b"n" * NONCE_BYTES), False
@@ -214,7 +214,7 @@ class VirtualNode:
             if self._is_dead:
                 continue
             if self._handshake.is_done:
-                self._on_message(requests.decode(body))
+                self._on_message(request_codec.decode(body))
             else:
                 self._on_handshake(body)
 
@@ -222,77 +222,79 @@ class VirtualNode:
         for answer in self._handshake.receive(body):
             self._write_with_fault(self._plan.handshake, encode_frame(answer))
         self._decoder.limit = MAX_CLIENT_BYTES
-        self.takes_nothing = self._handshake.is_done and self._plan.call == "takes nothing"
+        self.is_stalled = self._handshake.is_done and self._plan.call == "takes nothing"
 
     def _on_message(self, message: FromClient) -> None:
         if isinstance(message, ExecuteRequest):
             self._on_call(message)
         elif isinstance(message, TxnLookupRequest):
             if self._plan.txn_status == "later":
-                self._send(ErrorResponse(message.number, Unavailable("no leader").info))
+                self._send(ErrorResponse(message.request_id, Unavailable("no leader").info))
             else:
                 self._write_with_fault(
                     self._plan.txn_status,
-                    self._frame(TxnLookupResponse(message.number, self._model.txn_status(message.id, True))),
+                    self._frame(TxnLookupResponse(message.request_id, self._model.txn_status(message.id, True))),
                 )
         elif isinstance(message, StatusRequest):
-            self._send(StatusResponse(message.number, {}))
+            self._send(StatusResponse(message.request_id, {}))
 
     def _on_call(self, call: ExecuteRequest) -> None:
         plan, behavior = self._plan, self._plan.call
         if behavior in ("conflict", "later"):
             error = Conflict("wounded") if behavior == "conflict" else Unavailable("no quorum")
-            self._send(AttemptStarted(call.number, self._model.begin(0, False)))
-            self._send(ErrorResponse(call.number, error.info))
+            self._send(AttemptStarted(call.request_id, self._model.begin(0, False)))
+            self._send(ErrorResponse(call.request_id, error.info))
             return
-        takes = 3.0 if behavior == "takes long" else plan.delay
+        duration_s = 3.0 if behavior == "takes long" else plan.delay
         begins = "begins" in behavior or "named" in behavior or behavior in ("healthy", "takes long")
         key = call.request.key
-        txn = self._model.begin(self._model.now + takes, plan.commits, key) if begins else ""
-        name = self._frame(AttemptStarted(call.number, txn))
+        txn = self._model.begin(self._model.now + duration_s, plan.commits, key) if begins else ""
+        id_frame = self._frame(AttemptStarted(call.request_id, txn))
         if behavior.startswith("named") or behavior in ("healthy", "takes long"):
-            self._socket.write(plan.delay, name)
+            self._socket.write(plan.delay, id_frame)
         if behavior in ("healthy", "takes long"):
-            self._socket.write(max(takes, plan.delay), lambda: self._frame(self._end(call, txn)))
+            self._socket.write(max(duration_s, plan.delay), lambda: self._frame(self._end(call, txn)))
         elif behavior.startswith("named, "):
             self._write_with_fault(behavior.removeprefix("named, "), self._frame(self._end(call, txn)))
         elif behavior.startswith("half name"):
-            self._write_with_fault("half", name)
+            self._write_with_fault("half", id_frame)
         else:
             self._write_with_fault(behavior.removesuffix(", begins"), b"")
 
     def _end(self, call: ExecuteRequest, txn: str) -> ExecuteResponse | ErrorResponse:
         """Returns the answer that matches the attempt's current state."""
         is_done = self._model.state(txn) == COMMITTED
-        known = txn if is_done else self._model.bound.get(call.request.key, "")
-        if known:
+        committed_id = txn if is_done else self._model.txn_by_key.get(call.request.key, "")
+        if committed_id:
             results = [Result()] * len(call.request.statements)
-            return ExecuteResponse(call.number, Reply(known, COMMITTED, 7, 1, ["s1"], results, repeated=not is_done))
+            return ExecuteResponse(
+                call.request_id, Reply(committed_id, COMMITTED, 7, 1, ["s1"], results, repeated=not is_done)
+            )
         error = TransactionAborted("fenced") if self._plan.commits else Conflict("wounded", transaction=txn)
-        return ErrorResponse(call.number, error.info)
+        return ErrorResponse(call.request_id, error.info)
 
-    def _write_with_fault(self, how: str, frame: bytes) -> None:
-        """Writes the frame if `how` is "healthy". Otherwise misbehaves in that way and ignores all further input."""
+    def _write_with_fault(self, fault: str, frame: bytes) -> None:
+        """Writes the frame if `fault` is "healthy". Otherwise misbehaves in that way and ignores all further input."""
         delay = self._plan.delay
-        if how == "healthy":
+        if fault == "healthy":
             self._socket.write(delay, frame)
             return
         self._is_dead = True
-        if how in ("closes", "garbage", "half"):
-            damaged = {"closes": b"", "garbage": encode_frame(b"\xc1"), "half": frame[: len(frame) // 2]}[how]
+        if fault in ("closes", "garbage", "half"):
+            damaged = {"closes": b"", "garbage": encode_frame(b"\xc1"), "half": frame[: len(frame) // 2]}[fault]
             self._socket.write(delay, damaged)
             self._socket.write(delay, b"")
-        elif how == "resets":
+        elif fault == "resets":
             self._socket.write(delay, None)
-        elif how == "trickles":
-            for place in range(len(frame) - 1):  # the frame never completes
-                self._socket.write(delay + place * 0.3, frame[place : place + 1])
-        elif how == "strays":
-            for place in range(2_000):
-                self._socket.write(delay + place * 0.01, self._frame(StatusResponse(999_999, {})))
+        elif fault == "trickles":
+            for index in range(len(frame) - 1):  # the frame never completes
+                self._socket.write(delay + index * 0.3, frame[index : index + 1])
+        elif fault == "strays":
+            for index in range(2_000):
+                self._socket.write(delay + index * 0.01, self._frame(StatusResponse(999_999, {})))
 
     def _send(self, message: Any) -> None:
         self._socket.write(self._plan.delay, self._frame(message))
 
     def _frame(self, message: Any) -> bytes:
-        return encode_frame(answers.encode(message))
+        return encode_frame(response_codec.encode(message))

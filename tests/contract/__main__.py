@@ -22,7 +22,7 @@ STEPS = 1_000
 REPORT_EVERY = 250
 
 
-def _one(seed: int) -> tuple[int, int, list[str]]:
+def _run_seed(seed: int) -> tuple[int, int, list[str]]:
     """Returns the seed, the number of membership changes, and the failures."""
     failures, changed = [], 0
     for core in (PaxosReplica, RaftReplica):
@@ -44,7 +44,7 @@ def main() -> int:
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     began, failed, changes = time.monotonic(), 0, 0
     with multiprocessing.Pool(PROCESSES) as pool:
-        for done, (seed, changed, failures) in enumerate(pool.imap(_one, seeds), start=1):
+        for done, (seed, changed, failures) in enumerate(pool.imap(_run_seed, seeds), start=1):
             changes += changed
             failed += bool(failures)
             for failure in failures:

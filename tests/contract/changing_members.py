@@ -25,11 +25,11 @@ class ChangingMembers(RandomSchedule):
             core, initial_nodes, seed, timing, preferred=self.rng.choice((None, 1)), spares=spares
         )
         self.absent = set(spares)
-        self.left = dict.fromkeys(self.cluster.nodes, 0)  # the slot at which each node left
+        self.left_at = dict.fromkeys(self.cluster.nodes, 0)  # the slot at which each node left
         self.joined = dict.fromkeys(self.cluster.nodes, 0)
         self.announcements: list[tuple[int, ReplicaAdded]] = []
         self.changed = self.joins = 0
-        self.actions |= {self.change: 15, self.announce: 3, self.hear: 20}
+        self.actions |= {self.change: 15, self.announce: 3, self.deliver_announcement: 20}
 
     # -- membership changes
     def change(self) -> None:
@@ -47,13 +47,13 @@ class ChangingMembers(RandomSchedule):
     def _step(self, leader: int, members: Members) -> Members | None:
         caught_up = [node for node in members.learners if self.cluster[leader].is_caught_up(node)]
         others = [node for node in self.cluster.nodes if node not in members.all + members.former]
-        what = self.rng.choice(("learn", "vote", "vote", "leave"))
-        if what == "learn" and others:
+        action = self.rng.choice(("learn", "vote", "vote", "leave"))
+        if action == "learn" and others:
             return with_learner(members, self.rng.choice(others))
-        if what == "vote" and caught_up:
+        if action == "vote" and caught_up:
             return promoted(members, self.rng.choice(caught_up), self.rng.choice(members.voters))
         outgoing = self.rng.choice(members.all)
-        return without(members, outgoing) if what == "leave" else None
+        return without(members, outgoing) if action == "leave" else None
 
     def announce(self) -> None:
         """Lets each serving leader announce the members. The announcements arrive after any delay."""
@@ -61,26 +61,26 @@ class ChangingMembers(RandomSchedule):
             if (joined := self.cluster.join_record(leader)) is not None:
                 self.announcements += [(node, joined) for node in self.cluster.nodes]
 
-    def hear(self) -> None:
+    def deliver_announcement(self) -> None:
         if self.announcements:
-            self._hear(*self.announcements.pop(self.rng.randrange(len(self.announcements))))
+            self._on_announcement(*self.announcements.pop(self.rng.randrange(len(self.announcements))))
 
-    def _hear(self, node: int, announcement: ReplicaAdded) -> None:
+    def _on_announcement(self, node: int, announcement: ReplicaAdded) -> None:
         if node in self.absent:
-            if node in announcement.members.all and announcement.slot > self.left[node]:
+            if node in announcement.members.all and announcement.slot > self.left_at[node]:
                 self.absent.discard(node)
                 self.joined[node] = announcement.slot
                 self.cluster.join(node, announcement)
                 self.joins += 1
-        elif node not in announcement.members.all and self._own_slot(node) <= announcement.slot:
+        elif node not in announcement.members.all and self._config_slot(node) <= announcement.slot:
             self.absent.add(node)
-            self.left[node] = announcement.slot
+            self.left_at[node] = announcement.slot
             self.cluster.leave(node)
 
-    def _own_slot(self, node: int) -> int:
+    def _config_slot(self, node: int) -> int:
         """Returns the slot of the node's newest chosen members, ignoring unchosen entries in its log."""
-        known = self.cluster.members[node].known
-        return max(known.slot if known is not None else 0, self.joined[node])
+        config = self.cluster.members[node].config
+        return max(config.slot if config is not None else 0, self.joined[node])
 
     def start(self) -> None:
         down = [
@@ -108,13 +108,13 @@ class ChangingMembers(RandomSchedule):
         cluster.run(50)
         leader = cluster.elect(400)
         cluster.propose(leader, b"the end")
-        cluster.run_until(self._all_have_the_end, 400)
+        cluster.run_until(self._has_converged, 400)
 
-    def _all_have_the_end(self) -> bool:
+    def _has_converged(self) -> bool:
         self.announcements.clear()
         self.announce()
         for node, announcement in self.announcements:
-            self._hear(node, announcement)
+            self._on_announcement(node, announcement)
         members = self.cluster.members
-        there = [node for node in self.cluster.nodes if node not in self.absent]
-        return all(members[node].data[-1:] == [b"the end"] for node in there)
+        present = [node for node in self.cluster.nodes if node not in self.absent]
+        return all(members[node].data[-1:] == [b"the end"] for node in present)

@@ -39,7 +39,7 @@ class Snapshot(NamedTuple):
     applied: list[Entry]
     position: LogPosition
     epoch: int
-    known: Configuration | None
+    config: Configuration | None
 
 
 class Member:
@@ -65,7 +65,7 @@ class Member:
         return max((entry.epoch for entry in self.applied), default=0)
 
     @property
-    def known(self) -> Configuration | None:
+    def config(self) -> Configuration | None:
         """Returns the members according to the store."""
         changes = [entry for entry in self.applied if entry.data.startswith(CONFIG_CHANGE_PREFIX)]
         return Configuration(changes[-1].slot, decode_members(changes[-1].data)) if changes else None
@@ -104,7 +104,7 @@ class LogCluster:
         self.preferred = preferred
         self.queue: list[Envelope] = []
         self.cut: set[tuple[int, int]] = set()  # directed pairs
-        self.watch: Callable[[int, LogEffects], None] | None = None
+        self.effects_hook: Callable[[int, LogEffects], None] | None = None
         self.chosen: dict[int, Entry] = {}  # the entry that was first applied at each slot
         self._requested_at: dict[tuple[int, int], int] = {}  # (node, token) -> slots applied anywhere when it was asked
         self.members = {node: Member(node) for node in nodes}
@@ -121,8 +121,8 @@ class LogCluster:
         records = [self._records.decode(record) for record in member.journal]
         member.stored = len(member.applied)  # startup syncs the entries that survived
         preferred = node == self.preferred
-        known = member.known or initial_configuration(*self.initial_nodes)
-        member.core = self.core_class(node, known, records, rng, self.timing, preferred, member.position)
+        config = member.config or initial_configuration(*self.initial_nodes)
+        member.core = self.core_class(node, config, records, rng, self.timing, preferred, member.position)
         member.epoch = 0
         member.unsynced = []
         self.pump(node)
@@ -151,9 +151,9 @@ class LogCluster:
 
     def join_record(self, leader: int) -> ReplicaAdded | None:
         """Returns the members that this leader would announce, or None if it does not serve or is not settled."""
-        known, core = self.members[leader].known, self[leader]
-        is_announced = self.serving(leader) and core.configuration == known and core.is_config_stable
-        return ReplicaAdded(*known) if known is not None and is_announced else None
+        config, core = self.members[leader].config, self[leader]
+        is_announced = self.serving(leader) and core.configuration == config and core.is_config_stable
+        return ReplicaAdded(*config) if config is not None and is_announced else None
 
     def join(self, node: int, joined: ReplicaAdded) -> None:
         """Starts an empty replica from an invitation."""
@@ -238,23 +238,23 @@ class LogCluster:
 
     def copy(self, node: int) -> Snapshot:
         member = self.members[node]
-        return Snapshot(list(member.applied), member.position, self[node].epoch, member.known)
+        return Snapshot(list(member.applied), member.position, self[node].epoch, member.config)
 
     def install(self, node: int, snapshot: Snapshot) -> bool:
         """Installs the copy if it is newer, leaves no gap before the log, and the node does not lead."""
         member = self.members[node]
-        if member.core is None or member.core.leads or snapshot.position.slot <= len(member.applied):
+        if member.core is None or member.core.is_leader or snapshot.position.slot <= len(member.applied):
             return False
         if snapshot.position.slot < member.core.first_slot - 1:
             return False
         member.applied, member.stored = list(snapshot.applied), snapshot.position.slot
-        member.core.install(snapshot.position, snapshot.epoch, snapshot.known)
+        member.core.install(snapshot.position, snapshot.epoch, snapshot.config)
         self.pump(node)
         return True
 
     def send_snapshots(self) -> None:
         for node in self.leaders():
-            without_store = [peer for peer in self.up() if self[peer].lacks_store]
+            without_store = [peer for peer in self.up() if self[peer].needs_snapshot]
             for peer in (*self[node].lagging_peers(), *without_store):
                 if (node, peer) not in self.cut and self.members[peer].core is not None:
                     self.install(peer, self.copy(node))
@@ -274,25 +274,25 @@ class LogCluster:
             self.deliver_all()
             self.send_snapshots()
 
-    def run_until(self, happened: Callable[[], bool], limit: int = 200) -> int:
+    def run_until(self, condition: Callable[[], bool], limit: int = 200) -> int:
         """Runs until the condition holds, and returns the number of ticks. Fails after `limit` ticks."""
         for ticks in range(limit):
-            if happened():
+            if condition():
                 return ticks
             self.run()
         raise AssertionError(f"did not happen within {limit} ticks")
 
     # -- requests
     def leaders(self) -> list[int]:
-        return [node for node in self.up() if self[node].leads]
+        return [node for node in self.up() if self[node].is_leader]
 
     def serving(self, node: int) -> bool:
         """Returns whether the node leads and has applied an entry of its own epoch."""
         core = self.members[node].core
         applied = self.members[node].applied
-        return core is not None and core.leads and any(entry.epoch == core.epoch for entry in applied[-200:])
+        return core is not None and core.is_leader and any(entry.epoch == core.epoch for entry in applied[-200:])
 
-    def everyone_has(self, data: list[bytes]) -> bool:
+    def all_applied(self, data: list[bytes]) -> bool:
         return all(self.members[node].data == data for node in self.up())
 
     def elect(self, limit: int = 200) -> int:
@@ -311,11 +311,11 @@ class LogCluster:
             self[node].propose(data, self[node].epoch)
         self.pump(node)
 
-    def confirm(self, node: int, *tokens: int, is_read: bool = True) -> None:
+    def read_index(self, node: int, *tokens: int, is_read: bool = True) -> None:
         """Requests all tokens between the same two drains."""
         for token in tokens:
             self._requested_at[node, token] = len(self.chosen) if is_read else 0
-            self[node].confirm(token, is_read)
+            self[node].read_index(token, is_read)
         self.pump(node)
 
     # -- the driver's part
@@ -334,11 +334,11 @@ class LogCluster:
 
     def _perform(self, member: Member, effects: LogEffects) -> None:
         assert bool(effects.records) == bool(effects.write_seq), "records and write_seq go together"
-        if self.watch:
-            self.watch(member.node, effects)
+        if self.effects_hook:
+            self.effects_hook(member.node, effects)
         member.drains.append(effects)
         self._apply(member, effects.entries)
-        self._answer(member, effects.reads)
+        self._complete_reads(member, effects.reads)
         self._post(member.node, effects.sends)
         if effects.write_seq == 0:
             self._post(member.node, effects.sends_after_sync)
@@ -363,16 +363,16 @@ class LogCluster:
     def _apply(self, member: Member, entries: list[Entry]) -> None:
         for entry in entries:
             assert entry.slot == len(member.applied) + 1, f"n{member.node} applies {entry.slot} out of order"
-            known = self.chosen.setdefault(entry.slot, entry)
-            assert known == entry, f"slot {entry.slot}: {known} and {entry}"
+            chosen = self.chosen.setdefault(entry.slot, entry)
+            assert chosen == entry, f"slot {entry.slot}: {chosen} and {entry}"
             assert entry.epoch >= member.newest_epoch or not entry.data, "an older epoch follows a newer one"
             member.applied.append(entry)
 
-    def _answer(self, member: Member, reads: list[tuple[int, bool]]) -> None:
+    def _complete_reads(self, member: Member, reads: list[tuple[int, bool]]) -> None:
         for token, confirmed in reads:
-            asked_at = self._requested_at.pop((member.node, token))
+            read_index = self._requested_at.pop((member.node, token))
             if confirmed and self.serving(member.node):
-                assert len(member.applied) >= asked_at, f"n{member.node} confirms a read that is stale"
+                assert len(member.applied) >= read_index, f"n{member.node} confirms a read that is stale"
             member.reads.append((token, confirmed))
 
     def _check_core(self, member: Member, core: ReplicatedLog) -> None:
@@ -382,6 +382,6 @@ class LogCluster:
             member.durable_epoch = core.epoch
         assert core.chosen_slot <= core.last_slot, "the chosen slot is beyond the log"
         assert core.chosen_slot >= len(member.applied), "an entry was applied before it was chosen"
-        if core.leads:
-            assert not core.lacks_store, "a leader must have its store"
+        if core.is_leader:
+            assert not core.needs_snapshot, "a leader must have its store"
             assert core.leader == member.node, "a leader names itself"

@@ -23,11 +23,11 @@ class RandomSchedule:
         self.cluster = LogCluster(core, nodes, seed, timing, preferred=self.rng.choice((None, 1)))
         self.proposed = 0
         self.actions = {
-            self.deliver: 60, self.tick_all: 6, self.tick_one: 8, self.propose: 10, self.confirm: 3, self.lose: 4,
-            self.repeat: 4, self.stall_disk: 1, self.sync_some: 4, self.crash: 0.5, self.start: 1.5, self.cut: 0.3,
+            self.deliver: 60, self.tick_all: 6, self.tick_one: 8, self.propose: 10, self.read_index: 3, self.drop: 4,
+            self.duplicate: 4, self.stall_disk: 1, self.sync_some: 4, self.crash: 0.5, self.start: 1.5, self.cut: 0.3,
             self.cut_one_way: 0.2, self.heal: 0.6, self.transfer: 0.3, self.lose_connection: 0.3,
         }  # fmt: skip
-        self.copies: list[Snapshot] = []
+        self.snapshots: list[Snapshot] = []
         if self.rng.random() < 0.7:
             self.actions |= {self.store: 1, self.compact: 1, self.drop_journal: 0.5, self.copy: 0.4, self.install: 0.6}
             self.actions |= {self.lose_store: 0.2}
@@ -58,11 +58,11 @@ class RandomSchedule:
             first = self.rng.random() < 0.7
             self.cluster.deliver(0 if first else self.rng.randrange(len(queue)))
 
-    def lose(self) -> None:
+    def drop(self) -> None:
         if self.cluster.queue:
             self.cluster.queue.pop(self.rng.randrange(len(self.cluster.queue)))
 
-    def repeat(self) -> None:
+    def duplicate(self) -> None:
         queue = self.cluster.queue
         if queue:
             envelope: Envelope = self.rng.choice(queue)
@@ -88,12 +88,12 @@ class RandomSchedule:
             with suppress(NotLeader):  # a leader that hands over may refuse
                 self.cluster.propose_many(self.rng.choice(leaders), data)
 
-    def confirm(self) -> None:
+    def read_index(self) -> None:
         up = self.cluster.up()
         if up:
             self.proposed += 1
             node = self.rng.choice(self.cluster.leaders() or up)
-            self.cluster.confirm(node, self.proposed, is_read=self.rng.random() < 0.7)
+            self.cluster.read_index(node, self.proposed, is_read=self.rng.random() < 0.7)
 
     def transfer(self) -> None:
         for node in self.cluster.leaders():
@@ -152,8 +152,8 @@ class RandomSchedule:
         for node in self.cluster.up():
             core, member = self.cluster[node], self.cluster.members[node]
             if not member.unsynced:
-                nothing_held = core.first_slot > core.last_slot
-                self.cluster.drop_journal(node, entries=not nothing_held or self.rng.random() < 0.5)
+                is_log_empty = core.first_slot > core.last_slot
+                self.cluster.drop_journal(node, entries=not is_log_empty or self.rng.random() < 0.5)
 
     def lose_store(self) -> None:
         """Always picks the same node, because data that only one store holds could not be recovered."""
@@ -164,11 +164,11 @@ class RandomSchedule:
     def copy(self) -> None:
         """Copies each leader's store. The copy may arrive much later, under another leader."""
         for node in self.cluster.leaders():
-            self.copies.append(self.cluster.copy(node))
+            self.snapshots.append(self.cluster.copy(node))
 
     def install(self) -> None:
-        if self.copies:
-            self.cluster.install(self.rng.choice(self.cluster.nodes), self.rng.choice(self.copies))
+        if self.snapshots:
+            self.cluster.install(self.rng.choice(self.cluster.nodes), self.rng.choice(self.snapshots))
 
     def lose_connection(self) -> None:
         up = self.cluster.up()

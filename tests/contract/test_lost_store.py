@@ -22,8 +22,8 @@ def test_a_complete_log_is_applied_again(cluster: LogCluster) -> None:
     cluster.propose_many(1, DATA)
     cluster.run(3)
     cluster.lose_store(3)
-    assert not cluster[3].lacks_store
-    cluster.run_until(lambda: cluster.everyone_has(DATA))
+    assert not cluster[3].needs_snapshot
+    cluster.run_until(lambda: cluster.all_applied(DATA))
 
 
 def test_a_replica_without_a_store_accepts_entries_and_counts_for_the_majority(cluster: LogCluster) -> None:
@@ -33,7 +33,7 @@ def test_a_replica_without_a_store_accepts_entries_and_counts_for_the_majority(c
     cluster.propose(1, b"new")
     cluster.run(3)
     assert cluster.members[1].data == [*DATA, b"new"]
-    assert cluster[3].lacks_store
+    assert cluster[3].needs_snapshot
     assert cluster.members[3].applied == []
 
 
@@ -59,7 +59,7 @@ def test_a_replica_applies_the_rest_of_its_log_after_installing_a_copy(cluster: 
     cluster.partition((1, 2), (3,))
     assert cluster.install(3, snapshot)
     assert cluster.members[3].data == [*DATA, b"new"]
-    assert not cluster[3].lacks_store
+    assert not cluster[3].needs_snapshot
 
 
 def test_a_replica_without_a_store_does_not_block_an_election_by_answering_first(core: type[ReplicatedLog]) -> None:
@@ -81,4 +81,4 @@ def test_a_replica_without_a_store_does_not_block_an_election_by_answering_first
     cluster.lose_store(3)
     cluster.heal()
     cluster.elect()
-    cluster.run_until(lambda: cluster.everyone_has(DATA))
+    cluster.run_until(lambda: cluster.all_applied(DATA))

@@ -204,8 +204,8 @@ def test_a_candidate_stops_counting_itself_when_a_store_removes_it(core: Core) -
     cluster.crash(2)
     cluster.partition((1, 3, 4), (2,))
     cluster.run(100)
-    assert not cluster[1].leads or core is PaxosReplica, "n1 is not a voter"
-    if cluster[1].leads:  # it may lead until the change is settled, but its own copy does not count
+    assert not cluster[1].is_leader or core is PaxosReplica, "n1 is not a voter"
+    if cluster[1].is_leader:  # it may lead until the change is settled, but its own copy does not count
         cluster.partition((1, 3), (4,))
         cluster.propose(1, b"by n3 alone")
         cluster.deliver_all()

@@ -13,7 +13,7 @@ from tests.contract.random_schedule import RandomSchedule
 OFFSETS = [*range(20), *(pytest.param(each, marks=pytest.mark.long) for each in range(20, 60))]
 # These seeds found bugs. In 4479, a node recovered its own removal, compacted its log and crashed, while the others
 # needed its store. In 501828, a removed node held an unchosen change, and so ignored its removal.
-FOUND = (4_479, 501_828)
+REGRESSION_SEEDS = (4_479, 501_828)
 
 
 @pytest.mark.fuzz
@@ -30,7 +30,7 @@ def test_no_change_of_members_breaks_the_log(core: type[ReplicatedLog], seed: in
     ChangingMembers(core, seed + offset).run(steps=1_000)
 
 
-@pytest.mark.parametrize("found", FOUND)
+@pytest.mark.parametrize("failed_seed", REGRESSION_SEEDS)
 @pytest.mark.parametrize("core", [PaxosReplica, RaftReplica], ids=["paxos", "raft"])
-def test_a_schedule_that_once_found_a_bug_passes(core: type[ReplicatedLog], found: int) -> None:
-    ChangingMembers(core, found).run(steps=1_000)
+def test_a_schedule_that_once_found_a_bug_passes(core: type[ReplicatedLog], failed_seed: int) -> None:
+    ChangingMembers(core, failed_seed).run(steps=1_000)

@@ -17,7 +17,7 @@ def test_entries_come_in_the_order_they_were_proposed_on_every_replica(cluster: 
     for value in data[:50]:
         cluster.propose(1, value)
     cluster.propose_many(1, data[50:])
-    cluster.run_until(lambda: cluster.everyone_has(data))
+    cluster.run_until(lambda: cluster.all_applied(data))
     assert len({len(member.applied) for member in cluster.members.values()}) == 1
 
 
@@ -31,7 +31,7 @@ def test_a_group_of_one_works_alone(core: Core) -> None:
     cluster = LogCluster(core, nodes=(1,))
     cluster.elect()
     cluster.propose(1, b"v")
-    cluster.confirm(1, 7)
+    cluster.read_index(1, 7)
     assert cluster.members[1].data == [b"v"]
     assert cluster.members[1].reads == [(7, True)]
     cluster.restart(1)
@@ -45,7 +45,7 @@ def test_a_group_of_five_survives_two_crashes(core: Core) -> None:
     cluster.crash(1)
     cluster.crash(4)
     cluster.propose(cluster.elect(), b"v")
-    cluster.run_until(lambda: cluster.everyone_has([b"v"]))
+    cluster.run_until(lambda: cluster.all_applied([b"v"]))
 
 
 # -- epochs
@@ -100,7 +100,7 @@ def test_a_restart_does_not_lower_the_epoch(cluster: LogCluster) -> None:
 # -- confirm
 def test_all_tokens_between_two_drains_share_one_round(cluster: LogCluster) -> None:
     cluster.queue.clear()
-    cluster.confirm(1, 7, 8)
+    cluster.read_index(1, 7, 8)
     assert len(cluster.queue) == 2
     cluster.deliver_all()
     assert sorted(cluster.members[1].reads) == [(7, True), (8, True)]
@@ -108,7 +108,7 @@ def test_all_tokens_between_two_drains_share_one_round(cluster: LogCluster) -> N
 
 def test_one_followers_answer_confirms_a_read_in_a_group_of_three(cluster: LogCluster) -> None:
     cluster.partition((1, 2), (3,))
-    cluster.confirm(1, 7)
+    cluster.read_index(1, 7)
     assert cluster.members[1].reads == []
     cluster.deliver_all()
     assert cluster.members[1].reads == [(7, True)]
@@ -121,7 +121,7 @@ def test_a_heartbeat_that_no_read_waits_for_is_answered_when_the_follower_beats(
         cluster.tick(1)
     assert {envelope.to for envelope in cluster.queue} == {2, 3}
     cluster.deliver_all()
-    cluster.confirm(1, 7)  # this round is answered at once
+    cluster.read_index(1, 7)  # this round is answered at once
     cluster.deliver_all()
     assert cluster.members[1].reads == [(7, True)]
     for _ in range(beat):
@@ -146,7 +146,7 @@ def test_a_leader_stays_while_its_followers_are_slow(cluster: LogCluster) -> Non
 
 
 def test_a_follower_confirms_nothing(cluster: LogCluster) -> None:
-    cluster.confirm(2, 7)
+    cluster.read_index(2, 7)
     assert cluster.members[2].reads == [(7, False)]
 
 
@@ -155,8 +155,8 @@ def test_a_read_waits_for_the_leaders_slow_disk_if_others_have_applied_more(clus
     slot = cluster.propose(1, b"v")
     cluster.run(2 * cluster.timing.heartbeat)
     assert cluster.members[2].applied[slot - 1].data == b"v"
-    cluster.confirm(1, 7)
-    cluster.confirm(1, 8, is_read=False)  # a caller that reads no state, such as the oracle, does not wait
+    cluster.read_index(1, 7)
+    cluster.read_index(1, 8, is_read=False)  # a caller that reads no state, such as the oracle, does not wait
     cluster.deliver_all()
     assert cluster.members[1].reads == [(8, True)]
     cluster.release_disk(1)
@@ -166,13 +166,13 @@ def test_a_read_waits_for_the_leaders_slow_disk_if_others_have_applied_more(clus
 
 def test_answers_to_an_earlier_round_do_not_confirm_a_read(cluster: LogCluster) -> None:
     """P22 and O04: there are no leases, so a pause of any length is harmless."""
-    cluster.confirm(1, 7)
+    cluster.read_index(1, 7)
     while any(envelope.to != 1 for envelope in cluster.queue):
         cluster.deliver()
     late = list(cluster.queue)
     cluster.queue.clear()
     cluster.partition((1,), (2, 3))
-    cluster.confirm(1, 8)
+    cluster.read_index(1, 8)
     cluster.queue.clear()
     for envelope in late:
         cluster[1].receive(envelope.sender, envelope.message)
@@ -189,7 +189,7 @@ def test_a_deposed_leader_never_confirms_a_read_after_a_newer_leaders_entry(clus
     newer = cluster.elect()
     cluster.propose(newer, b"new")
     cluster.deliver_all()
-    cluster.confirm(1, 7)
+    cluster.read_index(1, 7)
     cluster.heal()
     cluster.run(40)
     assert cluster.members[1].reads == [(7, False)]
@@ -197,9 +197,9 @@ def test_a_deposed_leader_never_confirms_a_read_after_a_newer_leaders_entry(clus
 
 def test_a_partitioned_leader_fails_its_waiting_reads(cluster: LogCluster) -> None:
     cluster.partition((1,), (2, 3))
-    cluster.confirm(1, 7)
+    cluster.read_index(1, 7)
     cluster.run_until(lambda: cluster.members[1].reads == [(7, False)])
-    assert not cluster[1].leads
+    assert not cluster[1].is_leader
 
 
 # -- durability
@@ -276,7 +276,7 @@ def test_a_restart_applies_the_same_entries_again(cluster: LogCluster) -> None:
     for node in cluster.nodes:
         cluster.restart(node)
     cluster.elect()
-    cluster.run_until(lambda: cluster.everyone_has(data))
+    cluster.run_until(lambda: cluster.all_applied(data))
 
 
 def test_a_crash_loses_only_entries_that_were_not_durable(cluster: LogCluster) -> None:
@@ -291,7 +291,7 @@ def test_a_crash_loses_only_entries_that_were_not_durable(cluster: LogCluster) -
     cluster.heal()
     cluster.start(1)
     cluster.elect()
-    cluster.run_until(lambda: cluster.everyone_has([b"kept"]))
+    cluster.run_until(lambda: cluster.all_applied([b"kept"]))
 
 
 def test_a_lagging_replica_catches_up_in_batches(core: Core) -> None:
@@ -304,7 +304,7 @@ def test_a_lagging_replica_catches_up_in_batches(core: Core) -> None:
         cluster.deliver_all()
     cluster.run(20)
     cluster.start(3)
-    cluster.run_until(lambda: cluster.everyone_has(data))
+    cluster.run_until(lambda: cluster.all_applied(data))
     cluster.run_until(lambda: cluster[1].progress()[3] == cluster[1].last_slot, 10)
 
 
@@ -313,13 +313,13 @@ def test_an_entry_larger_than_a_batch_still_passes(core: Core) -> None:
     cluster.elect()
     data = [b"x" * 50, b"y" * 50, b"z"]
     cluster.propose_many(1, data)
-    cluster.run_until(lambda: cluster.everyone_has(data))
+    cluster.run_until(lambda: cluster.all_applied(data))
 
 
 def test_lost_messages_are_sent_again(cluster: LogCluster) -> None:
     cluster.propose(1, b"v")
     cluster.queue.clear()
-    cluster.run_until(lambda: cluster.everyone_has([b"v"]), 20)
+    cluster.run_until(lambda: cluster.all_applied([b"v"]), 20)
 
 
 def test_the_leader_changes_under_load_and_nothing_acknowledged_is_lost(core: Core) -> None:
@@ -339,7 +339,7 @@ def test_the_leader_changes_under_load_and_nothing_acknowledged_is_lost(core: Co
         leader = cluster.elect()
     cluster.run(10)
     assert set(acknowledged) <= set(cluster.members[leader].data)
-    assert cluster.everyone_has(cluster.members[leader].data)
+    assert cluster.all_applied(cluster.members[leader].data)
 
 
 def test_progress_stops_without_a_majority_and_resumes_with_it(cluster: LogCluster) -> None:
@@ -347,7 +347,7 @@ def test_progress_stops_without_a_majority_and_resumes_with_it(cluster: LogClust
     cluster.propose(1, b"alone")
     cluster.run(100)
     assert cluster.leaders() == []
-    assert cluster.everyone_has([])
+    assert cluster.all_applied([])
     cluster.heal()
     cluster.propose(cluster.elect(), b"together")
     cluster.run_until(lambda: all(b"together" in member.data for member in cluster.members.values()))
@@ -359,7 +359,7 @@ def test_a_partitioned_node_does_not_depose_the_leader_when_it_returns(cluster: 
     cluster.run(200)
     cluster.heal()
     cluster.run(50)
-    assert cluster[1].leads
+    assert cluster[1].is_leader
     assert cluster[1].epoch == epoch
 
 
@@ -382,7 +382,7 @@ def test_repeated_messages_change_nothing(cluster: LogCluster) -> None:
         cluster.queue += [Envelope(each.sender, each.to, each.message) for each in cluster.queue]
         cluster.deliver_all()
     cluster.run(3)
-    assert cluster.everyone_has(data)
+    assert cluster.all_applied(data)
 
 
 # -- elections
@@ -411,18 +411,18 @@ def test_transfer_hands_the_leadership_over(cluster: LogCluster, to: int) -> Non
     cluster.run_until(lambda: cluster.serving(to), 4)
     assert cluster.leaders() == [to]
     assert cluster.members[to].data == [b"v"]
-    assert cluster[to].handed_over
+    assert cluster[to].was_transferred
 
 
 def test_an_election_does_not_count_as_a_handover(cluster: LogCluster) -> None:
-    assert not cluster[1].handed_over
+    assert not cluster[1].was_transferred
     cluster[1].transfer(2)
     cluster.pump(1)
     cluster.run_until(lambda: cluster.serving(2), 4)
     cluster.crash(2, noticed=True)
     cluster.run_until(lambda: any(cluster.serving(node) for node in cluster.up()))
     (leader,) = cluster.leaders()
-    assert not cluster[leader].handed_over
+    assert not cluster[leader].was_transferred
 
 
 def test_resuming_after_a_failed_handover_does_not_count_as_a_handover(cluster: LogCluster) -> None:
@@ -434,7 +434,7 @@ def test_resuming_after_a_failed_handover_does_not_count_as_a_handover(cluster: 
     cluster.pump(2)
     cluster.run(2 * Timing().election_max)
     assert cluster.leaders() == [2]
-    assert cluster[2].handed_over == isinstance(cluster[2], PaxosReplica), "a Paxos leader keeps its old ballot"
+    assert cluster[2].was_transferred == isinstance(cluster[2], PaxosReplica), "a Paxos leader keeps its old ballot"
 
 
 def test_a_peer_is_caught_up_while_it_is_heard_and_holds_nearly_everything(cluster: LogCluster) -> None:
@@ -508,7 +508,7 @@ def test_a_broken_connection_to_a_follower_causes_no_election(cluster: LogCluste
 # -- messages and reported state
 def test_a_drain_sends_one_batch_to_each_peer(cluster: LogCluster) -> None:
     seen: list[LogEffects] = []
-    cluster.watch = lambda node, effects: seen.append(effects) if node == 1 else None
+    cluster.effects_hook = lambda node, effects: seen.append(effects) if node == 1 else None
     cluster.propose_many(1, [b"v%d" % number for number in range(50)])
     assert len(seen) == 1
     assert sorted(to for to, _ in seen[0].sends) == [2, 3]
@@ -548,7 +548,7 @@ def test_the_same_rng_gives_the_same_history(core: Core) -> None:
     for _ in range(2):
         cluster = LogCluster(core, seed=5, preferred=None)
         history: list[object] = []
-        cluster.watch = lambda node, effects, history=history: history.append((node, effects))
+        cluster.effects_hook = lambda node, effects, history=history: history.append((node, effects))
         cluster.propose(cluster.elect(), b"v")
         cluster.run(50)
         histories.append(history)

@@ -16,9 +16,9 @@ ROW: Resource = (2, b"a")
 OTHER: Resource = (2, b"b")
 
 
-def acquire(locks: LockTable, txn: bytes, *need: tuple[Resource, int]) -> bool:
+def acquire(locks: LockTable, txn: bytes, *request: tuple[Resource, int]) -> bool:
     """Uses the name as the priority, so `a` is older than `b`."""
-    return locks.request(txn, txn, list(need))
+    return locks.request(txn, txn, list(request))
 
 
 # -- modes
@@ -218,16 +218,16 @@ class Model:
     def __init__(self) -> None:
         self.locks = LockTable()
         self.held: dict[bytes, dict[Resource, int]] = {}
-        self.needs: dict[bytes, dict[Resource, int]] = {}
+        self.requests: dict[bytes, dict[Resource, int]] = {}
 
-    def request(self, txn: bytes, need: dict[Resource, int]) -> None:
-        self.needs[txn] = need
-        if self.locks.request(txn, txn, list(need.items())):
+    def request(self, txn: bytes, request: dict[Resource, int]) -> None:
+        self.requests[txn] = request
+        if self.locks.request(txn, txn, list(request.items())):
             self._granted(txn)
 
     def release(self, txn: bytes) -> None:
         self.held.pop(txn, None)
-        self.needs.pop(txn, None)
+        self.requests.pop(txn, None)
         granted = self.locks.release(txn)
         assert granted == sorted(granted), "locks are granted in order of priority"
         for other in granted:
@@ -235,22 +235,22 @@ class Model:
 
     def _granted(self, txn: bytes) -> None:
         held = self.held.setdefault(txn, {})
-        for resource, mode in self.needs.pop(txn).items():
+        for resource, mode in self.requests.pop(txn).items():
             held[resource] = JOIN[held[resource]][mode] if resource in held else mode
 
     def target(self, txn: bytes, resource: Resource) -> int:
-        now, mode = self.held.get(txn, {}).get(resource), self.needs[txn][resource]
+        now, mode = self.held.get(txn, {}).get(resource), self.requests[txn][resource]
         return mode if now is None else JOIN[now][mode]
 
     def blockers(self, txn: bytes) -> tuple[set[bytes], set[bytes]]:
         """Returns the conflicting holders, and the older conflicting waiters."""
         holders, waiters = set(), set()
-        for resource in self.needs[txn]:
+        for resource in self.requests[txn]:
             target = self.target(txn, resource)
             if self.held.get(txn, {}).get(resource) == target:
                 continue
             holders |= {o for o, h in self.held.items() if o != txn and resource in h and CONFLICT[h[resource]][target]}
-            older = [o for o, need in self.needs.items() if o < txn and resource in need]
+            older = [o for o, request in self.requests.items() if o < txn and resource in request]
             waiters |= {o for o in older if CONFLICT[self.target(o, resource)][target]}
         return holders, waiters
 
@@ -259,15 +259,15 @@ class Model:
             for resource in self.held[a].keys() & self.held[b].keys():
                 assert not CONFLICT[self.held[a][resource]][self.held[b][resource]], "two holders conflict"
         assert {txn: self.locks.held_by(txn) for txn in self.held} == self.held
-        assert self.locks.waiting() == sorted(self.needs)
-        for txn in self.needs:
+        assert self.locks.waiting() == sorted(self.requests)
+        for txn in self.requests:
             holders, waiters = self.blockers(txn)
             assert holders | waiters, "a transaction waits although nothing blocks it"
             # Every blocker is older or wounded, so the waits form no cycle.
             assert set(self.locks.victims_of(txn)) == {other for other in holders if other > txn}
 
 
-def some_need(rng: random.Random) -> dict[Resource, int]:
+def random_request(rng: random.Random) -> dict[Resource, int]:
     key = bytes([rng.randrange(97, 100)])
     return rng.choice(
         [
@@ -286,18 +286,18 @@ def test_random_transactions_never_conflict_and_all_of_them_end(seed: int, offse
     txns = [b"%02d" % number for number in range(8)]
     for _ in range(80):
         txn = rng.choice(txns)
-        if txn in model.needs or (txn in model.held and rng.random() < 0.3):
+        if txn in model.requests or (txn in model.held and rng.random() < 0.3):
             model.release(txn)
         else:
-            model.request(txn, some_need(rng))
+            model.request(txn, random_request(rng))
         model.check()
-    while model.held or model.needs:
-        for txn in sorted(model.needs):
-            for victim in model.locks.victims_of(txn) if txn in model.needs else ():
+    while model.held or model.requests:
+        for txn in sorted(model.requests):
+            for victim in model.locks.victims_of(txn) if txn in model.requests else ():
                 model.release(victim)
                 model.check()
-        oldest = min([*model.held, *model.needs])
-        assert oldest not in model.needs, "the oldest waits for nobody once its wounds are carried out"
+        oldest = min([*model.held, *model.requests])
+        assert oldest not in model.requests, "the oldest waits for nobody once its wounds are carried out"
         model.release(oldest)
         model.check()
     assert len(model.locks) == 0

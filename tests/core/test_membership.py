@@ -92,13 +92,13 @@ def test_a_new_voter_is_added_first_if_all_voters_are_leaving() -> None:
 def test_a_node_leaves_s0_last_and_is_then_gone() -> None:
     descriptor = (NodeDescriptor(4, b"4", "n4", 7104), NodeDescriptor(5, b"5", "n5", 7105))
     members = Members((1, 2, 3), (4, 5), (), ClusterMembership(descriptor, {4: 0}))
-    held: list[bool] = [True]
+    has_replicas: list[bool] = [True]
 
     def membership_step(each: Members) -> Members | None:
-        return next_membership_step(each, 3, lambda node: True, lambda node: not held[0])
+        return next_membership_step(each, 3, lambda node: True, lambda node: not has_replicas[0])
 
     assert membership_step(members) is None  # other groups still have a replica on it
-    held[0] = False
+    has_replicas[0] = False
     left = membership_step(members)
     assert left == Members((1, 2, 3), (5,), (4,), ClusterMembership(descriptor[1:], {}, (4,)))
     assert membership_step(left) is None
@@ -164,7 +164,7 @@ class GroupModel:
     def elect(self) -> None:
         self.leader = self.rng.choice(self.members.voters)
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Hands over as the driver does for a leaving leader."""
         successors = [node for node in self.members.voters if node not in self.leaving and node in self.caught_up]
         if self.leader in self.leaving and successors:
@@ -172,13 +172,13 @@ class GroupModel:
 
     def step(self, is_lost: bool) -> bool:
         """Runs one turn of the leader. Returns False if it has nothing to do."""
-        self.hand_over()
+        self.transfer_leadership()
         new = next_step(self.members, self.leaving, self.max_voters, self.choose, lambda node: node in self.caught_up)
         if new is None or self.leader not in new.voters:
             return False
         check_change(self.members, new, self.leader)
-        had_nobody = not self.choose() and not any(node not in self.leaving for node in self.members.learners)
-        assert len(new.voters) >= min(len(self.members.voters), self.max_voters) or had_nobody, "a replica was lost"
+        no_candidate = not self.choose() and not any(node not in self.leaving for node in self.members.learners)
+        assert len(new.voters) >= min(len(self.members.voters), self.max_voters) or no_candidate, "a replica was lost"
         assert new.voters, "a group needs a member"
         if not is_lost:
             self.members = new
@@ -207,7 +207,7 @@ def test_all_leaving_nodes_are_eventually_removed_from_any_state(seed: int) -> N
     else:
         raise AssertionError(f"still going on: {group.members}, {group.leaving}")
     left = [node for node in group.members.all if node in group.leaving]
-    nobody_could_stay = left == list(group.members.voters) and group.choose() == 0
-    assert not left or nobody_could_stay, (group.members, group.leaving)
+    no_successor = left == list(group.members.voters) and group.choose() == 0
+    assert not left or no_successor, (group.members, group.leaving)
     assert not group.members.learners
     assert left or len(group.members.voters) == group.max_voters or group.choose() == 0

@@ -22,7 +22,7 @@ JOINED = Members((1, 2, 3), (4,), (), ClusterMembership((N4,)))
 
 
 def applied(members: Members, command: MembershipCommand, replicas: int = 3) -> Members | None:
-    joined = [descriptor.number for descriptor in members.membership.joined]
+    joined = [descriptor.node for descriptor in members.membership.joined]
     nodes = [node for node in (1, 2, 3, *joined) if node not in members.membership.removed]
     return apply_command(members, command, nodes, replicas)
 

@@ -15,7 +15,7 @@ AHEAD_MS = 3_000
 def leading(reserved: int = 0, clock_ms: int = CLOCK_MS) -> Oracle:
     """Returns a leader whose first reservation is applied."""
     oracle = Oracle()
-    oracle.lead(reserved)
+    oracle.become_leader(reserved)
     oracle.on_reserved(oracle.reserve(AHEAD_MS, clock_ms))
     return oracle
 
@@ -34,7 +34,7 @@ def test_o01_values_rise_when_the_clock_steps_back() -> None:
 def test_o02_a_new_leader_starts_above_the_highest_reservation_in_the_log() -> None:
     """O02: A has issued its whole reservation, and B's clock is five seconds behind."""
     a = Oracle()
-    a.lead(0)
+    a.become_leader(0)
     reserved = a.reserve(AHEAD_MS, CLOCK_MS)
     a.on_reserved(reserved)
     last = a.allocate(reserved - at_ms(CLOCK_MS) + 1, CLOCK_MS) + reserved - at_ms(CLOCK_MS)
@@ -46,7 +46,7 @@ def test_o02_a_new_leader_starts_above_the_highest_reservation_in_the_log() -> N
 def test_o02_a_new_leader_gives_nothing_before_a_reservation_of_its_own() -> None:
     """O02: a leader must not use an earlier leader's reservation."""
     oracle = Oracle()
-    oracle.lead(at_ms(CLOCK_MS + 60_000))
+    oracle.become_leader(at_ms(CLOCK_MS + 60_000))
     assert oracle.allocate(1, CLOCK_MS) == 0
 
 
@@ -126,14 +126,14 @@ def test_no_value_is_issued_twice_across_leaders(seed: int, offset: int) -> None
     """Mixes O01, O02 and O05 at random: clocks jump, leaders change, and reservations are applied late or lost."""
     rng = random.Random(seed + offset)
     oracle, reserved, last, in_log = Oracle(), 0, 0, [0]
-    oracle.lead(0)
+    oracle.become_leader(0)
     for _ in range(300):
         clock = CLOCK_MS + rng.randrange(-8_000, 8_000)
         action = rng.random()
         if action < 0.05:
             in_log.clear()  # the old leader's unapplied reservations are lost
             oracle = Oracle()
-            oracle.lead(reserved)
+            oracle.become_leader(reserved)
         elif action < 0.4 and (until := oracle.reserve(AHEAD_MS, clock)):
             in_log.append(until)
         elif action < 0.6 and in_log:

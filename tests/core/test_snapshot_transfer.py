@@ -16,28 +16,28 @@ from nodes.core.snapshot_transfer import (
     SnapshotSender,
 )
 
-NUMBER, EPOCH, SLOT, CHUNK_BYTES = 7, 3, 40, 10
+TRANSFER_ID, EPOCH, SLOT, CHUNK_BYTES = 7, 3, 40, 10
 
 
-def chunk(offset: int, number: int = NUMBER, epoch: int = EPOCH, size: int = 95) -> SnapshotChunk:
+def chunk(offset: int, number: int = TRANSFER_ID, epoch: int = EPOCH, size: int = 95) -> SnapshotChunk:
     return SnapshotChunk(number, epoch, SLOT, size, offset, bytes(min(CHUNK_BYTES, size - offset)))
 
 
 def test_at_most_one_window_of_chunks_is_in_flight() -> None:
-    sender = SnapshotSender(NUMBER, 95, CHUNK_BYTES)
+    sender = SnapshotSender(TRANSFER_ID, 95, CHUNK_BYTES)
     assert list(sender.due()) == [0, 10, 20, 30][:WINDOW]
     assert list(sender.due()) == []
-    sender.on_ack(ChunkAck(NUMBER, 20))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 20))
     assert list(sender.due()) == [40, 50]
-    sender.on_ack(ChunkAck(NUMBER + 1, 95))
-    sender.on_ack(ChunkAck(NUMBER, 10))
+    sender.on_ack(ChunkAck(TRANSFER_ID + 1, 95))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 10))
     assert (sender.acknowledged, sender.is_done) == (20, False)
 
 
 def test_unacknowledged_chunks_are_resent() -> None:
-    sender = SnapshotSender(NUMBER, 95, CHUNK_BYTES)
+    sender = SnapshotSender(TRANSFER_ID, 95, CHUNK_BYTES)
     list(sender.due())
-    sender.on_ack(ChunkAck(NUMBER, 10))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 10))
     for _ in range(RESEND_TICKS - 1):
         sender.tick()
     assert list(sender.due()) == [40]
@@ -46,10 +46,10 @@ def test_unacknowledged_chunks_are_resent() -> None:
 
 
 def test_a_transfer_unknown_to_the_lagging_replica_starts_over() -> None:
-    sender = SnapshotSender(NUMBER, 95, CHUNK_BYTES)
+    sender = SnapshotSender(TRANSFER_ID, 95, CHUNK_BYTES)
     list(sender.due())
-    sender.on_ack(ChunkAck(NUMBER, 30))
-    sender.on_ack(ChunkAck(NUMBER, NOT_STARTED))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 30))
+    sender.on_ack(ChunkAck(TRANSFER_ID, NOT_STARTED))
     for _ in range(RESEND_TICKS):
         sender.tick()
     assert list(sender.due()) == [0, 10, 20, 30]
@@ -57,21 +57,21 @@ def test_a_transfer_unknown_to_the_lagging_replica_starts_over() -> None:
 
 def test_the_sender_rewinds_for_a_lagging_replica_that_started_over() -> None:
     """The lagging replica crashed halfway, and then received a late duplicate of the first chunk."""
-    sender = SnapshotSender(NUMBER, 95, CHUNK_BYTES)
+    sender = SnapshotSender(TRANSFER_ID, 95, CHUNK_BYTES)
     list(sender.due())
-    sender.on_ack(ChunkAck(NUMBER, 40))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 40))
     list(sender.due())
-    sender.on_ack(ChunkAck(NUMBER, 10))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 10))
     for _ in range(RESEND_TICKS):
         sender.tick()
     assert next(sender.due()) == 10
 
 
 def test_a_later_acknowledgement_overrides_not_begun() -> None:
-    sender = SnapshotSender(NUMBER, 95, CHUNK_BYTES)
+    sender = SnapshotSender(TRANSFER_ID, 95, CHUNK_BYTES)
     list(sender.due())
-    sender.on_ack(ChunkAck(NUMBER, NOT_STARTED))
-    sender.on_ack(ChunkAck(NUMBER, 30))
+    sender.on_ack(ChunkAck(TRANSFER_ID, NOT_STARTED))
+    sender.on_ack(ChunkAck(TRANSFER_ID, 30))
     for _ in range(RESEND_TICKS):
         sender.tick()
     assert next(sender.due()) == 30
@@ -88,7 +88,7 @@ def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> N
     """The lagging replica restarts up to three times. It writes all chunks, and writes them in order."""
     rng = random.Random(seed + offset)
     content = rng.randbytes(rng.randint(1, 150))
-    sender = SnapshotSender(NUMBER, len(content), CHUNK_BYTES)
+    sender = SnapshotSender(TRANSFER_ID, len(content), CHUNK_BYTES)
     receiver: SnapshotReceiver | None = None
     written, restarts = bytearray(), 3
     in_flight: list[SnapshotChunk | ChunkAck] = []
@@ -99,7 +99,7 @@ def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> N
             sender.tick()
         for offset in sender.due():
             data = content[offset : offset + CHUNK_BYTES]
-            in_flight.append(SnapshotChunk(NUMBER, EPOCH, SLOT, len(content), offset, data))
+            in_flight.append(SnapshotChunk(TRANSFER_ID, EPOCH, SLOT, len(content), offset, data))
         if restarts and rng.random() < 0.02:
             receiver, restarts = None, restarts - 1
             written.clear()
@@ -113,12 +113,12 @@ def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> N
         if isinstance(message, ChunkAck):
             sender.on_ack(message)
         elif receiver is None and message.offset:
-            in_flight.append(ChunkAck(NUMBER, NOT_STARTED))
+            in_flight.append(ChunkAck(TRANSFER_ID, NOT_STARTED))
         else:
             receiver = receiver or SnapshotReceiver(1, message)
             if receiver.accept(message):
                 assert len(written) == message.offset
                 written += message.data
-            in_flight.append(ChunkAck(NUMBER, receiver.received))
+            in_flight.append(ChunkAck(TRANSFER_ID, receiver.received))
     assert sender.is_done
     assert receiver is None or not receiver.is_complete or bytes(written) == content

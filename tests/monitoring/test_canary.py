@@ -34,20 +34,20 @@ class FakeStore:
         if self.fails.get(sql):
             raise self.fails[sql].pop(0)
         if sql == CREATE_CANARY:
-            self._make()
+            self._create()
         elif not self.exists:
             raise BadRequest("relation does not exist", sqlstate="42P01")
         elif sql == INSERT_ROWS:
             self._fill()
         elif sql == UPDATE_ROW:
-            return self._move(request)
+            return self._update(request)
         elif sql == SELECT_ROW:
-            return self._look(request.statements[0].params[0])
+            return self._select(request.statements[0].params[0])
         elif sql == SUM:
             return reply([], [[str(sum(self.turns.values()))]])
         return reply([])
 
-    def _make(self) -> None:
+    def _create(self) -> None:
         if self.exists:
             raise BadRequest("relation already exists", sqlstate="42P07")
         self.exists = True
@@ -57,7 +57,7 @@ class FakeStore:
             raise ConstraintViolation("duplicate key", sqlstate="23505")
         self.turns = dict.fromkeys(range(1, ROWS + 1), 0)
 
-    def _move(self, request: Request) -> Reply:
+    def _update(self, request: Request) -> Reply:
         steps = [each.params for each in request.statements]
         assert all(each.expect_rows == 1 for each in request.statements)
         if any(row not in self.turns for _, row in steps):
@@ -66,7 +66,7 @@ class FakeStore:
             self.turns[row] += by
         return reply(sorted({self.shards[row] for _, row in steps}))
 
-    def _look(self, row: int) -> Reply:
+    def _select(self, row: int) -> Reply:
         if row not in self.turns:
             raise ExpectationFailed("returned 0 rows, 1 were expected")
         return reply([self.shards[row]], [[self.turns[row]]])

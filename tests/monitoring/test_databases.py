@@ -13,7 +13,7 @@ def evaluate(*conditions: DatabaseHealth) -> list[CheckSample]:
     return DatabasesCheck().evaluate(conditions, {})
 
 
-def holding(name: str, age_s: float, newer: int = 5) -> DatabaseHealth:
+def with_prepared(name: str, age_s: float, newer: int = 5) -> DatabaseHealth:
     return DatabaseHealth("billing", "", 100, PreparedTxn(name, "app", age_s, newer))
 
 
@@ -33,7 +33,7 @@ def test_a_low_limit_on_prepared_transactions_is_reported_with_the_setting(max_p
 
 @pytest.mark.parametrize(("age_s", "state"), [(59, OK), (60, WARN), (600, FAIL)])
 def test_an_old_prepared_transaction_is_reported_with_its_owner_and_advice(age_s, state):
-    (foreign,), (own,) = evaluate(holding("nightly", age_s)), evaluate(holding("txstore:abc:1:2:0", age_s))
+    (foreign,), (own,) = evaluate(with_prepared("nightly", age_s)), evaluate(with_prepared("txstore:abc:1:2:0", age_s))
     assert (foreign.state, own.state, foreign.value) == (state, state, age_s)
     if state != OK:
         assert f"'nightly' of app for {age_s} s: its program, or you, must end it" in foreign.message
@@ -41,6 +41,6 @@ def test_an_old_prepared_transaction_is_reported_with_its_owner_and_advice(age_s
 
 
 def test_blocked_vacuum_is_reported():
-    (found,) = evaluate(holding("nightly", 30, newer=10_000_000))
+    (found,) = evaluate(with_prepared("nightly", 30, newer=10_000_000))
     assert found.state == WARN
     assert "vacuum of billing is held back" in found.message

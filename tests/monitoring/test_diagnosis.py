@@ -23,17 +23,17 @@ def subject_state(state: str, *recent: str, for_s: float = 60.0) -> SubjectState
     return SubjectState(state, NOW - timedelta(seconds=for_s), "as it was recorded", 1.0, recent or (state,))
 
 
-def of(check: str, subject: str = CLUSTER, state: str = OK, **changes: Any) -> CheckRecord:
-    known = CheckRecord(check, check != "self_check", 3.0, 30.0, 0.0, {subject: subject_state(state)})
-    return replace(known, **changes)
+def record(check: str, subject: str = CLUSTER, state: str = OK, **changes: Any) -> CheckRecord:
+    stored = CheckRecord(check, check != "self_check", 3.0, 30.0, 0.0, {subject: subject_state(state)})
+    return replace(stored, **changes)
 
 
-HEALTHY = {check: of(check) for check in TITLES if check != WATCHDOG} | {
-    "node_answers": of(*NODE),
-    "group_leader": of(*GROUP),
+HEALTHY = {check: record(check) for check in TITLES if check != WATCHDOG} | {
+    "node_answers": record(*NODE),
+    "group_leader": record(*GROUP),
 }
-FRESH = {check: replace(known, age_s=None, subject_states={}) for check, known in HEALTHY.items()}
-STALE = {check: replace(known, age_s=HOUR_S, late_s=HOUR_S) for check, known in HEALTHY.items()}
+FRESH = {check: replace(stored, age_s=None, subject_states={}) for check, stored in HEALTHY.items()}
+STALE = {check: replace(stored, age_s=HOUR_S, late_s=HOUR_S) for check, stored in HEALTHY.items()}
 
 
 def evaluate(
@@ -52,35 +52,35 @@ def evaluate(
     ages_s = {"worker": worker_s, "beat": beat_s}
     samples = [heartbeat_sample(name, age_s, uptime_s) for name, age_s in ages_s.items()]
     programs = [LiveSample(each, working_s if each.state == OK else ages_s[each.subject] or 0.0) for each in samples]
-    seen = {
+    live = {
         "node_answers": [LiveSample(CheckSample("n2", node, "as it is now"), 14.0)],
         "group_leader": [LiveSample(CheckSample("s1", leader, "as it is now"), 5.0)],
         WATCHDOG: programs,
     }
     silence = LiveSample(CheckSample(CLUSTER, FAIL, "no node answers"), silent_s) if silent_s is not None else None
-    return diagnose(list((HEALTHY | records).values()), seen, silence, NOW)
+    return diagnose(list((HEALTHY | records).values()), live, silence, NOW)
 
 
 CASES: dict[str, tuple[HealthVerdict, str, bool, list[tuple[str, str]]]] = {
     "all is well": (evaluate({}), OK, True, []),
     "a node is down": (evaluate({}, node=FAIL), FAIL, True, [NODE]),
     "a node is down, and so its disk is unknown": (
-        evaluate({"disk_space": of("disk_space", "n2", UNKNOWN)}, node=FAIL),
+        evaluate({"disk_space": record("disk_space", "n2", UNKNOWN)}, node=FAIL),
         FAIL,
         True,
         [NODE],
     ),
     "a disk is unknown": (
-        evaluate({"disk_space": of("disk_space", "n2", UNKNOWN)}),
+        evaluate({"disk_space": record("disk_space", "n2", UNKNOWN)}),
         UNKNOWN,
         True,
         [("disk_space", "n2")],
     ),
     "a group has no leader": (evaluate({}, leader=FAIL), FAIL, False, [GROUP]),
-    "a node came back, which is not confirmed yet": (evaluate({NODE[0]: of(*NODE, FAIL)}), FAIL, True, [NODE]),
-    "the canary fails": (evaluate({"canary": of("canary", state=FAIL)}), FAIL, True, [("canary", CLUSTER)]),
+    "a node came back, which is not confirmed yet": (evaluate({NODE[0]: record(*NODE, FAIL)}), FAIL, True, [NODE]),
+    "the canary fails": (evaluate({"canary": record("canary", state=FAIL)}), FAIL, True, [("canary", CLUSTER)]),
     "the canary is slow, and switched off": (
-        evaluate({"canary": of("canary", state=WARN, is_enabled=False)}),
+        evaluate({"canary": record("canary", state=WARN, is_enabled=False)}),
         OK,
         True,
         [],
@@ -107,38 +107,38 @@ CASES: dict[str, tuple[HealthVerdict, str, bool, list[tuple[str, str]]]] = {
         [CHECKS],
     ),
     "a group has no leader, and its check is off": (
-        evaluate({GROUP[0]: of(*GROUP, is_enabled=False)}, leader=FAIL),
+        evaluate({GROUP[0]: record(*GROUP, is_enabled=False)}, leader=FAIL),
         FAIL,
         False,
         [GROUP],
     ),
     "a new data directory, before the first checks": (evaluate(FRESH), UNKNOWN, True, [CHECKS]),
     "one check does not run, nobody knows why": (
-        evaluate({"disk_space": of("disk_space", age_s=31.0, late_s=HEARTBEAT_TIMEOUT_S + 1)}),
+        evaluate({"disk_space": record("disk_space", age_s=31.0, late_s=HEARTBEAT_TIMEOUT_S + 1)}),
         FAIL,
         True,
         [CHECKS],
     ),
     "one check is late for the first time": (
-        evaluate({"disk_space": of("disk_space", age_s=31.0, late_s=1.0)}),
+        evaluate({"disk_space": record("disk_space", age_s=31.0, late_s=1.0)}),
         UNKNOWN,
         True,
         [CHECKS],
     ),
     "an old result said that the disk is full": (
-        evaluate({"disk_space": of("disk_space", state=FAIL, age_s=HOUR_S)}),
+        evaluate({"disk_space": record("disk_space", state=FAIL, age_s=HOUR_S)}),
         UNKNOWN,
         True,
         [CHECKS],
     ),
     "an anomaly of a self-check that is off": (
-        evaluate({"self_check": of("self_check", "bank", FAIL, age_s=99 * HOUR_S, limit_s=None)}),
+        evaluate({"self_check": record("self_check", "bank", FAIL, age_s=99 * HOUR_S, limit_s=None)}),
         FAIL,
         True,
         [("self_check", "bank")],
     ),
     "an anomaly of a self-check that no longer runs": (
-        evaluate({"self_check": of("self_check", "bank", FAIL, is_enabled=True, age_s=99 * HOUR_S)}),
+        evaluate({"self_check": record("self_check", "bank", FAIL, is_enabled=True, age_s=99 * HOUR_S)}),
         FAIL,
         True,
         [("self_check", "bank"), CHECKS],
@@ -148,9 +148,9 @@ CASES: dict[str, tuple[HealthVerdict, str, bool, list[tuple[str, str]]]] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_each_set_of_facts_gives_its_verdict(case: str) -> None:
-    verdict, state, serves, reasons = CASES[case]
+    verdict, state, is_serving, reasons = CASES[case]
     reported = [(reason.check, reason.subject) for reason in verdict.reasons]
-    assert (verdict.state, verdict.serves, reported) == (state, serves, reasons)
+    assert (verdict.state, verdict.is_serving, reported) == (state, is_serving, reasons)
     for reason in verdict.reasons:
         assert reason.headline
         assert reason.message
@@ -160,7 +160,7 @@ def test_each_set_of_facts_gives_its_verdict(case: str) -> None:
 
 def test_a_stale_result_is_never_ok() -> None:
     verdict = evaluate(STALE, beat_s=HOUR_S)
-    assert {check: evaluate.state for check, evaluate in verdict.checks.items() if evaluate.state == OK} == {}
+    assert {check: each.state for check, each in verdict.checks.items() if each.state == OK} == {}
     (finding,) = verdict.checks["disk_space"].findings
     assert (finding.state, finding.since) == (UNKNOWN, NOW - timedelta(hours=1))
     assert finding.message == "it has not been checked since; it was ok: as it was recorded"
@@ -168,17 +168,17 @@ def test_a_stale_result_is_never_ok() -> None:
 
 def test_a_fault_began_when_it_was_seen_or_recorded_first() -> None:
     (reason,) = evaluate(
-        {NODE[0]: of(*NODE, FAIL, subject_states={"n2": subject_state(FAIL, for_s=4.0)})}, node=FAIL
+        {NODE[0]: record(*NODE, FAIL, subject_states={"n2": subject_state(FAIL, for_s=4.0)})}, node=FAIL
     ).reasons
     assert (reason.since, reason.message) == (NOW - timedelta(seconds=14), "as it is now")
     assert reason.headline == "n2 has not answered"
 
 
 def test_a_recovery_says_that_it_awaits_confirmation() -> None:
-    (reason,) = evaluate({"canary": of("canary", subject_states={CLUSTER: subject_state(FAIL, FAIL, OK)})}).reasons
+    (reason,) = evaluate({"canary": record("canary", subject_states={CLUSTER: subject_state(FAIL, FAIL, OK)})}).reasons
     assert reason.message == "as it was recorded; the next results have to confirm it"
 
 
 def test_a_state_from_the_future_starts_now() -> None:
-    known = of("canary", subject_states={CLUSTER: subject_state(FAIL, for_s=-HOUR_S)})
-    assert evaluate({"canary": known}).since == NOW
+    stored = record("canary", subject_states={CLUSTER: subject_state(FAIL, for_s=-HOUR_S)})
+    assert evaluate({"canary": stored}).since == NOW

@@ -53,7 +53,7 @@ def run(name: str, state: str, number: int) -> None:
     )
 
 
-def of(name: str, now: datetime = NOW) -> dict[str, Any]:
+def check_health(name: str, now: datetime = NOW) -> dict[str, Any]:
     return next(check for check in health_at(now)["checks"] if check["check"] == name)
 
 
@@ -63,7 +63,7 @@ def task(name: str) -> PeriodicTask:
 
 def test_a_new_cluster_is_unknown_until_the_checks_have_run():
     assert health_at(NOW)["state"] == "unknown"
-    assert of("canary") == {
+    assert check_health("canary") == {
         "check": "canary",
         "title": "Canary",
         "enabled": True,
@@ -82,17 +82,17 @@ def test_overall_health_is_that_of_the_worst_enabled_check():
     assert health_at(NOW)["state"] == "ok"
     run("canary", "fail", 1)
     assert health_at(NOW + SECOND)["state"] == "fail"
-    assert of("canary", NOW + SECOND)["subjects"] == [
+    assert check_health("canary", NOW + SECOND)["subjects"] == [
         {"subject": "n1", "state": "fail", "since": NOW + SECOND, "words": "is fail", "value": 1.0}
     ]
     PeriodicTask.objects.filter(pk=task("canary").pk).update(enabled=False)
     assert health_at(NOW)["state"] == "ok"
-    assert not of("canary")["enabled"]
+    assert not check_health("canary")["enabled"]
 
 
 @pytest.mark.usefixtures("all_ok")
 def test_a_self_check_counts_when_enabled_and_its_anomalies_always():
-    assert not of("self_check")["enabled"]
+    assert not check_health("self_check")["enabled"]
     run("self_check", "warn", 1)
     assert health_at(NOW)["state"] == "ok"
     run("self_check", "fail", 2)
@@ -100,12 +100,12 @@ def test_a_self_check_counts_when_enabled_and_its_anomalies_always():
     run("self_check", "warn", 3)
     PeriodicTask.objects.filter(task=SELFCHECK_TASK).update(enabled=True)
     assert health_at(NOW)["state"] == "warn"
-    assert of("self_check")["enabled"]
+    assert check_health("self_check")["enabled"]
 
 
 @pytest.mark.usefixtures("all_ok")
 def test_a_check_that_does_not_run_any_more_is_unknown():
-    assert of("disk_space", NOW + 30 * SECOND)["state"] == "ok"
+    assert check_health("disk_space", NOW + 30 * SECOND)["state"] == "ok"
     late = health_at(NOW + 31 * SECOND)
     assert [(check["state"], check["stale"]) for check in late["checks"][:6]] == [("unknown", True)] * 6
     (reason,) = late["reasons"]
@@ -142,9 +142,9 @@ def test_a_dead_node_counts_before_a_check_has_seen_it(responses):
 @pytest.mark.usefixtures("all_ok")
 def test_results_from_before_the_clock_was_set_back_do_not_hide_new_ones():
     run("canary", "fail", 3_600)
-    assert of("canary", NOW + 5 * SECOND)["at"] == NOW + 3_600 * SECOND
+    assert check_health("canary", NOW + 5 * SECOND)["at"] == NOW + 3_600 * SECOND
     run("canary", "ok", 5)
-    assert of("canary", NOW + 5 * SECOND)["at"] == NOW + 5 * SECOND
+    assert check_health("canary", NOW + 5 * SECOND)["at"] == NOW + 5 * SECOND
 
 
 @pytest.mark.parametrize(("every_s", "limit_s"), [(1, 30), (5, 30), (60, 240)])
@@ -159,8 +159,8 @@ def test_a_check_on_a_crontab_may_miss_as_many_runs():
     row.interval, row.crontab = None, CrontabSchedule.objects.create(minute="0", hour="3")
     row.save()
     fourth = NOW + timedelta(days=3, hours=3)
-    assert of("disk_space", fourth)["state"] == "ok"
-    late = of("disk_space", fourth + SECOND)
+    assert check_health("disk_space", fourth)["state"] == "ok"
+    late = check_health("disk_space", fourth + SECOND)
     assert (late["state"], late["stale"], late["every_s"]) == ("unknown", True, None)
 
 
@@ -169,7 +169,7 @@ def test_a_check_with_an_unpredictable_schedule_is_never_stale():
     row = task("disk_space")
     row.interval, row.solar = None, SolarSchedule.objects.create(event="sunrise", latitude=0, longitude=0)
     row.save()
-    assert of("disk_space", NOW + timedelta(days=9))["state"] == "ok"
+    assert check_health("disk_space", NOW + timedelta(days=9))["state"] == "ok"
 
 
 @pytest.mark.parametrize("args", ["", "[", "{}", "7", "[7]", "[[]]", "[null]"])

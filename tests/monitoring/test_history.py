@@ -26,9 +26,9 @@ T0 = 1_767_225_600  # 2026-01-01 00:00
 
 def scrape(second, *more, clock_s=0):
     """Adds a scrape of a node that aborts two transactions a second."""
-    own = {"txstore_node_up": 1, "txstore_node_starts_total": 1, "txstore_node_uptime_seconds": second}
+    gauges = {"txstore_node_up": 1, "txstore_node_starts_total": 1, "txstore_node_uptime_seconds": second}
     aborts = sample("txstore_aborts_total", 2 * second, node="n1", cause="wounded")
-    scrapes.save([*(sample(name, value, node="n1") for name, value in own.items()), aborts, *more])
+    scrapes.save([*(sample(name, value, node="n1") for name, value in gauges.items()), aborts, *more])
     rollup.add_scrape(T0 + second + clock_s, dashboard.cluster)
 
 
@@ -52,7 +52,7 @@ def test_a_minute_and_its_hour_keep_the_mean_of_a_rate_and_the_peak_of_a_gauge(c
 
 def test_a_past_minute_shows_its_worst_moment(cluster, admin_client):
     for second in range(0, 70, STEP):
-        cluster.answers["status"] = status(nodes=[node(1), node(2, up=second != 30), node(3)])
+        cluster.responses["status"] = status(nodes=[node(1), node(2, up=second != 30), node(3)])
         scrape(second, sample("txstore_health_check_state", 3 * (second == 30)))
     shown = [admin_client.get("/admin/history/minute/", {"at": f"2026-01-01T00:0{at}"}).text for at in range(3)]
     assert ["n2 has not answered" in each for each in shown] == [True, False, False]

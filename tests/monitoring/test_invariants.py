@@ -12,7 +12,7 @@ from monitoring.invariants import expectation
 from monitoring.invariants.checking import conclusion
 from monitoring.invariants.search import search
 
-HELD, NOW = 1_000, 10**9
+LAST_OK, NOW = 1_000, 10**9
 
 
 @dataclass
@@ -31,35 +31,35 @@ class History:
         return found if len(found) <= limit else None
 
 
-TOGGLES = st.sets(st.integers(HELD + 1, NOW), min_size=1, max_size=9).map(lambda s: sorted(s)[1 - len(s) % 2 :])
-LOAD = range(HELD, NOW, 10**6)
+TOGGLES = st.sets(st.integers(LAST_OK + 1, NOW), min_size=1, max_size=9).map(lambda s: sorted(s)[1 - len(s) % 2 :])
+LOAD = range(LAST_OK, NOW, 10**6)
 
 
 @given(TOGGLES)
 def test_with_few_commits_the_first_and_the_last_break_are_proven(toggles):
-    found = search(History(toggles), HELD, NOW, 200)
+    found = search(History(toggles), LAST_OK, NOW, 200)
     assert (found.breaks, found.is_exhaustive) == (sorted({toggles[0], toggles[-1]}), True)
 
 
 @given(TOGGLES, st.integers(1, NOW + 5))
 def test_under_load_and_with_any_horizon_only_real_breaks_are_named_and_no_proof_is_claimed(toggles, horizon):
-    found = search(History(toggles, LOAD, horizon), HELD, NOW, 200)
+    found = search(History(toggles, LOAD, horizon), LAST_OK, NOW, 200)
     assert set(found.breaks) <= set(toggles[::2])
-    assert found.breaks or horizon > HELD
+    assert found.breaks or horizon > LAST_OK
     assert not found.is_exhaustive
 
 
 def test_under_load_a_break_that_lasted_a_hundredth_of_the_interval_is_found():
-    found = search(History([10**8 + 7, 11 * 10**7, 9 * 10**8 + 3], LOAD), HELD, NOW, 200)
+    found = search(History([10**8 + 7, 11 * 10**7, 9 * 10**8 + 3], LOAD), LAST_OK, NOW, 200)
     assert found.breaks == [10**8 + 7, 9 * 10**8 + 3]
-    assert "healed and broke again" in conclusion(found, HELD)
+    assert "healed and broke again" in conclusion(found, LAST_OK)
 
 
 @pytest.mark.parametrize(("horizon", "message"), [(6_000, "reached back only to"), (NOW + 1, "no longer had")])
 def test_a_break_before_the_horizon_is_blamed_on_nobody(horizon, message):
-    found = search(History([5_000], horizon=horizon), HELD, NOW, 200)
+    found = search(History([5_000], horizon=horizon), LAST_OK, NOW, 200)
     assert found.breaks == []
-    assert message in conclusion(found, HELD)
+    assert message in conclusion(found, LAST_OK)
 
 
 @pytest.mark.parametrize(

@@ -76,14 +76,14 @@ def test_results_count_although_the_clock_was_set_back():
 
 
 def test_a_failure_that_is_certain_counts_even_when_its_run_was_superseded():
-    def evaluate(number: int, state: str, certain: bool = False) -> list[HealthEvent]:
-        sample = CheckSample("bank", state, f"message {number}", certain=certain)
+    def evaluate(number: int, state: str, conclusive: bool = False) -> list[HealthEvent]:
+        sample = CheckSample("bank", state, f"message {number}", conclusive=conclusive)
         return record(CheckRun(f"run-{number}", "self_check", NOW + number * SECOND, 7), [sample], 1, is_partial=True)
 
     evaluate(0, OK)
     evaluate(5, OK)
-    assert evaluate(1, WARN, certain=True) == []
-    (event,) = evaluate(2, FAIL, certain=True)
+    assert evaluate(1, WARN, conclusive=True) == []
+    (event,) = evaluate(2, FAIL, conclusive=True)
     assert (event.before, event.after, event.cause) == (OK, FAIL, "message 2")
     assert evaluate(3, OK) == []  # it began before the one that is newest
     assert [(each.before, each.after) for each in evaluate(6, OK)] == [(FAIL, OK)]
@@ -181,8 +181,8 @@ rows = st.lists(
 
 @given(rows)
 def test_pruning_keeps_the_worst_of_each_hour_and_is_idempotent(found):
-    gone = set(redundant_ids(found))
-    left = [row for row in found if row[2] not in gone]
+    pruned = set(redundant_ids(found))
+    left = [row for row in found if row[2] not in pruned]
     hours: dict[tuple[str, datetime], list[int]] = {}
     for check, at, _, state in found:
         hours.setdefault((check, at.replace(minute=0, second=0)), []).append(SEVERITY[state])

@@ -16,9 +16,9 @@ NO_STATUS = StatusPoll(None, "no node answers")
 
 
 def evaluate(
-    name: str, facts: Any, known: dict[str, SubjectState] | None = None, **thresholds: Any
+    name: str, facts: Any, previous: dict[str, SubjectState] | None = None, **thresholds: Any
 ) -> dict[str, CheckSample]:
-    return {sample.subject: sample for sample in build_check(name, thresholds).evaluate(facts, known or {})}
+    return {sample.subject: sample for sample in build_check(name, thresholds).evaluate(facts, previous or {})}
 
 
 def states(name: str, cluster_status: dict[str, Any], **thresholds: Any) -> dict[str, str]:
@@ -54,7 +54,7 @@ def test_a_silent_node_fails_alone_and_keeps_its_boot_number():
 def test_a_quick_restart_is_detected_by_the_boot_number():
     cluster_status = status(nodes=[node(1, boot=4)])
     found = evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, 3.0)})["n1"]
-    assert found == CheckSample("n1", WARN, "n1 restarted (boot 4)", 4, certain=True)
+    assert found == CheckSample("n1", WARN, "n1 restarted (boot 4)", 4, conclusive=True)
     assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(FAIL, 3.0)})["n1"].state == OK
     assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, 4.0)})["n1"].state == OK
     assert evaluate("node_answers", StatusPoll(cluster_status), {"n1": subject_state(OK, None)})["n1"].state == OK

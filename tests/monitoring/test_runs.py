@@ -93,24 +93,24 @@ def test_a_check_that_does_not_exist_is_an_error_and_leaves_nothing(responses):
 
 
 def test_checks_that_begin_together_ask_the_cluster_once(monkeypatch):
-    asked = []
-    together = threading.Barrier(6)
+    calls = []
+    barrier = threading.Barrier(6)
     monkeypatch.setattr(collect._status, "_latest", None)
     monkeypatch.setattr(collect, "FRESH_S", 60.0)
-    monkeypatch.setattr(collect._status, "_make", lambda: asked.append(1) or "seen")
+    monkeypatch.setattr(collect._status, "_make", lambda: calls.append(1) or "seen")
     found = []
 
-    def ask() -> None:
-        together.wait(30)
+    def poll() -> None:
+        barrier.wait(30)
         found.append(collect.status())
 
-    threads = [threading.Thread(target=ask) for _ in range(6)]
+    threads = [threading.Thread(target=poll) for _ in range(6)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(30)
     assert found == ["seen"] * 6
-    assert len(asked) == 1
+    assert len(calls) == 1
 
 
 def test_facts_that_are_not_fresh_are_asked_for_again(responses):

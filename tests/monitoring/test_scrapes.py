@@ -14,14 +14,14 @@ from monitoring.promql import Window
 from txstore.protocol.samples import Histogram, Sample, sample
 
 
-def of_node(node: str, count: float, starts: int = 1, uptime_s: float = 0) -> list[Sample]:
+def node_samples(node: str, count: float, starts: int = 1, uptime_s: float = 0) -> list[Sample]:
     values = {"count": count, "txstore_node_starts_total": starts, "txstore_node_uptime_seconds": uptime_s}
     return [sample(name, value, node=node) for name, value in values.items()]
 
 
 def test_a_restarted_node_counts_from_zero_and_one_that_was_missing_not_at_all():
-    now = [*of_node("n1", 11), *of_node("n2", 20, starts=2), *of_node("n3", 9_000)]
-    assert Window(now, [*of_node("n1", 10), *of_node("n2", 10)], 5).increases("count") == {(): 21}
+    now = [*node_samples("n1", 11), *node_samples("n2", 20, starts=2), *node_samples("n3", 9_000)]
+    assert Window(now, [*node_samples("n1", 10), *node_samples("n2", 10)], 5).increases("count") == {(): 21}
 
 
 def test_a_quantile_covers_only_the_window():
@@ -35,7 +35,7 @@ def test_a_quantile_covers_only_the_window():
 @pytest.mark.parametrize("hours", [-5, 5])
 def test_setting_the_clock_changes_no_rate_and_old_scrapes_go(db, hours):
     for seconds in range(0, 1_200, 20):
-        scrapes.save(of_node("n1", 3 * seconds, uptime_s=seconds))
+        scrapes.save(node_samples("n1", 3 * seconds, uptime_s=seconds))
         Scrape.objects.update(at=timezone.now() + timedelta(hours=hours))
     assert (scrapes.window(60).seconds, scrapes.window(60).rates("count")) == (60, {(): 3})
     assert scrapes.window(9_999).seconds == scrapes.RETENTION_S

@@ -39,16 +39,16 @@ def run(samples: list[str | CheckSample], consecutive: int = 2) -> tuple[Subject
     return subject_state, changes
 
 
-def path(samples: list[str | CheckSample], consecutive: int = 2) -> list[tuple[str, str]]:
+def transitions(samples: list[str | CheckSample], consecutive: int = 2) -> list[tuple[str, str]]:
     return [(change.before, change.after) for change in run(samples, consecutive)[1]]
 
 
 def test_one_bad_sample_causes_no_event():
-    assert path([OK, OK, FAIL, OK, OK, FAIL, OK]) == []
+    assert transitions([OK, OK, FAIL, OK, OK, FAIL, OK]) == []
 
 
 def test_two_bad_samples_change_the_state_and_two_good_ones_restore_it():
-    assert path([OK, FAIL, FAIL, FAIL, OK, OK]) == [(OK, FAIL), (FAIL, OK)]
+    assert transitions([OK, FAIL, FAIL, FAIL, OK, OK]) == [(OK, FAIL), (FAIL, OK)]
 
 
 def test_an_event_has_the_time_and_the_message_of_the_sample_that_caused_it():
@@ -59,14 +59,14 @@ def test_an_event_has_the_time_and_the_message_of_the_sample_that_caused_it():
 
 
 def test_a_state_moves_only_as_far_as_the_samples_agree():
-    assert path([OK, FAIL, WARN]) == [(OK, WARN)]
-    assert path([FAIL, FAIL, OK, WARN]) == [(UNKNOWN, FAIL), (FAIL, WARN)]
+    assert transitions([OK, FAIL, WARN]) == [(OK, WARN)]
+    assert transitions([FAIL, FAIL, OK, WARN]) == [(UNKNOWN, FAIL), (FAIL, WARN)]
 
 
 def test_a_bad_first_sample_is_unknown_until_it_is_confirmed():
     assert run([FAIL])[0].state == UNKNOWN
-    assert path([FAIL, FAIL]) == [(UNKNOWN, FAIL)]
-    assert path([FAIL, OK, OK]) == [(UNKNOWN, OK)]
+    assert transitions([FAIL, FAIL]) == [(UNKNOWN, FAIL)]
+    assert transitions([FAIL, OK, OK]) == [(UNKNOWN, OK)]
 
 
 def test_a_good_first_sample_is_no_event():
@@ -74,22 +74,26 @@ def test_a_good_first_sample_is_no_event():
 
 
 def test_a_certain_sample_needs_no_second_one_to_make_it_worse():
-    restarted = CheckSample("n1", WARN, "restarted (boot 2)", certain=True)
-    assert path([OK, OK, restarted, OK, OK]) == [(OK, WARN), (WARN, OK)]
+    restarted = CheckSample("n1", WARN, "restarted (boot 2)", conclusive=True)
+    assert transitions([OK, OK, restarted, OK, OK]) == [(OK, WARN), (WARN, OK)]
 
 
 def test_a_certain_sample_makes_nothing_better():
-    assert path([FAIL, FAIL, CheckSample("n1", OK, "", certain=True), FAIL]) == [(UNKNOWN, FAIL)]
+    assert transitions([FAIL, FAIL, CheckSample("n1", OK, "", conclusive=True), FAIL]) == [(UNKNOWN, FAIL)]
 
 
 def test_a_certain_sample_that_is_less_bad_ends_no_failure():
-    unsure = CheckSample("n1", WARN, "nothing was judged", certain=True)
-    assert path([OK, FAIL, unsure, OK], consecutive=1) == [(OK, FAIL), (FAIL, OK)]
+    unsure = CheckSample("n1", WARN, "nothing was judged", conclusive=True)
+    assert transitions([OK, FAIL, unsure, OK], consecutive=1) == [(OK, FAIL), (FAIL, OK)]
 
 
 def test_a_certain_bad_first_sample_causes_an_event():
-    assert path([CheckSample("n1", FAIL, "an anomaly", certain=True), OK], 1) == [(UNKNOWN, FAIL), (FAIL, OK)]
-    assert path([CheckSample("n1", OK, "", certain=True)]) == path([CheckSample("n1", UNKNOWN, "", certain=True)]) == []
+    assert transitions([CheckSample("n1", FAIL, "an anomaly", conclusive=True), OK], 1) == [(UNKNOWN, FAIL), (FAIL, OK)]
+    assert (
+        transitions([CheckSample("n1", OK, "", conclusive=True)])
+        == transitions([CheckSample("n1", UNKNOWN, "", conclusive=True)])
+        == []
+    )
 
 
 def test_a_subject_without_a_sample_is_gone():

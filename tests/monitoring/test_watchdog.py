@@ -15,14 +15,14 @@ from monitoring.health import overall, watchdog
 from monitoring.health.record import load_states
 from monitoring.models import CheckResult, CheckState, HealthEvent, Heartbeat
 from tests.support.statuses import reset_caches
-from tests.support.webhook import WebhookReceiver, receiving
+from tests.support.webhook import WebhookReceiver, webhook_server
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("responses")]
 
 
 @pytest.fixture
 def receiver(settings: Any) -> Iterator[WebhookReceiver]:
-    with receiving() as found:
+    with webhook_server() as found:
         settings.NOTIFY_URL = found.url
         yield found
 
@@ -46,7 +46,7 @@ def test_the_web_server_reports_a_worker_that_stops_and_returns(monkeypatch, rec
         poll(monkeypatch, worker_s=worker_s)
         watchdog.notify()
     assert events() == [("worker", "ok", "fail"), ("worker", "fail", "ok")]
-    assert [(event["check"], event["subject"], event["after"]) for event in receiver.got] == [
+    assert [(event["check"], event["subject"], event["after"]) for event in receiver.received] == [
         (WATCHDOG, "worker", "fail"),
         (WATCHDOG, "worker", "ok"),
     ]
@@ -60,7 +60,7 @@ def test_a_failed_notification_is_sent_later(monkeypatch, receiver):
         watchdog.notify()
     watchdog.notify()
     watchdog.notify()
-    assert len(receiver.got) == 2
+    assert len(receiver.received) == 2
 
 
 def test_a_start_after_a_night_is_no_alarm(monkeypatch):

@@ -18,7 +18,7 @@ from monitoring import tasks
 from monitoring.alerts import webhooks
 from monitoring.checks.rules import ADVICE
 from monitoring.models import HealthEvent
-from tests.support.webhook import WebhookReceiver, receiving
+from tests.support.webhook import WebhookReceiver, webhook_server
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def receiver(settings: Any) -> Iterator[WebhookReceiver]:
-    with receiving() as found:
+    with webhook_server() as found:
         settings.NOTIFY_URL = found.url
         yield found
 
@@ -41,7 +41,7 @@ def event(before: str = "ok", after: str = "fail", at: datetime = AT) -> HealthE
 def test_an_event_is_one_post_of_json(receiver):
     row = event()
     tasks.notify.apply(args=[row.pk]).get()
-    assert receiver.got == [
+    assert receiver.received == [
         {
             "id": row.pk,
             "check": "node_answers",
@@ -64,7 +64,7 @@ def test_a_delivered_event_is_not_sent_again(receiver):
     row = event()
     for _ in range(2):
         tasks.notify.apply(args=[row.pk]).get()
-    assert len(receiver.got) == 1
+    assert len(receiver.received) == 1
 
 
 def test_a_receiver_that_trickles_its_response_times_out(settings, monkeypatch):
@@ -80,10 +80,10 @@ def test_a_receiver_that_trickles_its_response_times_out(settings, monkeypatch):
 
         thread = threading.Thread(target=trickle)
         thread.start()
-        begun = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(webhooks.DeliveryError) as refused:
             webhooks.post(f"http://127.0.0.1:{listening.getsockname()[1]}/secret?key=secret", {})
-        print(f"after {time.monotonic() - begun:.1f} s: {refused.value}")
+        print(f"after {time.monotonic() - started:.1f} s: {refused.value}")
         is_over.set()
         thread.join()
     assert "secret" not in str(refused.value)
@@ -99,7 +99,7 @@ def test_a_rejected_notification_is_retried(receiver, status):
     receiver.statuses = [status, status]
     row = event()
     tasks.notify.apply(args=[row.pk])
-    assert len(receiver.got) == 3
+    assert len(receiver.received) == 3
     row.refresh_from_db()
     assert row.notified_at is not None
 
@@ -108,7 +108,7 @@ def test_retries_end_and_the_event_stays_undelivered(receiver):
     receiver.statuses = [500] * 50
     row = event()
     tasks.notify.apply(args=[row.pk])
-    assert len(receiver.got) == 1 + tasks.MAX_NOTIFY_RETRIES
+    assert len(receiver.received) == 1 + tasks.MAX_NOTIFY_RETRIES
     row.refresh_from_db()
     assert row.notified_at is None
 
@@ -128,13 +128,13 @@ def test_only_events_to_or_from_warn_or_fail_are_sent():
 def test_a_new_worker_sends_the_undelivered_events(receiver, monkeypatch):
     sent: list[int] = []
     monkeypatch.setattr(tasks.notify, "delay", sent.append)
-    young = timezone.now() - timedelta(hours=1)
-    left = event(at=young)
-    event(at=young, before="ok", after="unknown")
+    recent = timezone.now() - timedelta(hours=1)
+    undelivered = event(at=recent)
+    event(at=recent, before="ok", after="unknown")
     event(at=timezone.now() - timedelta(days=2))
-    HealthEvent.objects.filter(pk=event(at=young).pk).update(notified_at=young)
+    HealthEvent.objects.filter(pk=event(at=recent).pk).update(notified_at=recent)
     tasks.notify_undelivered()
-    assert sent == [left.pk]
+    assert sent == [undelivered.pk]
 
 
 def test_without_an_address_nothing_is_sent(settings, monkeypatch):

@@ -35,7 +35,7 @@ def waits(*pairs: tuple[str, str]) -> Workload:
     return Workload(listed, [TxnLocks(id, "s1", 1, ["secret"], blocker, "secret") for id, blocker in pairs])
 
 
-def answering(*statements: StatementCounts, keys: tuple[KeyCounts, ...] = ()) -> Any:
+def cluster_with(*statements: StatementCounts, keys: tuple[KeyCounts, ...] = ()) -> Any:
     period = StatisticsPeriod(1, 1, list(statements), [ShardCounts("accounts", "s1", 1, 2)], list(keys))
     return SimpleNamespace(statistics=lambda after: Workload(periods=[period]))
 
@@ -57,9 +57,9 @@ def test_a_cycle_of_waits_lists_each_member_once() -> None:
 
 def test_statements_add_up_over_the_period_and_expire() -> None:
     now = timezone.now()
-    usage.copy(answering(StatementCounts("often", calls=9, total_s=3, longest_s=1)), now - 3 * DAY)
+    usage.copy(cluster_with(StatementCounts("often", calls=9, total_s=3, longest_s=1)), now - 3 * DAY)
     for longest_s in (2, 1):
-        usage.copy(answering(StatementCounts("slow", calls=1, total_s=longest_s, longest_s=longest_s)), now)
+        usage.copy(cluster_with(StatementCounts("slow", calls=1, total_s=longest_s, longest_s=longest_s)), now)
     assert [(row["calls"], row["mean_s"], row["longest_s"]) for row in ranked(DAY / 24)] == [(2, 1.5, 2)]
     usage.prune(now)
     assert [row["text"] for row in ranked(7 * DAY, "calls")] == ["often", "slow"]
@@ -69,7 +69,7 @@ def test_statements_add_up_over_the_period_and_expire() -> None:
 
 
 def test_a_period_that_two_workers_fetch_counts_once() -> None:
-    cluster = answering(StatementCounts("text", calls=1))
+    cluster = cluster_with(StatementCounts("text", calls=1))
 
     def racing(after: dict[int, int]) -> Workload:
         usage.copy(cluster, timezone.now())
@@ -80,7 +80,7 @@ def test_a_period_that_two_workers_fetch_counts_once() -> None:
 
 
 def test_a_full_bucket_keeps_its_heaviest_rows() -> None:
-    usage.copy(answering(keys=tuple(KeyCounts("accounts", str(n), n) for n in range(600))), timezone.now())
+    usage.copy(cluster_with(keys=tuple(KeyCounts("accounts", str(n), n) for n in range(600))), timezone.now())
     assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - usage.MAX_ROWS, 600))
 
 
@@ -88,7 +88,7 @@ def test_a_full_bucket_keeps_its_heaviest_rows() -> None:
 def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     monkeypatch.setattr(running._running, "get", lambda fresh_s: waits((B, A), (A, "")))
     monkeypatch.setattr(workload._sizes, "get", lambda fresh_s: Workload())
-    usage.copy(answering(StatementCounts("secret"), keys=(KeyCounts("accounts", "secret", 2),)), timezone.now())
+    usage.copy(cluster_with(StatementCounts("secret"), keys=(KeyCounts("accounts", "secret", 2),)), timezone.now())
     user = User.objects.create(username="staff", is_staff=True)
     client.force_login(user)
     hidden = client.get(f"/admin/{path}")

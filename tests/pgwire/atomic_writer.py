@@ -42,25 +42,25 @@ def move(fault: str) -> None:
         connections["default"].commit = die
 
 
-def main(given: dict[str, Any]) -> None:
-    store = {"ENGINE": "txstore.backend", "PORT": given["port"], "USER": "admin", "PASSWORD": given["password"]}
+def main(config: dict[str, Any]) -> None:
+    store = {"ENGINE": "txstore.backend", "PORT": config["port"], "USER": "admin", "PASSWORD": config["password"]}
     settings.configure(
-        DATABASES={"default": store, "billing": database(given["billing"])},
+        DATABASES={"default": store, "billing": database(config["billing"])},
         INSTALLED_APPS=["txstore.atomic"],
-        TXSTORE_NODES_AT=given["nodes"],
-        TXSTORE_SECRET=given["secret"],
+        TXSTORE_NODES_AT=config["nodes"],
+        TXSTORE_SECRET=config["secret"],
     )
     django.setup()
     from txstore.atomic import commands, distributed_atomic
 
-    if given["fault"] == "recovery":
+    if config["fault"] == "recovery":
         call_command("settle_prepared", verbosity=0)
         return
-    if given["fault"] == "death after the decision":
+    if config["fault"] == "death after the decision":
         commands.finish = die
     try:
-        using = ["default"] if given["fault"].startswith("billing is not named") else ["default", "billing"]
-        distributed_atomic(using=using)(move)(given["fault"])
+        using = ["default"] if config["fault"].startswith("billing is not named") else ["default", "billing"]
+        distributed_atomic(using=using)(move)(config["fault"])
     except Exception as error:
         print(type(error).__name__)
     assert not connections["default"].in_atomic_block

@@ -21,13 +21,13 @@ from tests.support.django_source import fetch
 
 LOGS = ROOT / "build" / "django-suite"
 # `runtests.py` leaves out the first three too. The last one tests the sources of Django's manual.
-NO_MODULES = {"gis_tests", "import_error_package", "test_runner_apps", "sphinx"}
+EXCLUDED = {"gis_tests", "import_error_package", "test_runner_apps", "sphinx"}
 OPTIONS = ("--settings", "tests.pgwire.django_settings", "--parallel", "1", "--noinput", "-v2")
 BATCH = 10
 
 
 def modules_of(suite: Path) -> list[str]:
-    return sorted({each.parent.name for each in suite.glob("*/__init__.py")} - NO_MODULES)
+    return sorted({each.parent.name for each in suite.glob("*/__init__.py")} - EXCLUDED)
 
 
 def run(suite: Path, batch: list[str]) -> tuple[Counter[str], list[str]]:

@@ -39,9 +39,9 @@ TOTAL = "SELECT " + " + ".join(f"(SELECT sum(balance) FROM t{n})" for n in range
 
 
 def run(program: str, *arguments: str | Path) -> str:
-    begun = time.monotonic()
+    started = time.monotonic()
     printed = subprocess.check_output([installation() / program, *arguments], text=True)
-    print(f"{program} took {time.monotonic() - begun:.0f} s", flush=True)
+    print(f"{program} took {time.monotonic() - started:.0f} s", flush=True)
     return printed
 
 

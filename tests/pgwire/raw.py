@@ -60,19 +60,19 @@ class RawConnection:
 
     def send(self, *messages: bytes) -> list[str]:
         self.socket.sendall(b"".join(messages))
-        return self.answers()
+        return self.responses()
 
-    def answers(self) -> list[str]:
+    def responses(self) -> list[str]:
         """Returns the answers until ReadyForQuery or the end, without the parts in which servers differ."""
-        answers: list[str] = []
+        responses: list[str] = []
         while head := self._file.read(5):
             kind, body = chr(head[0]), self._file.read(int.from_bytes(head[1:], "big") - 4)
             if kind == "E":
-                answers.append("E " + next(each[1:] for each in body.split(b"\0") if each[:1] == b"C").decode())
+                responses.append("E " + next(each[1:] for each in body.split(b"\0") if each[:1] == b"C").decode())
             elif kind == "T":
-                answers.append(f"T {_columns(body)}")
+                responses.append(f"T {_columns(body)}")
             elif kind not in "NS":
-                answers.append(f"{kind} {body!r}" if kind in "CDtZd" else kind)
+                responses.append(f"{kind} {body!r}" if kind in "CDtZd" else kind)
             if kind == "Z":
                 break
-        return answers
+        return responses

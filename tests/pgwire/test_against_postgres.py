@@ -96,7 +96,7 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
     ],
     "a cursor scrolls": [
         f"DECLARE c SCROLL CURSOR WITH HOLD FOR {ALL}", "DELETE FROM t WHERE id = 2",
-        *(f"{verb} {movement} FROM c" for movement in MOVEMENTS for verb in ("FETCH", "MOVE", "FETCH")), CURSORS,
+        *(f"{command} {movement} FROM c" for movement in MOVEMENTS for command in ("FETCH", "MOVE", "FETCH")), CURSORS,
     ],
     "another cursor only goes forward": [
         f"DECLARE c NO SCROLL CURSOR WITH HOLD FOR {ALL}", "FETCH 00 c", "FETCH ABSOLUTE 2 c", "MOVE 0 c",
@@ -204,9 +204,9 @@ def both(connection: psycopg.Connection[Any], database: str, tables: None) -> It
         yield connection, reference
 
 
-def _without_binding(answers: list[str]) -> list[str]:
+def _without_binding(responses: list[str]) -> list[str]:
     """The store sees a parameter only when the statement runs, so it reports a wrong one after BindComplete."""
-    return [each for each, after in pairwise([*answers, ""]) if (each, after[:4]) != ("2", "E 22")]
+    return [each for each, after in pairwise([*responses, ""]) if (each, after[:4]) != ("2", "E 22")]
 
 
 def _column(type: str) -> str:
@@ -240,22 +240,26 @@ def test_copy_reads_or_refuses_what_postgresql_does(
 
 @pytest.mark.parametrize("type", VALUES)
 def test_values_have_postgresqls_text_and_binary_form(both: ConnectionPair, type: str) -> None:
-    def value(connection: psycopg.Connection[Any], sql: str, param: bytes | None, given: int, wanted: int) -> Any:
-        params, formats = ([param], [given]) if param is not None else ([], [])
-        result = connection.pgconn.exec_params(sql.encode(), params, param_formats=formats, result_format=wanted)
+    def value(
+        connection: psycopg.Connection[Any], sql: str, param: bytes | None, in_format: int, out_format: int
+    ) -> Any:
+        params, formats = ([param], [in_format]) if param is not None else ([], [])
+        result = connection.pgconn.exec_params(sql.encode(), params, param_formats=formats, result_format=out_format)
         assert result.status == pq.ExecStatus.TUPLES_OK, result.error_message
         return result.get_value(0, 0), result.ftype(0)
 
     ours, theirs = both
     write = f"INSERT INTO every (id, {_column(type)}) VALUES (1, $1) RETURNING {_column(type)}"
     for text in VALUES[type]:
-        forms = [value(theirs, f"SELECT $1::{type}", text.encode(), 0, wanted) for wanted in (0, 1)]
-        for given, param in enumerate((text.encode(), forms[1][0])):
+        forms = [value(theirs, f"SELECT $1::{type}", text.encode(), 0, out_format) for out_format in (0, 1)]
+        for in_format, param in enumerate((text.encode(), forms[1][0])):
             ours.execute("DELETE FROM every")
-            assert value(ours, write, param, given, 0) == forms[0]
-            for wanted, form in enumerate(forms):
-                assert value(ours, f"SELECT {_column(type)} FROM every", None, 0, wanted) == form
-                assert value(ours, f"SELECT $1::{type} FROM generate_series(1, 1)", param, given, wanted) == form
+            assert value(ours, write, param, in_format, 0) == forms[0]
+            for out_format, form in enumerate(forms):
+                assert value(ours, f"SELECT {_column(type)} FROM every", None, 0, out_format) == form
+                assert (
+                    value(ours, f"SELECT $1::{type} FROM generate_series(1, 1)", param, in_format, out_format) == form
+                )
 
 
 def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: ConnectionPair) -> None:

@@ -30,10 +30,10 @@ def billing(server: SqlServer) -> Iterator[str]:
 
 def run(server: SqlServer, billing: str, fault: str) -> str:
     cluster = {"nodes": server.cluster.endpoints(), "secret": server.cluster.secret.decode()}
-    given = {"port": server.port, "password": server.web.password, "billing": billing, "fault": fault, **cluster}
-    command = [sys.executable, "-m", "tests.pgwire.atomic_writer", json.dumps(given)]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
-    return ended.stdout.strip() if ended.returncode == 0 else "died" if ended.returncode < 0 else ended.stderr
+    config = {"port": server.port, "password": server.web.password, "billing": billing, "fault": fault, **cluster}
+    command = [sys.executable, "-m", "tests.pgwire.atomic_writer", json.dumps(config)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
+    return result.stdout.strip() if result.returncode == 0 else "died" if result.returncode < 0 else result.stderr
 
 
 @pytest.mark.parametrize(

@@ -20,16 +20,16 @@ COMMENT ON TABLE shops IS 'where'; COMMENT ON COLUMN sales.orders.price IS 'gros
 ROWS = """INSERT INTO shops (name) VALUES ('one');
 INSERT INTO sales.orders SELECT n, 1, timestamptz '2024-01-01' + n * interval '5 hours', n, '{"a": 1}'
 FROM generate_series(1, 30) AS n"""
-USERS = "!~ '^(pg_|information_schema)'"
+NOT_SYSTEM = "!~ '^(pg_|information_schema)'"
 GRAFANA = [
     "-- ping",
     "SELECT current_setting('server_version_num')::int / 100 >= 1500 AS is_recent",
     "SELECT extversion FROM pg_extension WHERE extname = 'timescaledb'",
-    f"SELECT schema_name FROM information_schema.schemata WHERE schema_name {USERS} ORDER BY 1",
+    f"SELECT schema_name FROM information_schema.schemata WHERE schema_name {NOT_SYSTEM} ORDER BY 1",
     f"""SELECT quote_ident(table_name), quote_ident(table_schema) IN (
         SELECT CASE trim(part) WHEN '"$user"' THEN user ELSE trim(part) END
         FROM unnest(string_to_array(current_setting('search_path'), ',')) AS part)
-    FROM information_schema.tables WHERE table_schema {USERS} ORDER BY 1""",
+    FROM information_schema.tables WHERE table_schema {NOT_SYSTEM} ORDER BY 1""",
     """SELECT quote_ident(column_name), data_type FROM information_schema.columns
     WHERE ARRAY[table_schema, table_name]::text[] = parse_ident('sales.orders') ORDER BY 1""",
     """SELECT floor(extract(epoch FROM at) / 86400) * 86400 AS "time", avg(price) FROM sales.orders
@@ -44,16 +44,16 @@ METABASE = [
     FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = relnamespace
         LEFT JOIN pg_description ON (objoid, objsubid, classoid) = (c.oid, 0, 'pg_class'::regclass)
         LEFT JOIN (SELECT relid, n_live_tup FROM pg_stat_user_tables) AS s ON relid = c.oid
-    WHERE nspname {USERS} AND relkind IN ('r', 'p', 'v', 'f', 'm') ORDER BY 1, 2""",
+    WHERE nspname {NOT_SYSTEM} AND relkind IN ('r', 'p', 'v', 'f', 'm') ORDER BY 1, 2""",
     f"""SELECT name, has_any_column_privilege(current_user, format('%I.%I', schema, name), 'select')
     FROM (SELECT schemaname, tablename FROM pg_tables UNION SELECT schemaname, viewname FROM pg_views
         UNION SELECT schemaname, matviewname FROM pg_matviews) AS t (schema, name)
-    WHERE schema {USERS} AND has_schema_privilege(current_user, schema, 'usage') ORDER BY 1""",
+    WHERE schema {NOT_SYSTEM} AND has_schema_privilege(current_user, schema, 'usage') ORDER BY 1""",
     f"""SELECT table_name, column_name, udt_name, is_identity, is_nullable, constraint_type,
         col_description(format('%I.%I', table_schema, table_name)::regclass::oid, c.ordinal_position)
     FROM information_schema.columns AS c LEFT JOIN (information_schema.table_constraints
         JOIN information_schema.key_column_usage USING (constraint_name, table_schema, table_name)
-    ) USING (table_schema, table_name, column_name) WHERE table_schema {USERS} ORDER BY 1, 2""",
+    ) USING (table_schema, table_name, column_name) WHERE table_schema {NOT_SYSTEM} ORDER BY 1, 2""",
     """SELECT conrelid::regclass::text, attname, confrelid::regclass::text FROM pg_constraint
     JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey) WHERE contype = 'f'::char""",
     """SELECT pg_get_indexdef(indexrelid, (information_schema._pg_expandarray(indkey)).n, false) FROM pg_index
@@ -67,7 +67,7 @@ METABASE = [
 ]
 
 
-def answers(connection: psycopg.Connection[Any], statements: list[str]) -> dict[str, Any]:
+def responses(connection: psycopg.Connection[Any], statements: list[str]) -> dict[str, Any]:
     cursors = {sql: connection.execute(sql.encode()) for sql in statements}
     return {sql: cursor.description and cursor.fetchall() for sql, cursor in cursors.items()}
 
@@ -76,6 +76,6 @@ def test_a_reader_explores_the_store_as_it_would_postgresql(server: SqlServer, d
     server.add_users()
     with psycopg.connect(database, autocommit=True) as theirs, server.connect() as admin:
         for each in (theirs, admin):
-            answers(each, [SCHEMA, ROWS])
+            responses(each, [SCHEMA, ROWS])
         with server.connect("reader", options="-c extra_float_digits=2 -c datestyle=ISO,MDY") as ours:
-            assert answers(ours, GRAFANA + METABASE) == answers(theirs, GRAFANA + METABASE)
+            assert responses(ours, GRAFANA + METABASE) == responses(theirs, GRAFANA + METABASE)

@@ -13,9 +13,9 @@ SELECTION = "basic aggregation annotations bulk_create expressions get_or_create
 
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize(
-    ("modules", "least"), [pytest.param("basic update", 100, id="few"), long(SELECTION, 1_200, id="ten")]
+    ("modules", "min_passed"), [pytest.param("basic update", 100, id="few"), long(SELECTION, 1_200, id="ten")]
 )
-def test_a_selection_of_djangos_tests_passes(modules: str, least: int) -> None:
+def test_a_selection_of_djangos_tests_passes(modules: str, min_passed: int) -> None:
     counts, failures = run(fetch(), modules.split())
     assert failures == []
-    assert counts["ran"] - counts["skipped"] - counts["listed"] > least
+    assert counts["ran"] - counts["skipped"] - counts["listed"] > min_passed

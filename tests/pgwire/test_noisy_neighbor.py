@@ -56,12 +56,12 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
         return time.clock_gettime((~server.process.pid << 3) | 2)
 
     with server.connect("writer") as writer, closing(RawConnection(writer)) as raw, ThreadPoolExecutor(1) as thread:
-        answered, longest = thread.submit(raw.send, FLOODS[name]), 0.0
-        while not answered.done():
+        flooding, longest = thread.submit(raw.send, FLOODS[name]), 0.0
+        while not flooding.done():
             before = cpu_s()
             connection.execute("SHOW application_name")
             longest = max(longest, cpu_s() - before)
-        assert answered.result()[-1].startswith("Z")
+        assert flooding.result()[-1].startswith("Z")
     print(f"the server computed for at most {longest:.3f} s between two answers")
     assert longest < 0.4
 
@@ -105,8 +105,8 @@ def test_the_columns_of_a_described_statement_count_while_it_exists(server: SqlS
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
         raw.send(query("BEGIN"))
         assert raw.send(parse(LONG), *(bind(portal=f"p{n}") for n in range(280)), SYNC)[-1] == "Z b'T'", "16 MB remain"
-        answers = (raw.send(parse(wide, f"s{n}"), describe("S", f"s{n}"), SYNC) for n in range(100))
-        assert any("E 53400" in each for each in answers)
+        responses = (raw.send(parse(wide, f"s{n}"), describe("S", f"s{n}"), SYNC) for n in range(100))
+        assert any("E 53400" in each for each in responses)
         assert raw.send(query("ROLLBACK; DEALLOCATE ALL; SELECT 1"))[-2] == "C b'SELECT 1\\x00'"
 
 
@@ -121,7 +121,7 @@ def test_listing_the_cursors_of_a_session_takes_little_memory(server: SqlServer)
 
 
 def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:
-    async def play() -> list[str]:
+    async def scenario() -> list[str]:
         done, greedy, light = list[str](), TimeSlicer(), TimeSlicer()
 
         async def flood() -> None:
@@ -141,6 +141,6 @@ def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:
         await asyncio.gather(*(flood() for _ in range(30)), send())
         return done
 
-    done = asyncio.run(play())
+    done = asyncio.run(scenario())
     assert done.count("greedy") == 60
     assert done.index("light") < 15

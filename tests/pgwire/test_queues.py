@@ -118,4 +118,4 @@ def test_competing_workers_get_each_job_once(server: SqlServer, connection: Conn
             return list(iter(lambda: worker.execute(CLAIMS[0].replace("tasks", "contested")).fetchone(), None))
 
     with ThreadPoolExecutor(4) as pool:
-        assert sorted(id for own in pool.map(work, range(4)) for (id,) in own) == list(range(1, 21))
+        assert sorted(id for jobs in pool.map(work, range(4)) for (id,) in jobs) == list(range(1, 21))

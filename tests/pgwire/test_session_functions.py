@@ -33,8 +33,13 @@ def test_views_and_defaults_see_the_settings_of_the_session(connection: psycopg.
 
 
 def test_the_current_schema_follows_the_search_path(connection: psycopg.Connection[Any]) -> None:
-    own, both = "pg_catalog", ["pg_catalog", "public"]
-    paths = [(own, own, [own]), ("''", None, [own]), ("pg_catalog, public", own, both), ("DEFAULT", "public", both)]
+    system, both = "pg_catalog", ["pg_catalog", "public"]
+    paths = [
+        (system, system, [system]),
+        ("''", None, [system]),
+        ("pg_catalog, public", system, both),
+        ("DEFAULT", "public", both),
+    ]
     for path, first, searched in paths:
         connection.execute(f"SET search_path = {path}")
         found = connection.execute("SELECT current_schema, current_schema(), current_schemas(true)").fetchone()

@@ -111,7 +111,7 @@ def test_the_statement_timeout_ends_a_computation(holder, connection: Connection
 )
 def test_a_timeout_ends_the_session(server: SqlServer, holder, connection, sql: str, expected: str) -> None:
     with closing(server.connect()) as victim, closing(RawConnection(victim)) as raw:
-        assert [*raw.send(query(sql)), *raw.answers()][-1] == f"E {expected}"
+        assert [*raw.send(query(sql)), *raw.responses()][-1] == f"E {expected}"
     holder.execute("ROLLBACK")
     assert connection.execute("TABLE t ORDER BY id FOR UPDATE").fetchall() == ROWS
 
@@ -119,7 +119,7 @@ def test_a_timeout_ends_the_session(server: SqlServer, holder, connection, sql: 
 def test_a_session_that_works_is_not_idle(connection: Connection) -> None:
     with closing(RawConnection(connection)) as raw:
         raw.send(query("SET idle_session_timeout = 100"), query("SELECT pg_sleep(0.2); RESET ALL"))
-        assert raw.answers()[-1] == "Z b'I'"
+        assert raw.responses()[-1] == "Z b'I'"
 
 
 def test_the_statement_timeout_ends_a_copy_that_waits_for_data(holder, connection: Connection) -> None:
@@ -169,7 +169,7 @@ def test_a_transaction_cannot_destroy_what_its_rollback_would_not_bring_back(hol
         assert "E 25001" in raw.send(parse(DESTRUCTIVE[0]), bind(), execute(), parse("SELECT 1 / 0"), SYNC)
         assert "E 42P01" in raw.send(parse("DROP TABLE u"), bind(), execute(), FLUSH, SYNC), "it is alone"
     assert rows(connection) == ROWS
-    assert not [sql for sql in HARMLESS if split(sql)[0].destroys]
+    assert not [sql for sql in HARMLESS if split(sql)[0].destructive_ddl]
 
 
 def test_a_transaction_can_set_a_default_but_not_replace_one(connection: Connection) -> None:
@@ -269,9 +269,9 @@ def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, hol
         raw.socket.sendall(b"".join(AUTOCOMMITS[name]))
         eventually(lambda: has_added(connection))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
-        answers = raw.answers()
+        responses = raw.responses()
         assert connection.execute("DELETE FROM kids").rowcount == 1
-        assert answers == raw.send(*AUTOCOMMITS[name])
+        assert responses == raw.send(*AUTOCOMMITS[name])
 
 
 def has_added(connection: Connection) -> bool:
@@ -284,7 +284,7 @@ def test_a_copy_that_does_not_fit_in_memory_runs_again(server, holder, connectio
         raw.socket.sendall(b"".join([query("COPY kids FROM STDIN"), *padding, *DATA]))
         eventually(lambda: has_added(connection))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
-        assert raw.answers() == ["G", "C b'COPY 1\\x00'", "Z b'I'"]
+        assert raw.responses() == ["G", "C b'COPY 1\\x00'", "Z b'I'"]
 
 
 @pytest.mark.parametrize("sql", ["", "COMMIT", "SELECT pg_advisory_lock(40)"])
@@ -294,7 +294,7 @@ def test_a_pipeline_does_not_repeat_what_was_seen_or_lasts(server, holder, conne
         raw.socket.sendall(b"".join([*ONE, *between, *NAMED, SYNC]))
         eventually(lambda: has_added(connection))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
-        assert raw.answers()[-2:] == ["E 40001", "Z b'I'"]
+        assert raw.responses()[-2:] == ["E 40001", "Z b'I'"]
 
 
 def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder, connection) -> None:
@@ -302,4 +302,4 @@ def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder, connecti
         raw.socket.sendall(b"".join(AUTOCOMMITS["commit"]))
         eventually(lambda: has_added(connection) or select.select([raw.socket], [], [], 0)[0])
         holder.execute("DELETE FROM kids WHERE id = 1")
-        assert raw.answers()[-1] == "E 25P04"
+        assert raw.responses()[-1] == "E 25P04"

@@ -40,20 +40,20 @@ def test_each_statement_of_a_regression_file_gets_its_verdict(store, database, t
     (tmp_path / "sql").mkdir()
     (tmp_path / "sql" / "test_setup.sql").touch()
     (tmp_path / "sql" / "short.sql").write_text(SCRIPT)
-    with reference() as twin:
+    with reference() as shadow:
         verdicts = [
-            each.verdict for each in regression.run(tmp_path, "short", store, Database(twin), Database(database))
+            each.verdict for each in regression.run(tmp_path, "short", store, Database(shadow), Database(database))
         ]
     assert verdicts == [EQUAL, EQUAL, REFUSED, regression.CASCADED, regression.SKIPPED, EQUAL, DIFFERENT]
 
 
-@pytest.mark.parametrize(("begun", "is_allowed"), [(1, True), (3, False)])
-def test_a_read_may_miss_only_a_write_that_had_not_ended(database, begun, is_allowed):
+@pytest.mark.parametrize(("started", "is_allowed"), [(1, True), (3, False)])
+def test_a_read_may_miss_only_a_write_that_had_not_ended(database, started, is_allowed):
     spec, postgres = isolation.parse(SPEC), Database(database)
     with closing(postgres.reset()) as session:
         session.query(*spec.setup)
         look, add = ([(sql, session.query(sql))] for name in ("look", "add") for sql in spec.steps[name].statements)
-    transactions = [isolation.Transaction("one", 0, 2, add), isolation.Transaction("two", begun, 4, look)]
+    transactions = [isolation.Transaction("one", 0, 2, add), isolation.Transaction("two", started, 4, look)]
     difference = isolation.serial_difference(spec, isolation.History(transactions, {"t": ["('1',)"]}), postgres)
     assert (not difference) == is_allowed
 

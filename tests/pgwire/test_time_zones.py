@@ -61,7 +61,7 @@ def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, data
         assert not results[0].error_message
         return [[it.get_value(row, at) for at in range(it.nfields)] for it in results for row in range(it.ntuples)]
 
-    def answers(connection: psycopg.Connection[Any]) -> list[Any]:
+    def responses(connection: psycopg.Connection[Any]) -> list[Any]:
         for sql in (f"SET TIME ZONE {zone}", "DROP TABLE IF EXISTS zoned", CREATE):
             connection.execute(sql)
         for id, time in enumerate(TIMES):
@@ -76,7 +76,7 @@ def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, data
         return [*found, rows(connection, "SELECT * FROM zoned ORDER BY id")]
 
     with psycopg.connect(database, autocommit=True) as reference:
-        assert answers(connection) == answers(reference)
+        assert responses(connection) == responses(reference)
 
 
 @pytest.mark.parametrize(("dates", "intervals"), STYLES)
@@ -86,7 +86,7 @@ def test_times_are_read_and_shown_in_the_sessions_style(connection, database: st
         assert not result.error_message
         return [[result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples)]
 
-    def answers(connection: psycopg.Connection[Any]) -> list[Any]:
+    def responses(connection: psycopg.Connection[Any]) -> list[Any]:
         connection.execute('DROP TABLE IF EXISTS styled; DROP TYPE IF EXISTS due, stamp, delay, "DAY"')
         connection.execute(f"SET DateStyle = {dates}; SET IntervalStyle = {intervals}; SET TIME ZONE 'Asia/Tokyo'")
         found = [connection.info.parameter_status(name) for name in ("DateStyle", "IntervalStyle")]
@@ -97,7 +97,7 @@ def test_times_are_read_and_shown_in_the_sessions_style(connection, database: st
         return [*found, rows(connection, "SELECT * FROM styled ORDER BY id")]
 
     with psycopg.connect(database, autocommit=True) as reference:
-        assert answers(connection) == answers(reference)
+        assert responses(connection) == responses(reference)
 
 
 def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[Any]) -> None:

@@ -44,33 +44,33 @@ INSERT INTO shop.orders (customer, tags, picture, price, at)
 """
 
 
-def run(program: str, *arguments: str, env: dict[str, str] | None = None, given: str = "") -> str:
+def run(program: str, *arguments: str, env: dict[str, str] | None = None, stdin: str = "") -> str:
     command = [installation() / program, *arguments]
-    ended = subprocess.run(command, env=env, input=given, capture_output=True, text=True, timeout=3 * TIMEOUT_S)
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout
+    result = subprocess.run(command, env=env, input=stdin, capture_output=True, text=True, timeout=3 * TIMEOUT_S)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 def test_psql_describes_a_table(server: SqlServer) -> None:
     script = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (a int REFERENCES a, t text);\n\\d b\n\\dt\n"
-    shown = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=script)
-    assert '"b_a_fkey" FOREIGN KEY (a) REFERENCES a(id)' in shown
-    assert "trigger" not in shown
-    assert "txstore_tables" not in shown
+    output = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=script)
+    assert '"b_a_fkey" FOREIGN KEY (a) REFERENCES a(id)' in output
+    assert "trigger" not in output
+    assert "txstore_tables" not in output
 
 
 def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServer) -> None:
     script = "CREATE TABLE dated (day date DEFAULT current_date);\n\\d dated\n\\dt+\n\\l+\n\\du\n"
-    shown = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=script)
-    assert "CURRENT_DATE" in shown
-    assert "0 bytes" not in shown
-    assert "mirror" not in shown
+    output = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=script)
+    assert "CURRENT_DATE" in output
+    assert "0 bytes" not in output
+    assert "mirror" not in output
 
 
 def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/connecting.md", "sql"))
-    shown = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), given=f"{script}TABLE wallets")
-    assert {"committed", "1|89", "2|111"} <= set(shown.splitlines())
+    output = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=f"{script}TABLE wallets")
+    assert {"committed", "1|89", "2|111"} <= set(output.splitlines())
 
 
 def test_a_dump_leaves_the_privileges_of_built_in_objects_alone(server: SqlServer) -> None:
@@ -88,11 +88,11 @@ def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: s
         for name in ("before_moving", "after_moving"):
             admin.execute(f"CREATE DATABASE {name}")
     before, after = f"{postgres} dbname=before_moving", f"{postgres} dbname=after_moving"
-    run("psql", "-v", "ON_ERROR_STOP=1", before, given=SHOP)
+    run("psql", "-v", "ON_ERROR_STOP=1", before, stdin=SHOP)
     run("pg_dump", "--format=custom", "--file", archive, before)
     run("pg_restore", "--no-owner", "--no-acl", "--exit-on-error", "--dbname=txstore", archive, env=store)
     script = [line for line in dump(env=store) if "transaction_timeout" not in line]  # the peer is of version 15
-    run("psql", "-v", "ON_ERROR_STOP=1", after, given="\n".join(script))
+    run("psql", "-v", "ON_ERROR_STOP=1", after, stdin="\n".join(script))
     assert sorted(dump(after)) == sorted(dump(before))
 
 
@@ -161,9 +161,9 @@ def manage(*arguments: str, **variables: str) -> str:
     """Runs a command of the Django project in the folder `shop`."""
     command = [sys.executable, "-m", "django", *arguments]
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.pgwire.shop.settings", **variables}
-    ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=4 * TIMEOUT_S)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout + ended.stderr
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=4 * TIMEOUT_S)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer) -> None:
@@ -175,10 +175,10 @@ def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer
 
 
 def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
-    where = {"SHOP_PORT": str(server.port), "SHOP_PASSWORD": server.web.password}
-    manage("migrate", "--run-syncdb", **where)
-    assert "price = models.DecimalField(max_digits=10, decimal_places=2)" in manage("inspectdb", "shop_line", **where)
-    assert '"codename": "add_line"' in manage("dumpdata", "auth.permission", **where)
+    env = {"SHOP_PORT": str(server.port), "SHOP_PASSWORD": server.web.password}
+    manage("migrate", "--run-syncdb", **env)
+    assert "price = models.DecimalField(max_digits=10, decimal_places=2)" in manage("inspectdb", "shop_line", **env)
+    assert '"codename": "add_line"' in manage("dumpdata", "auth.permission", **env)
 
 
 @pytest.mark.long

@@ -37,16 +37,16 @@ def table(connection: Connection) -> str:
     return name
 
 
-def one(connection: Connection, sql: str, *params: Any) -> Any:
+def scalar(connection: Connection, sql: str, *params: Any) -> Any:
     return connection.execute(sql, params or None).fetchone()[0]
 
 
 def is_running(server: SqlServer, fragment: str) -> Callable[[], bool]:
-    def look() -> bool:
+    def check() -> bool:
         with server.cluster.client() as client:
             return fragment in str(client.running().running)
 
-    return look
+    return check
 
 
 def test_a_parameter_of_a_declared_type_still_finds_its_row_by_key(connection: Connection, table: str) -> None:
@@ -58,11 +58,11 @@ def test_a_parameter_of_a_declared_type_still_finds_its_row_by_key(connection: C
 def test_a_read_only_transaction_reads_one_snapshot_without_locks(server: SqlServer, connection, table: str) -> None:
     with server.connect() as other:
         connection.execute("BEGIN READ ONLY")
-        assert one(connection, f"SELECT balance FROM {table} WHERE id = 1") == 100
+        assert scalar(connection, f"SELECT balance FROM {table} WHERE id = 1") == 100
         other.execute(f"UPDATE {table} SET balance = 0")
-        assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
+        assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 1000
         connection.execute("COMMIT")
-        assert one(connection, f"SELECT sum(balance) FROM {table}") == 0
+        assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 0
 
 
 def test_the_loser_of_a_conflict_gets_40001(server: SqlServer, connection: Connection, table: str) -> None:
@@ -73,7 +73,7 @@ def test_the_loser_of_a_conflict_gets_40001(server: SqlServer, connection: Conne
         with pytest.raises(errors.SerializationFailure):
             younger.execute(f"UPDATE {table} SET balance = 0 WHERE id = 2; COMMIT")
         younger.execute("ROLLBACK")
-    assert one(connection, f"SELECT sum(balance) FROM {table}") == 900
+    assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 900
 
 
 @pytest.mark.long
@@ -83,15 +83,15 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
     committed, is_done = set[uuid.UUID](), []
 
     def transfer(seed: int) -> None:
-        with server.connect() as own:
+        with server.connect() as session:
             random = Random(seed)
             while not is_done:
                 id, (source, target) = uuid.uuid4(), random.sample(range(1, 11), 2)
                 try:
-                    with own.transaction():
-                        own.execute(f"UPDATE {table} SET balance = balance - 1 WHERE id = %s", [source])
-                        own.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
-                        own.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
+                    with session.transaction():
+                        session.execute(f"UPDATE {table} SET balance = balance - 1 WHERE id = %s", [source])
+                        session.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
+                        session.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
                 except errors.SerializationFailure:
                     continue
                 committed.add(id)
@@ -99,7 +99,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
     with ThreadPoolExecutor(4) as pool:
         workers = [pool.submit(transfer, seed) for seed in range(4)]
         try:
-            for node in (*server.cluster.numbers, 0):
+            for node in (*server.cluster.node_ids, 0):
                 wanted = len(committed) + 20
                 eventually(lambda n=wanted: len(committed) > n or any(each.done() for each in workers))
                 if node:
@@ -110,7 +110,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
         for each in workers:
             each.result()
     assert {id for (id,) in connection.execute(f"TABLE {table}_ledger")} == committed
-    assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
+    assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 1000
 
 
 def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:
@@ -119,19 +119,19 @@ def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None
 
 
 def test_the_last_transaction_has_a_status_and_its_past_can_be_read(connection: Connection, table: str) -> None:
-    before = one(connection, "SELECT clock_timestamp()")
-    first = one(connection, "SHOW txstore.last_transaction")
+    before = scalar(connection, "SELECT clock_timestamp()")
+    first = scalar(connection, "SHOW txstore.last_transaction")
     assert connection.execute("SELECT txstore.fate(%s)", [first], prepare=True).fetchall() == [("committed",)]
-    eventually(lambda: one(connection, "SELECT now() > %s + interval '2 s'", before))
+    eventually(lambda: scalar(connection, "SELECT now() > %s + interval '2 s'", before))
     connection.execute(f"DELETE FROM {table}")
-    assert one(connection, "SHOW txstore.last_transaction") != first
+    assert scalar(connection, "SHOW txstore.last_transaction") != first
     connection.execute("SELECT set_config('txstore.as_of', %s, false)", [(before + timedelta(seconds=1)).isoformat()])
-    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+    assert scalar(connection, f"SELECT count(*) FROM {table}") == 10
     with pytest.raises(errors.ReadOnlySqlTransaction):
         connection.execute(f"BEGIN READ WRITE; DELETE FROM {table}")
     connection.execute("ROLLBACK")
     connection.execute("RESET txstore.as_of; SET txstore.max_staleness_ms = '1min'")
-    assert one(connection, f"SELECT count(*) FROM {table}") in (0, 10)
+    assert scalar(connection, f"SELECT count(*) FROM {table}") in (0, 10)
 
 
 def test_statements_under_an_idempotency_key_happen_once(connection: Connection, table: str) -> None:
@@ -139,7 +139,7 @@ def test_statements_under_an_idempotency_key_happen_once(connection: Connection,
     for _ in range(2):
         connection.execute(f"{sql} UPDATE {table} SET balance = balance + 1 WHERE id = 2")
     assert connection.execute(f"SELECT balance FROM {table} WHERE id < 3 ORDER BY id").fetchall() == [(99,), (101,)]
-    assert one(connection, "SHOW txstore.idempotency_key") == ""
+    assert scalar(connection, "SHOW txstore.idempotency_key") == ""
 
 
 def test_a_schema_change_never_commits_earlier_writes_unasked(connection: Connection, table: str) -> None:
@@ -152,22 +152,22 @@ def test_a_schema_change_never_commits_earlier_writes_unasked(connection: Connec
     notices: list[str] = []
     connection.add_notice_handler(lambda notice: notices.append(notice.severity))
     connection.execute(f"BEGIN; ALTER TABLE {table} ADD a int; DELETE FROM {table}; ROLLBACK")
-    assert (one(connection, f"SELECT count(*) FROM {table} WHERE a IS NULL"), notices) == (10, ["NOTICE", "WARNING"])
+    assert (scalar(connection, f"SELECT count(*) FROM {table} WHERE a IS NULL"), notices) == (10, ["NOTICE", "WARNING"])
     connection.execute("SET txstore.commit_before_ddl = on")
     connection.execute(f"BEGIN; DELETE FROM {table}; ALTER TABLE {table} DROP a; ROLLBACK")
-    assert one(connection, f"SELECT count(*) FROM {table}") == 0
+    assert scalar(connection, f"SELECT count(*) FROM {table}") == 0
 
 
 def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connection: Connection, table: str) -> None:
     with pytest.raises(errors.NotNullViolation):
         connection.execute(f"DELETE FROM {table}; INSERT INTO {table} VALUES (1, NULL)")
-    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+    assert scalar(connection, f"SELECT count(*) FROM {table}") == 10
     for begin in ("", "BEGIN"):
         connection.execute(begin)
         with pytest.raises(errors.DuplicateTable):
             connection.execute(f"CREATE TABLE {table}_new (); CREATE TABLE {table} ()")
         connection.execute("ROLLBACK")
-    assert one(connection, "SELECT to_regclass(%s)", f"{table}_new") is None
+    assert scalar(connection, "SELECT to_regclass(%s)", f"{table}_new") is None
 
 
 def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, connection, table: str) -> None:
@@ -176,7 +176,7 @@ def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, c
         raw.send(parse(f"INSERT INTO {table} VALUES (11, 0) RETURNING *", "s"), describe("S", "s"), SYNC)
         connection.execute(f"ALTER TABLE {table} ADD a int")
         assert "E 0A000" in raw.send(bind(statement="s"), execute(), SYNC)
-    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+    assert scalar(connection, f"SELECT count(*) FROM {table}") == 10
 
 
 def test_copy_out_belongs_to_the_transaction_of_its_query(server: SqlServer, connection, table: str) -> None:
@@ -211,7 +211,7 @@ def test_a_cancelled_statement_stops_and_changes_nothing(server, connection, tab
         connection.cancel_safe()
         assert isinstance(running.exception(TIMEOUT_S), errors.QueryCanceled)
     connection.execute("ROLLBACK")
-    assert one(connection, f"SELECT sum(balance) FROM {table}") == 1000
+    assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 1000
     eventually(lambda: not is_running(server, "pg_sleep")())
 
 
@@ -223,7 +223,7 @@ def test_a_copy_that_waits_for_its_data_is_cancelled(connection: Connection, tab
 
     with pytest.raises(errors.QueryCanceled):
         load()
-    assert one(connection, f"SELECT count(*) FROM {table}") == 10
+    assert scalar(connection, f"SELECT count(*) FROM {table}") == 10
 
 
 def test_a_result_that_waits_for_its_reader_is_cancelled(server, connection, table: str) -> None:
@@ -240,12 +240,12 @@ def test_an_unlock_that_is_reported_as_cancelled_has_kept_its_lock(server: SqlSe
     with server.connect() as other, ThreadPoolExecutor(1) as pool:
         for key in range(7_000, 7_040):
             connection.execute("SELECT pg_advisory_lock(%s)", [key])
-            unlocking = pool.submit(one, connection, "SELECT pg_advisory_unlock(%s)", key)
+            unlocking = pool.submit(scalar, connection, "SELECT pg_advisory_unlock(%s)", key)
             for _ in range(key % 20):  # the request to cancel arrives later and later
                 other.execute("SHOW TimeZone")
             connection.cancel_safe()
             is_cancelled = isinstance(unlocking.exception(), errors.QueryCanceled)
-            assert one(connection, "SELECT pg_advisory_unlock(%s)", key) == is_cancelled
+            assert scalar(connection, "SELECT pg_advisory_unlock(%s)", key) == is_cancelled
 
 
 def test_a_request_to_cancel_does_not_reach_a_later_statement(connection: Connection, table: str) -> None:
@@ -254,28 +254,28 @@ def test_a_request_to_cancel_does_not_reach_a_later_statement(connection: Connec
         connection.execute(f"DELETE FROM {table} WHERE id = %s", [1])
         connection.cancel_safe()
     connection.cancel_safe()
-    assert one(connection, f"SELECT count(*) FROM {table}") == 9
+    assert scalar(connection, f"SELECT count(*) FROM {table}") == 9
 
 
-@pytest.mark.parametrize(("verb", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
-def test_a_session_can_name_itself_by_a_call(server: SqlServer, verb: str, error: type) -> None:
+@pytest.mark.parametrize(("action", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
+def test_a_session_can_name_itself_by_a_call(server: SqlServer, action: str, error: type) -> None:
     with closing(server.connect()) as victim, pytest.raises(error):
-        victim.execute(f"SELECT pg_{verb}_backend(pg_backend_pid())")
+        victim.execute(f"SELECT pg_{action}_backend(pg_backend_pid())")
 
 
-@pytest.mark.parametrize(("verb", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
-def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, verb: str, error: type) -> None:
-    server.shell(f"User.objects.create_superuser('{verb}', password={PASSWORD!a})")
-    stop = f"SELECT pg_{verb}_backend(%s)"
-    with closing(server.connect()) as victim, server.connect(verb) as outsider, ThreadPoolExecutor(1) as pool:
+@pytest.mark.parametrize(("action", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
+def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, action: str, error: type) -> None:
+    server.shell(f"User.objects.create_superuser('{action}', password={PASSWORD!a})")
+    stop = f"SELECT pg_{action}_backend(%s)"
+    with closing(server.connect()) as victim, server.connect(action) as outsider, ThreadPoolExecutor(1) as pool:
         number = victim.info.backend_pid
         victim.execute(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}")
         running = pool.submit(victim.execute, f"SELECT pg_sleep(600) FROM (VALUES (1)) AS v LEFT JOIN {table} ON true")
         eventually(is_running(server, "pg_sleep"))
-        assert [one(outsider, stop, number), one(connection, stop, 0), running.done()] == [False, False, False]
-        assert one(connection, stop, number)
+        assert [scalar(outsider, stop, number), scalar(connection, stop, 0), running.done()] == [False, False, False]
+        assert scalar(connection, stop, number)
         assert isinstance(running.exception(TIMEOUT_S), error)
-        assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+        assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
     eventually(lambda: not is_running(server, "pg_sleep")())
 
 
@@ -283,7 +283,7 @@ def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, v
 def test_a_session_that_terminates_itself_commits_nothing(server, connection, table: str, script: str) -> None:
     with closing(server.connect()) as victim, pytest.raises(errors.AdminShutdown):
         victim.execute(script.format(f"DELETE FROM {table}", f"SELECT pg_terminate_backend({victim.info.backend_pid})"))
-    assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+    assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
 
 
 @pytest.mark.parametrize("script", ["BEGIN; {}; COMMIT", "{}"])
@@ -294,15 +294,17 @@ def test_a_terminated_session_has_committed_only_if_it_says_so(server, connectio
             connection.execute(f"UPDATE {table} SET balance = 0 WHERE id = 1")
             waiting = pool.submit(victim.execute, script.format(f"DELETE FROM {table} WHERE id = 1"))
             eventually(is_running(server, "DELETE"))
-            assert one(connection, "SELECT pg_terminate_backend(%s)", number)
+            assert scalar(connection, "SELECT pg_terminate_backend(%s)", number)
         error = waiting.exception(TIMEOUT_S)
     assert isinstance(error, errors.AdminShutdown) or (error is None and "BEGIN" not in script)
-    assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == (10 if error else 9)
+    assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == (
+        10 if error else 9
+    )
 
 
 def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server, connection, table: str) -> None:
     """Drivers raise an error unless ReadyForQuery follows the tag, so they would report a commit as failed."""
-    rng, answered = Random(0), list[int]()
+    rng, acked = Random(0), list[int]()
     with ThreadPoolExecutor(1) as pool:
         for id in range(100, 130):
             with closing(server.connect()) as victim:
@@ -311,8 +313,8 @@ def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server,
                 for _ in range(rng.randrange(8)):
                     connection.execute("SHOW TimeZone")
                 connection.execute("SELECT pg_terminate_backend(%s)", [number])
-                answered += [] if writing.exception(TIMEOUT_S) else [id]
-    assert [id for (id,) in connection.execute(f"SELECT id FROM {table} WHERE id >= 100 ORDER BY id")] == answered
+                acked += [] if writing.exception(TIMEOUT_S) else [id]
+    assert [id for (id,) in connection.execute(f"SELECT id FROM {table} WHERE id >= 100 ORDER BY id")] == acked
 
 
 def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connection, table: str) -> None:
@@ -321,7 +323,7 @@ def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connec
             raw.send(query(f"BEGIN; INSERT INTO {table} VALUES ({id}, 0)"))
             raw.socket.sendall(parse("COMMIT") + bind() + execute() + FLUSH + SYNC)
             connection.execute("SELECT pg_terminate_backend(%s)", [victim.info.backend_pid])
-            assert raw.send()[-1].startswith("Z") == one(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
+            assert raw.send()[-1].startswith("Z") == scalar(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
 
 
 @pytest.mark.long
@@ -346,8 +348,8 @@ def test_a_failed_transaction_gives_up_its_locks_before_its_rollback(server, con
     with closing(server.connect()) as failed:
         with pytest.raises(psycopg.DatabaseError):
             failed.execute(f"BEGIN; SELECT pg_advisory_xact_lock(252); DELETE FROM {table}; {failing}")
-        assert one(connection, "SELECT pg_try_advisory_xact_lock(252)")
-        assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE NOWAIT) AS locked") == 10
+        assert scalar(connection, "SELECT pg_try_advisory_xact_lock(252)")
+        assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE NOWAIT) AS locked") == 10
         with pytest.raises(errors.InFailedSqlTransaction):
             failed.execute("SELECT 1")
 
@@ -359,7 +361,7 @@ def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: 
         eventually(is_running(server, "pg_sleep"))
         raw.socket.shutdown(2)
     eventually(lambda: not is_running(server, "pg_sleep")())
-    assert one(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
+    assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
 
 
 def test_sessions_read_one_shard_each_at_a_common_snapshot(server: SqlServer, connection: Connection) -> None:

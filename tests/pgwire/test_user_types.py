@@ -26,7 +26,7 @@ Mood = Enum("Mood", ["fine", "cross"])
 def test_asyncpg_writes_and_reads_them_as_on_postgresql(server: SqlServer, database: str) -> None:
     entry = (["fine", None, "cr\u00f6ss"], 7, 'a "b", (c) \\', None)
 
-    async def answers(options: dict[str, Any]) -> str:
+    async def responses(options: dict[str, Any]) -> str:
         connection = await asyncpg.connect(database=options.pop("dbname"), **options)
         await connection.execute(TYPES)
         await connection.execute("INSERT INTO diary VALUES (1, $1, $2)", "fine", (entry, [entry, ([], 0, "", None)]))
@@ -39,7 +39,7 @@ def test_asyncpg_writes_and_reads_them_as_on_postgresql(server: SqlServer, datab
 
     reference = psycopg.conninfo.conninfo_to_dict(database)
     del reference["options"]
-    assert asyncio.run(answers(server.options())) == asyncio.run(answers(reference))
+    assert asyncio.run(responses(server.options())) == asyncio.run(responses(reference))
 
 
 @pytest.mark.long

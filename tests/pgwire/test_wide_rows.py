@@ -22,7 +22,7 @@ from txstore.server.backups.restore import restore
 
 Connection = psycopg.Connection[Any]
 
-ROOM = MAX_ROW_BYTES - 16  # beside two numbers
+MAX_BODY = MAX_ROW_BYTES - 16  # beside two numbers
 PATTERNS = {"bytes": b"\0\xff\\'", "escapes": "\\\"'\n" + '"' * 12, "unicode": "é😀\t\x01"}
 
 
@@ -59,7 +59,7 @@ def digests(cursor: psycopg.Cursor[Any]) -> list[str]:
     return [digest(row[-1]) for row in cursor]
 
 
-def create(db: Connection, kind: str, size: int = ROOM) -> Any:
+def create(db: Connection, kind: str, size: int = MAX_BODY) -> Any:
     """Returns the value that fills a row of the new table."""
     db.execute(f"CREATE TABLE wide (id serial PRIMARY KEY, n int, body {'bytea' if kind == 'bytes' else 'text'})")
     return PATTERNS[kind] * (size // len(as_bytes(PATTERNS[kind])))
@@ -72,7 +72,8 @@ def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "size"), [("bytes", 3_000_000), *(pytest.param(each, ROOM, marks=pytest.mark.alone) for each in PATTERNS)]
+    ("kind", "size"),
+    [("bytes", 3_000_000), *(pytest.param(each, MAX_BODY, marks=pytest.mark.alone) for each in PATTERNS)],
 )
 def test_a_wide_row_is_written_restored_and_deleted(
     db: Connection, client: Cluster, tmp_path: Path, kind: str, size: int
@@ -88,24 +89,24 @@ def test_a_wide_row_is_written_restored_and_deleted(
 def test_a_row_beyond_the_limit_is_refused(db: Connection) -> None:
     create(db, "unicode", 0)
     with pytest.raises(ProgramLimitExceeded, match="row is too big"):
-        db.execute("INSERT INTO wide VALUES (1, 1, repeat('x', %s))", [ROOM + 1])
+        db.execute("INSERT INTO wide VALUES (1, 1, repeat('x', %s))", [MAX_BODY + 1])
 
 
 @pytest.mark.alone
 def test_no_write_makes_a_row_too_big(db: Connection) -> None:
     create(db, "unicode")
-    db.execute("INSERT INTO wide VALUES (1, 1, %s)", ["x" * ROOM])
+    db.execute("INSERT INTO wide VALUES (1, 1, %s)", ["x" * MAX_BODY])
     for sql in (
         "UPDATE wide SET body = body || 'x' WHERE id = 1",
-        f"INSERT INTO wide VALUES (2, 2, repeat('é', {ROOM // 2 + 1}))",
-        f"INSERT INTO wide VALUES (2, 2, repeat(chr(1), {ROOM // 3 + 1}))",
+        f"INSERT INTO wide VALUES (2, 2, repeat('é', {MAX_BODY // 2 + 1}))",
+        f"INSERT INTO wide VALUES (2, 2, repeat(chr(1), {MAX_BODY // 3 + 1}))",
         "ALTER TABLE wide ADD more text DEFAULT 'x'",
         "ALTER TABLE wide ALTER n TYPE text USING 'nine more'",
     ):
         with pytest.raises(ProgramLimitExceeded, match="row is too big"):
             db.execute(sql)
     db.execute("ALTER TABLE wide ADD more text")
-    assert db.execute("SELECT id, n, length(body), more FROM wide").fetchall() == [(1, 1, ROOM, None)]
+    assert db.execute("SELECT id, n, length(body), more FROM wide").fetchall() == [(1, 1, MAX_BODY, None)]
 
 
 def test_long_strings_in_a_text_keep_their_values(db: Connection) -> None:

@@ -18,10 +18,10 @@ def run_async(request: pytest.FixtureRequest) -> RunAsync:
     """Runs a scenario on each kind of loop. An error that reaches the loop's exception handler also fails the test."""
 
     def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        unseen: list[dict[str, Any]] = []
+        unhandled: list[dict[str, Any]] = []
         with asyncio.Runner(loop_factory=request.param) as runner:
-            runner.get_loop().set_exception_handler(lambda _, context: unseen.append(context))
+            runner.get_loop().set_exception_handler(lambda _, context: unhandled.append(context))
             runner.run(asyncio.wait_for(scenario(), 2 * TIMEOUT_S))
-        assert unseen == []
+        assert unhandled == []
 
     return run

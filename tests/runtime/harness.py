@@ -24,7 +24,7 @@ from txstore.protocol.handshake import CLIENT, NODE, OPERATOR, Handshake, PeerIn
 CLUSTER = b"cluster 1"
 SECRETS = {NODE: b"sesame, node", CLIENT: b"open sesame", OPERATOR: b"sesame, at once"}
 SECRET = SECRETS[CLIENT]
-QUICK = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1)
+FAST_RETRY = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1)
 SHORT_HANDSHAKE = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, handshake_s=0.2)
 
 messages: Codec[list[int | bytes]] = Codec(list[int | bytes])
@@ -43,18 +43,22 @@ class Node:
     received: list[tuple[int, list[Any]]] = field(default_factory=list)
     up: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)
-    asked: list[tuple[Connection, str]] = field(default_factory=list)
-    gone: list[Connection] = field(default_factory=list)
-    lines: list[str] = field(default_factory=list)
+    client_requests: list[tuple[Connection, str]] = field(default_factory=list)
+    lost_clients: list[Connection] = field(default_factory=list)
+    log_lines: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.changed = asyncio.Event()
         self.on_request: Callable[[Connection, str], Any] = self._on_request
         log = logging.Logger(f"n{self.number}")
         handler = logging.Handler()
-        handler.emit = lambda record: self._note(self.lines, record.getMessage())  # type: ignore[method-assign]
+        handler.emit = lambda record: self._record(self.log_lines, record.getMessage())  # type: ignore[method-assign]
         log.addHandler(handler)
-        options: dict[str, Any] = {"secrets": lambda: SECRETS, "limits": QUICK, "incarnation": b"i%d" % self.number}
+        options: dict[str, Any] = {
+            "secrets": lambda: SECRETS,
+            "limits": FAST_RETRY,
+            "incarnation": b"i%d" % self.number,
+        }
         self.transport = Transport(
             **{"cluster_id": lambda: CLUSTER, **options, **self.options},
             node=self.number,
@@ -62,20 +66,20 @@ class Node:
             listen=("127.0.0.1", self.ports[self.number]),
             decode=messages.decode,
             decode_client=requests.decode,
-            on_peer_message=lambda peer, batch: self._note(self.received, (peer, batch)),
-            on_peer_up=lambda peer: self._note(self.up, peer),
-            on_peer_lost=lambda peer: self._note(self.lost, peer),
+            on_peer_message=lambda peer, batch: self._record(self.received, (peer, batch)),
+            on_peer_up=lambda peer: self._record(self.up, peer),
+            on_peer_lost=lambda peer: self._record(self.lost, peer),
             on_client_message=lambda connection, request: self.on_request(connection, request),
-            on_client_lost=lambda connection: self._note(self.gone, connection),
+            on_client_lost=lambda connection: self._record(self.lost_clients, connection),
             log=log,
         )
 
-    def _note(self, events: list[Any], event: Any) -> None:
+    def _record(self, events: list[Any], event: Any) -> None:
         events.append(event)
         self.changed.set()
 
     def _on_request(self, connection: Connection, request: str) -> None:
-        self._note(self.asked, (connection, request))
+        self._record(self.client_requests, (connection, request))
         if request.startswith("echo "):
             connection.send(request.encode())
 
@@ -128,12 +132,12 @@ async def shake_hands(
     """Performs the handshake, and returns the frames that arrived directly after it."""
     fields = {"format": WIRE_VERSION, "role": NODE if number else CLIENT, "node": number, "cluster": CLUSTER}
     hello = PeerInfo(**{**fields, "incarnation": b"i%d" % number, "nonce": random.randbytes(32), **changes})
-    handshake, splitter = Handshake(secret or SECRETS[hello.role], hello, is_dialler=True), FrameDecoder(1000)
+    handshake, decoder = Handshake(secret or SECRETS[hello.role], hello, is_dialler=True), FrameDecoder(1000)
     writer.writelines(map(encode_frame, handshake.begin()))
     while not handshake.is_done:
         data = await reader.read(1000)
         assert data, "the node closed the connection during the handshake"
-        bodies = splitter.feed(data)
+        bodies = decoder.feed(data)
         for body in bodies:
             writer.writelines(map(encode_frame, handshake.receive(body)))
             if handshake.is_done:
@@ -148,9 +152,9 @@ async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) 
     """
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
-        behind = await shake_hands(reader, writer, number, **changes)
+        trailing = await shake_hands(reader, writer, number, **changes)
         writer.write(encode_frame(message))
-        reason: Any = decode_close_reason(behind[0] if behind else (await reader.read())[LENGTH_BYTES:])
+        reason: Any = decode_close_reason(trailing[0] if trailing else (await reader.read())[LENGTH_BYTES:])
     except AuthenticationFailed as error:
         return str(error)
     finally:
@@ -158,10 +162,10 @@ async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) 
     return str(reason.reason)
 
 
-async def ask(node: Node, request: str) -> str:
+async def round_trip(node: Node, request: str) -> str:
     """Sends a request with the blocking client in a thread, and returns the answer."""
 
-    def ask() -> str:
+    def round_trip() -> str:
         client = run(
             ClientConnection.open(BlockingEnvironment(), ("127.0.0.1", node.transport.port), SECRET, TIMEOUT_S)
         )
@@ -170,7 +174,7 @@ async def ask(node: Node, request: str) -> str:
         client.close()
         return answer
 
-    return await asyncio.to_thread(ask)
+    return await asyncio.to_thread(round_trip)
 
 
 async def must_be_closed(reader: asyncio.StreamReader) -> None:
@@ -180,4 +184,4 @@ async def must_be_closed(reader: asyncio.StreamReader) -> None:
 
 
 async def must_still_serve(node: Node) -> None:
-    assert await ask(node, "echo still here") == "echo still here"
+    assert await round_trip(node, "echo still here") == "echo still here"

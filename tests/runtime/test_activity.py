@@ -62,10 +62,10 @@ def test_a_node_without_counts_does_not_delay_the_merged_series() -> None:
 def test_changes_are_kept_with_their_time_and_bounded() -> None:
     clock = iter(range(1_000_000))
     changes = EventLog(2, 7, lambda: next(clock))
-    assert changes.listed(0) == [{"at_ms": 0, "kind": STARTED, "node": 2, "group": "", "words": "boot 7"}]
+    assert changes.report(0) == [{"at_ms": 0, "kind": STARTED, "node": 2, "group": "", "words": "boot 7"}]
     for number in range(1, EVENTS_KEPT + 5):
         changes.record(BECAME_LEADER, 1, f"s{number}")
-    listed = changes.listed(0)
+    listed = changes.report(0)
     assert len(listed) == EVENTS_KEPT
     assert listed[0] == {"at_ms": 5, "kind": BECAME_LEADER, "node": 1, "group": "s5", "words": ""}
 
@@ -75,7 +75,7 @@ def test_times_are_converted_with_the_current_wall_clock() -> None:
     for monotonic_ms in (10_000, 11_000, 12_000):
         counts.roll(monotonic_ms)
     assert counts.series(3_600_200) == [[3_610, 0, 0, 0], [3_611, 0, 0, 0]]
-    assert [change["at_ms"] for change in changes.listed(-3_600_000)] == [-3_590_500]
+    assert [change["at_ms"] for change in changes.report(-3_600_000)] == [-3_590_500]
 
 
 def change(at_ms: int, kind: str, node: int, group: str = "") -> dict[str, object]:
@@ -84,8 +84,8 @@ def change(at_ms: int, kind: str, node: int, group: str = "") -> dict[str, objec
 
 def test_a_change_that_several_nodes_saw_together_is_reported_once() -> None:
     seen = {1: [change(100, PEER_LOST, 2)], 3: [change(90, PEER_LOST, 2), change(300, BECAME_LEADER, 3, "s1")]}
-    responses = merged_events(seen)  # type: ignore[arg-type]
-    assert [(one["at_ms"], one["kind"], one["seen_by"]) for one in responses] == [
+    events = merged_events(seen)  # type: ignore[arg-type]
+    assert [(one["at_ms"], one["kind"], one["seen_by"]) for one in events] == [
         (300, BECAME_LEADER, [3]),
         (90, PEER_LOST, [3, 1]),
     ]
@@ -93,5 +93,5 @@ def test_a_change_that_several_nodes_saw_together_is_reported_once() -> None:
 
 def test_a_change_seen_later_or_twice_by_one_node_is_reported_again() -> None:
     twice = {1: [change(100, PEER_LOST, 2), change(200, PEER_LOST, 2)], 3: [change(60_000, PEER_LOST, 2)]}
-    responses = merged_events(twice)  # type: ignore[arg-type]
-    assert [one["at_ms"] for one in responses] == [60_000, 200, 100]
+    events = merged_events(twice)  # type: ignore[arg-type]
+    assert [one["at_ms"] for one in events] == [60_000, 200, 100]

@@ -12,7 +12,7 @@ NOON_MS = 1_795_780_800_000  # 2026-11-27T12:00:00Z
 
 
 @pytest.mark.parametrize(
-    ("text", "meant"),
+    ("text", "expected"),
     [
         ("", None),
         ("115640483000000", AsOf(ts=115_640_483_000_000)),
@@ -27,8 +27,8 @@ NOON_MS = 1_795_780_800_000  # 2026-11-27T12:00:00Z
         ("1969-07-20T20:17:40Z", AsOf(ts=1)),
     ],
 )
-def test_every_form_of_as_of_is_parsed(text: str, meant: AsOf | None) -> None:
-    assert parse(text) == meant
+def test_every_form_of_as_of_is_parsed(text: str, expected: AsOf | None) -> None:
+    assert parse(text) == expected
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
 
 
-class Form:
+class ClientAdapter:
     """Makes either form of the client awaitable. The blocking form runs in a thread."""
 
     def __init__(self, name: str) -> None:
@@ -32,14 +32,14 @@ class Form:
         opened: Connection = await self.do(Connection.open(self.env, ("127.0.0.1", port), secret, seconds))
         return opened
 
-    async def echo(self, client: Connection, words: str) -> None:
-        await self.do(client.send(requests.encode(words), TIMEOUT_S))
-        assert await self.do(client.receive(TIMEOUT_S)) == words.encode()
+    async def echo(self, client: Connection, text: str) -> None:
+        await self.do(client.send(requests.encode(text), TIMEOUT_S))
+        assert await self.do(client.receive(TIMEOUT_S)) == text.encode()
 
 
 @pytest.fixture(params=["blocking", "awaited"])
-def form(request: pytest.FixtureRequest) -> Callable[[], Form]:
-    return lambda: Form(request.param)
+def new_adapter(request: pytest.FixtureRequest) -> Callable[[], ClientAdapter]:
+    return lambda: ClientAdapter(request.param)
 
 
 async def until_not_idle(client: Connection) -> None:
@@ -50,43 +50,45 @@ async def until_not_idle(client: Connection) -> None:
 
 
 def transport_of(node: Node) -> Any:
-    return node.asked[0][0]._transport
+    return node.client_requests[0][0]._transport
 
 
-def test_connection_errors_say_what_went_wrong(run_async: RunAsync, form: Callable[[], Form]) -> None:
+def test_connection_errors_say_what_went_wrong(run_async: RunAsync, new_adapter: Callable[[], ClientAdapter]) -> None:
     async def scenario() -> None:
-        by = form()
+        adapter = new_adapter()
         async with running(1) as (n1,):
             port = n1.transport.port
             with pytest.raises(AuthenticationFailed, match="no credential of this cluster was proved"):
-                await by.open(port, b"a guess")
-            client = await by.open(port)
+                await adapter.open(port, b"a guess")
+            client = await adapter.open(port)
             with pytest.raises(TimeoutError, match="gave no answer in time"):
-                await by.do(client.receive(0.01))
-            await by.echo(client, "echo later")
-            n1.asked[0][0].close()
+                await adapter.do(client.receive(0.01))
+            await adapter.echo(client, "echo later")
+            n1.client_requests[0][0].close()
             with pytest.raises(EndOfStream, match="closed by the other end"):
-                await by.do(client.receive(TIMEOUT_S))
+                await adapter.do(client.receive(TIMEOUT_S))
             with pytest.raises(ConnectionError):
-                await by.do(client.send(b"more", TIMEOUT_S))
+                await adapter.do(client.send(b"more", TIMEOUT_S))
         with pytest.raises(Unreachable, match="cannot be reached"):
-            await by.open(port)
+            await adapter.open(port)
 
     run_async(scenario)
 
 
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_a_reset_or_a_partial_message_is_not_a_clean_end(
-    run_async: RunAsync, form: Callable[[], Form], is_reset: bool
+    run_async: RunAsync, new_adapter: Callable[[], ClientAdapter], is_reset: bool
 ) -> None:
     async def scenario() -> None:
-        by = form()
+        adapter = new_adapter()
         async with running(1) as (n1,):
-            client = await by.open(n1.transport.port)
+            client = await adapter.open(n1.transport.port)
             assert client.is_idle()
-            await by.echo(client, "echo later")
+            await adapter.echo(client, "echo later")
             if is_reset:
-                await by.do(client._socket.send(b"\0", TIMEOUT_S))  # unread at the close, so that the kernel resets
+                await adapter.do(
+                    client._socket.send(b"\0", TIMEOUT_S)
+                )  # unread at the close, so that the kernel resets
                 linger = struct.pack("ii", 1, 0)
                 transport_of(n1).get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                 transport_of(n1).abort()
@@ -94,30 +96,34 @@ def test_a_reset_or_a_partial_message_is_not_a_clean_end(
                 transport_of(n1).write(b"\0\0\0\x09half")
                 transport_of(n1).close()
             with pytest.raises(ConnectionError) as caught:
-                await by.do(client.receive(TIMEOUT_S))
+                await adapter.do(client.receive(TIMEOUT_S))
             assert not isinstance(caught.value, EndOfStream)
             assert not client.is_idle()
 
     run_async(scenario)
 
 
-def test_a_connection_that_the_node_closed_is_not_idle(run_async: RunAsync, form: Callable[[], Form]) -> None:
+def test_a_connection_that_the_node_closed_is_not_idle(
+    run_async: RunAsync, new_adapter: Callable[[], ClientAdapter]
+) -> None:
     async def scenario() -> None:
-        by = form()
+        adapter = new_adapter()
         async with running(1) as (n1,):
-            client = await by.open(n1.transport.port)
-            await by.echo(client, "echo once")
+            client = await adapter.open(n1.transport.port)
+            await adapter.echo(client, "echo once")
             assert client.is_idle()
-            n1.asked[0][0].close()
-            await n1.asked[0][0].ended
+            n1.client_requests[0][0].close()
+            await n1.client_requests[0][0].ended
             await until_not_idle(client)
 
     run_async(scenario)
 
 
-def test_a_client_gives_up_on_a_server_that_is_not_a_node(run_async: RunAsync, form: Callable[[], Form]) -> None:
+def test_a_client_gives_up_on_a_server_that_is_not_a_node(
+    run_async: RunAsync, new_adapter: Callable[[], ClientAdapter]
+) -> None:
     async def scenario() -> None:
-        by = form()
+        adapter = new_adapter()
 
         async def chatter(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"220 mail.example.org ready\r\n")
@@ -126,7 +132,7 @@ def test_a_client_gives_up_on_a_server_that_is_not_a_node(run_async: RunAsync, f
         for answer, reason, seconds in ((lambda *_: None, "in time", 0.2), (chatter, "at most 1024", TIMEOUT_S)):
             server = await asyncio.start_server(answer, "127.0.0.1", port)
             with pytest.raises(Unreachable, match=reason):
-                await by.open(port, seconds=seconds)
+                await adapter.open(port, seconds=seconds)
             server.close()
             await server.wait_closed()
 

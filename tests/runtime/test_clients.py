@@ -64,30 +64,30 @@ class StartingGateway:
         self.begun.append("t1")
 
 
-def call_over(line: FakeConnection) -> StartingGateway:
+def execute_on(conn: FakeConnection) -> StartingGateway:
     gateway: Any = StartingGateway()
     fan_out: Any = None
     clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, LoopLoad())
-    clients.receive(line, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000), True, ""))  # type: ignore[arg-type]
+    clients.receive(conn, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000), True, ""))  # type: ignore[arg-type]
     found: StartingGateway = gateway
     return found
 
 
 def test_an_attempt_is_named_before_it_begins() -> None:
-    line = FakeConnection(is_open=True)
-    assert call_over(line).begun == ["t1"]
-    assert line.sent == [response_codec.encode(AttemptStarted(7, "t1"))]
+    conn = FakeConnection(is_open=True)
+    assert execute_on(conn).begun == ["t1"]
+    assert conn.sent == [response_codec.encode(AttemptStarted(7, "t1"))]
 
 
 def test_no_attempt_begins_after_its_client_has_disconnected() -> None:
-    line = FakeConnection(is_open=False)
+    conn = FakeConnection(is_open=False)
     with pytest.raises(Unavailable, match="nothing was begun"):
-        call_over(line)
-    assert line.sent == []
+        execute_on(conn)
+    assert conn.sent == []
 
 
 class AnsweringGateway:
-    """A gateway on n1 that commits at once. It believes that `leader` leads the commit group group."""
+    """A gateway on n1 that commits at once. It believes that `leader` leads the commit group."""
 
     def __init__(self, leader: int) -> None:
         self.host = SimpleNamespace(node=1, leader_of={DEFAULT_COMMIT_GROUP: leader}.get)
@@ -97,35 +97,35 @@ class AnsweringGateway:
 
 
 @pytest.mark.parametrize(
-    ("leader", "is_busy", "advised"),
+    ("leader", "is_busy", "hint"),
     [(1, False, 1), (1, True, 0), (2, False, 2), (2, True, 2), (0, False, 0)],
 )
 def test_a_node_advises_the_leader_of_the_commit_group_unless_it_is_that_leader_and_busy(
-    leader: int, is_busy: bool, advised: int
+    leader: int, is_busy: bool, hint: int
 ) -> None:
-    line, gateway, fan_out, load = FakeConnection(is_open=True), AnsweringGateway(leader), None, LoopLoad()
+    conn, gateway, fan_out, load = FakeConnection(is_open=True), AnsweringGateway(leader), None, LoopLoad()
     load.is_high = lambda: is_busy  # type: ignore[method-assign]
     clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, load)  # type: ignore[arg-type, return-value]
-    clients.receive(line, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000)))  # type: ignore[arg-type]
-    assert line.sent == [response_codec.encode(ExecuteResponse(7, REPLY, advised))]
+    clients.receive(conn, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000)))  # type: ignore[arg-type]
+    assert conn.sent == [response_codec.encode(ExecuteResponse(7, REPLY, hint))]
 
 
-def failure(line: FakeConnection) -> ErrorInfo:
+def failure(conn: FakeConnection) -> ErrorInfo:
     """Returns the error, which must be the only message that the client got."""
-    (responses,) = map(response_codec.decode, line.sent)
-    assert isinstance(responses, ErrorResponse)
-    assert responses.number == 7
-    return responses.error
+    (response,) = map(response_codec.decode, conn.sent)
+    assert isinstance(response, ErrorResponse)
+    assert response.request_id == 7
+    return response.error
 
 
 @pytest.mark.parametrize("params", [[1, nested(MAX_DEPTH)], [{1: 1}], {"a": [{"b": msgspec.msgpack.Ext(1, b"")}]}])
 def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
     for message in (ExecuteRequest(7, Request(statements, key="a key")), TxnRequest(7, "t1", 0, statements=statements)):
-        line, gateway, fan_out = FakeConnection(is_open=True), SimpleNamespace(), None
+        conn, gateway, fan_out = FakeConnection(is_open=True), SimpleNamespace(), None
         clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, LoopLoad())  # noqa: B023
-        clients.receive(line, message)  # type: ignore[arg-type]
-        error = failure(line)
+        clients.receive(conn, message)  # type: ignore[arg-type]
+        error = failure(conn)
         assert (error.code, error.sqlstate, error.statement) == ("bad_request", "22P02", 1)
 
 
@@ -133,10 +133,10 @@ def test_an_exception_in_a_status_request_is_reported_to_the_client() -> None:
     def status(wide: bool, callback: Any) -> None:
         raise KeyError("n4")
 
-    line, fan_out = FakeConnection(is_open=True), SimpleNamespace(status=status)
+    conn, fan_out = FakeConnection(is_open=True), SimpleNamespace(status=status)
     clients = ClientHandler(lambda: SECRETS, lambda: None, fan_out, LoopLoad())  # type: ignore[arg-type]
-    clients.receive(line, StatusRequest(7))  # type: ignore[arg-type]
-    assert failure(line).code == "internal"
+    clients.receive(conn, StatusRequest(7))  # type: ignore[arg-type]
+    assert failure(conn).code == "internal"
 
 
 def test_an_exception_in_an_attempt_is_not_swallowed() -> None:
@@ -152,7 +152,7 @@ def test_an_exception_in_an_attempt_is_not_swallowed() -> None:
 
 
 def test_a_user_number_that_does_not_fit_into_an_id_is_refused() -> None:
-    line = FakeConnection(is_open=True)
+    conn = FakeConnection(is_open=True)
     clients = ClientHandler(lambda: SECRETS, lambda: None, None, LoopLoad())  # type: ignore[arg-type]
-    clients.receive(line, ExecuteRequest(7, Request([]), user=ids.MAX_USER + 1))  # type: ignore[arg-type]
-    assert failure(line).message == "a user is a number from 0 to 16777215, not 16777216; nothing happened"
+    clients.receive(conn, ExecuteRequest(7, Request([]), user=ids.MAX_USER + 1))  # type: ignore[arg-type]
+    assert failure(conn).message == "a user is a number from 0 to 16777215, not 16777216; nothing happened"

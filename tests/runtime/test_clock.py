@@ -12,7 +12,7 @@ NOON_MS, HOUR_MS = 1_700_000_000_000, 3_600_000
 
 
 class FakeEnvironment:
-    """The clocks of a `ClusterModel`."""
+    """The clocks of an `Environment`."""
 
     def __init__(self) -> None:
         self.monotonic, self.ahead = 5_000, NOON_MS
@@ -30,17 +30,17 @@ def env() -> FakeEnvironment:
 
 
 def test_the_clock_follows_the_wall_clock_forward(env: FakeEnvironment) -> None:
-    set_by: list[int] = []
-    clock = SlewingClock(cast(Any, env), set_by.append)
+    jumps: list[int] = []
+    clock = SlewingClock(cast(Any, env), jumps.append)
     env.monotonic += 50
     assert clock.read_ms() == env.clock_ms()
     env.ahead += HOUR_MS
-    assert (clock.read_ms(), set_by) == (env.clock_ms(), [HOUR_MS])
+    assert (clock.read_ms(), jumps) == (env.clock_ms(), [HOUR_MS])
 
 
 def test_the_clock_runs_at_half_speed_after_the_wall_clock_is_set_back(env: FakeEnvironment) -> None:
-    set_by: list[int] = []
-    clock = SlewingClock(cast(Any, env), set_by.append)
+    jumps: list[int] = []
+    clock = SlewingClock(cast(Any, env), jumps.append)
     before = clock.read_ms()
     env.ahead -= HOUR_MS
     for passed_ms in range(1_000, 2 * HOUR_MS, 1_000):
@@ -48,4 +48,4 @@ def test_the_clock_runs_at_half_speed_after_the_wall_clock_is_set_back(env: Fake
         assert clock.read_ms() == before + passed_ms // 2
     env.monotonic += 10_000
     assert clock.read_ms() == env.clock_ms()
-    assert set_by == [-HOUR_MS]
+    assert jumps == [-HOUR_MS]

@@ -25,18 +25,18 @@ class Driver:
         self.placement = SimpleNamespace(records=list)
         self.groups = {code: _group(code, first[code], last[code], bytes_each) for code in (BUSY, IDLE)}
         self.released: list[int] = []
-        self.kept: list[bytes] = []
+        self.persisted: list[bytes] = []
 
     def _release(self, first: int) -> None:
         self.released.append(first)
 
     def persist(self, record: bytes) -> None:
-        self.kept.append(record)
+        self.persisted.append(record)
 
     def wake(self) -> None:
         pass
 
-    def read(self, job: Any, callback: Any) -> None:
+    def in_thread(self, job: Any, callback: Any) -> None:
         callback(job(), None)
 
 
@@ -46,7 +46,7 @@ def _group(code: int, first: int, last: int, bytes_each: int) -> Any:
 
     log = SimpleNamespace(
         first_slot=first, last_slot=last, highest_slot=last, state_records=state_records, progress=dict,
-        held_bytes=lambda: bytes_each * (last - first + 1),
+        size_bytes=lambda: bytes_each * (last - first + 1),
     )  # fmt: skip
     return SimpleNamespace(
         code=code, stopped="", log=log, applied_slot=last, synced_slot=last, sync_begun_at=0, applied_at=0,
@@ -71,10 +71,10 @@ def test_boundaries_from_before_the_restart_are_used() -> None:
     known = [SegmentBoundary(segment, {BUSY: 1_000 * (segment - 1), IDLE: 9}) for segment in (2, 3, 4, 5)]
     run_check(driver, known)
     assert driver.released == [4]
-    noted = decode_record(driver.kept[0])[1]
-    assert isinstance(noted, SegmentBoundaries)
-    assert [boundary.segment for boundary in noted.known] == [2, 3, 4, 5, 6]
-    assert noted.known[-1].slots == {BUSY: 5_000, IDLE: 9}
+    recorded = decode_record(driver.persisted[0])[1]
+    assert isinstance(recorded, SegmentBoundaries)
+    assert [boundary.segment for boundary in recorded.boundaries] == [2, 3, 4, 5, 6]
+    assert recorded.boundaries[-1].slots == {BUSY: 5_000, IDLE: 9}
 
 
 def test_nothing_is_released_without_known_boundaries() -> None:
@@ -108,8 +108,8 @@ def test_a_boundary_covers_entries_that_were_truncated_before_it_was_recorded() 
     driver.groups[BUSY].log.highest_slot = 5_400
     compaction = run_check(driver, [])
     assert driver.released == []
-    noted = decode_record(driver.kept[0])[1]
-    assert noted.known == [SegmentBoundary(6, {BUSY: 5_400, IDLE: 9})]
+    recorded = decode_record(driver.persisted[0])[1]
+    assert recorded.boundaries == [SegmentBoundary(6, {BUSY: 5_400, IDLE: 9})]
     driver.groups[BUSY].log.first_slot = 5_401
     driver.now += CHECK_TICKS
     compaction.tick()
@@ -138,12 +138,12 @@ def test_a_log_is_not_rewritten_during_a_store_transfer() -> None:
 def test_under_load_a_log_compacts_to_free_the_oldest_segment() -> None:
     """The journal is long and the store always lags a little, so the log compacts up to the store's durable slot."""
     driver = Driver({BUSY: 1_000, IDLE: 10}, {BUSY: 5_000, IDLE: 9})
-    cut: list[int] = []
-    driver.groups[BUSY].compact = cut.append
+    compacted: list[int] = []
+    driver.groups[BUSY].compact = compacted.append
     driver.groups[BUSY].synced_slot = 4_990
     driver.read = lambda job, callback: None  # type: ignore[method-assign]  # a sync is under way
     run_check(driver, [SegmentBoundary(segment, {BUSY: 1_000 + 100 * segment, IDLE: 9}) for segment in range(2, 12)])
-    assert cut == [4_990]
+    assert compacted == [4_990]
 
 
 def entries(first: int, last: int) -> list[Entry]:

@@ -73,9 +73,9 @@ def test_a_short_secret_is_refused_without_being_printed(file: Path) -> None:
 @pytest.mark.parametrize("variable", VARIABLES.values())
 def test_a_variable_that_is_missing_is_named(environment: dict[str, str], variable: str) -> None:
     for missing in ({variable: ""}, {}):
-        given = {name: value for name, value in environment.items() if name != variable} | missing
+        variables = {name: value for name, value in environment.items() if name != variable} | missing
         with pytest.raises(ConfigError, match=f"must be set: {variable}$"):
-            from_environment(given)
+            from_environment(variables)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: s
 
 
 @pytest.mark.parametrize(
-    ("line", "instead", "message"),
+    ("line", "replacement", "message"),
     [
         ("shards = 6", "", "missing or unknown: \\['shards'\\]"),
         ("shards = 6", "shards = 6\ncolour = 1", "missing or unknown: \\['colour'\\]"),
@@ -113,8 +113,8 @@ def test_an_invalid_variable_is_refused(environment: dict[str, str], variable: s
         ("[nodes]", "[nodes", "config.toml"),
     ],
 )
-def test_an_invalid_file_is_refused(file: Path, line: str, instead: str, message: str) -> None:
-    file.write_text(file.read_text().replace(line, instead))
+def test_an_invalid_file_is_refused(file: Path, line: str, replacement: str, message: str) -> None:
+    file.write_text(file.read_text().replace(line, replacement))
     with pytest.raises(ConfigError, match=message):
         load(file)
 

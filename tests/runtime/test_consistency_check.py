@@ -47,7 +47,7 @@ def test_only_a_replica_that_differs_from_a_majority_is_notified(
 ) -> None:
     group = Group(3)
     checker = ConsistencyChecker(group)  # type: ignore[arg-type]
-    checker._number = NUMBER
+    checker._request_id = NUMBER
     for node, digest in enumerate(digests, 1):
         checker.receive(node, DigestResponse(NUMBER, digest))
     checker._decide()
@@ -58,7 +58,7 @@ def test_only_a_replica_that_differs_from_a_majority_is_notified(
 def test_an_answer_after_the_verdict_is_ignored() -> None:
     group = Group(3)
     checker = ConsistencyChecker(group)  # type: ignore[arg-type]
-    checker._number = NUMBER
+    checker._request_id = NUMBER
     checker.receive(1, DigestResponse(NUMBER, A))
     checker._decide()
     checker.receive(2, DigestResponse(NUMBER, B))

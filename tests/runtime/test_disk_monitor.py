@@ -9,9 +9,9 @@ import pytest
 from nodes.replicas.disk_monitor import DiskMonitor
 
 
-@pytest.mark.parametrize("troubles", [["full", ""], ["", "full"]])
-def test_one_blocked_store_is_enough(troubles: list[str]) -> None:
-    groups = {code: Mock(stopped="", store=Mock(write_error=write_error)) for code, write_error in enumerate(troubles)}
+@pytest.mark.parametrize("errors", [["full", ""], ["", "full"]])
+def test_one_blocked_store_is_enough(errors: list[str]) -> None:
+    groups = {code: Mock(stopped="", store=Mock(write_error=write_error)) for code, write_error in enumerate(errors)}
     monitor = DiskMonitor(Mock(groups=groups, node=1, now=0))
     monitor.update("")
     assert monitor.write_error == "full"

@@ -27,7 +27,7 @@ TXN = transaction(1)
 
 
 def local_status(node: int) -> dict[str, Any]:
-    nothing = {"live": 0, "committed": node, "aborted": 0, "read": 0}
+    counts = {"live": 0, "committed": node, "aborted": 0, "read": 0}
     doubt = {"count": 0, "oldest_ms": 0}
     return {
         "node": node,
@@ -41,7 +41,7 @@ def local_status(node: int) -> dict[str, Any]:
         "journal": {"free_bytes": 9},
         "groups": [],
         "in_doubt": doubt,
-        "requests": nothing,
+        "requests": counts,
         "per_second": [],
         "changes": [],
     }
@@ -51,7 +51,7 @@ class FakeHost:
     """Node 1 of three; a peer answers when the test says so."""
 
     def __init__(self) -> None:
-        self.number = 1
+        self.node_id = 1
         self.addresses = {node: ("127.0.0.1", 7100 + node) for node in (1, 2, 3)}
         self.connected = {1, 2, 3}
         self.older: set[int] = set()
@@ -60,12 +60,12 @@ class FakeHost:
         self.sent: list[tuple[int, Any]] = []
         self.probed: list[int] = []
         self.timers: list[tuple[float, Callable[[], None]]] = []
-        self.founded = True
+        self.is_bootstrapped = True
         self.notable: list[Any] = []
         self.fan_out = FanOut(self, self.driver, lambda: self.now_ms / 1_000)  # type: ignore[arg-type]
 
     def driver(self) -> _Driver | None:
-        return _Driver(self) if self.founded else None
+        return _Driver(self) if self.is_bootstrapped else None
 
     def members(self) -> dict[str, Members]:
         return {"s1": Members((1, 2, 3))}
@@ -79,7 +79,7 @@ class FakeHost:
     def is_connected(self, peer: int) -> bool:
         return peer in self.connected
 
-    def can_answer(self, peer: int, request: Any) -> bool:
+    def peer_supports(self, peer: int, request: Any) -> bool:
         return peer not in self.older
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
@@ -91,13 +91,13 @@ class FakeHost:
     def local_status(self, wide: bool) -> dict[str, Any]:
         return local_status(1)
 
-    def time_is_up(self) -> None:
+    def fire_timers(self) -> None:
         assert [seconds for seconds, _ in self.timers] == [WAIT_S] * len(self.timers)
         for _, callback in self.timers:
             callback()
 
     def answer_status(self, peer: int) -> None:
-        (number,) = [request.number for to, request in self.sent if to == peer]
+        (number,) = [request.request_id for to, request in self.sent if to == peer]
         assert self.fan_out.receive(peer, NodeStatusResponse(number, local_status(peer)))
 
 
@@ -113,7 +113,7 @@ class _Driver:
     def take_notable(self) -> Any:
         return self.notable.pop(0) if self.notable else None
 
-    def transactions(self, which: str, most: int, after: Any, matches: None) -> list[Any]:
+    def transactions(self, which: str, limit: int, after: Any, matches: None) -> list[Any]:
         return [TXN]
 
     def find(self, txn: bytes) -> tuple[Any, list[Any]]:
@@ -140,7 +140,7 @@ def up(status: dict[str, Any]) -> list[int]:
 def test_one_lost_answer_does_not_drop_a_node_from_the_next_status(host: FakeHost) -> None:
     sent: list[Any] = []
     host.fan_out.status(True, sent.append)
-    host.time_is_up()
+    host.fire_timers()
     for peer in host.probed:
         host.fan_out.receive(peer, NodeStatusResponse(PROBE, local_status(peer)))
     host.sent.clear()
@@ -169,7 +169,7 @@ def test_a_wide_status_completes_when_the_last_connected_node_answers(host: Fake
     host.answer_status(2)
     (status,) = sent
     assert (up(status), status["requests"]["committed"]) == ([1, 2, 3], 6)
-    host.time_is_up()
+    host.fire_timers()
     assert len(sent) == 1
 
 
@@ -177,7 +177,7 @@ def test_a_disconnected_node_is_reported_at_once_with_its_last_contact(
     host: FakeHost,
 ) -> None:
     host.now_ms = 60_000
-    host.fan_out.on_heard(3)
+    host.fan_out.record_contact(3)
     host.now_ms = 75_000  # its machine was cut off, and the connection broke only now
     host.connected.discard(3)
     host.fan_out.on_peer_lost(3)
@@ -196,19 +196,19 @@ def test_a_silent_node_is_reported_with_its_last_contact_after_the_wait(host: Fa
     host.answer_status(3)
     host.sent.clear()
     host.now_ms = 61_000
-    host.fan_out.on_heard(3)  # any message counts as contact
+    host.fan_out.record_contact(3)  # any message counts as contact
     host.now_ms = 70_000
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
     assert len(sent) == 1
-    host.time_is_up()
+    host.fire_timers()
     assert up(sent[1]) == [1, 2]
     assert sent[1]["nodes"][2]["since_ms"] == 61_000
 
 
 @pytest.mark.parametrize("hours", [-1, 1])
 def test_a_clock_jump_changes_no_age(host: FakeHost, hours: int) -> None:
-    host.fan_out.on_heard(3)
+    host.fan_out.record_contact(3)
     host.connected.discard(3)
     host.now_ms, host.clock_set_ms = 64_000, hours * 3_600_000
     sent: list[dict[str, Any]] = []
@@ -221,16 +221,16 @@ def test_a_node_that_missed_an_answer_is_not_awaited_until_it_is_heard_again(hos
     sent: list[dict[str, Any]] = []
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
-    host.time_is_up()
+    host.fire_timers()
     host.sent.clear()
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
-    assert [up(each) for each in sent] == [[1, 2], [1, 2]], "the survey should not wait for n3"
+    assert [up(each) for each in sent] == [[1, 2], [1, 2]], "the fan-out should not wait for n3"
     host.answer_status(3)  # late
     host.sent.clear()
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
-    assert len(sent) == 2, "the survey should wait for n3 again"
+    assert len(sent) == 2, "the fan-out should wait for n3 again"
     host.answer_status(3)
     assert up(sent[2]) == [1, 2, 3]
 
@@ -239,7 +239,7 @@ def test_a_reconnected_node_is_awaited_again(host: FakeHost) -> None:
     sent: list[dict[str, Any]] = []
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
-    host.time_is_up()
+    host.fire_timers()
     host.fan_out.on_peer_up(3)
     host.sent.clear()
     host.fan_out.status(True, sent.append)
@@ -260,7 +260,7 @@ def test_clocks_are_compared_at_the_midpoint_of_the_round_trip(host: FakeHost) -
 def test_an_answer_that_comes_too_late_changes_nothing(host: FakeHost) -> None:
     sent: list[dict[str, Any]] = []
     host.fan_out.status(True, sent.append)
-    host.time_is_up()
+    host.fire_timers()
     host.answer_status(2)
     assert len(sent) == 1
 
@@ -270,7 +270,7 @@ def test_transactions_are_gathered_from_all_nodes(host: FakeHost) -> None:
     host.fan_out.transactions("newest", 10, "", sent.append)
     for peer, request in list(host.sent):
         assert isinstance(request, NodeTransactionsRequest)
-        host.fan_out.receive(peer, NodeTransactionsResponse(request.number, [transaction(peer, node=peer)], 22))
+        host.fan_out.receive(peer, NodeTransactionsResponse(request.request_id, [transaction(peer, node=peer)], 22))
     (page,) = sent
     assert isinstance(page, TxnSummaryPage)
     assert len(page.transactions) == 3
@@ -282,7 +282,7 @@ def test_a_trace_is_gathered_from_all_nodes_with_its_status(host: FakeHost) -> N
     host.fan_out.trace(TXN.id, sent.append)
     for peer, request in list(host.sent):
         assert isinstance(request, NodeTraceRequest)
-        host.fan_out.receive(peer, NodeTraceResponse(request.number, None, [], 22))
+        host.fan_out.receive(peer, NodeTraceResponse(request.request_id, None, [], 22))
     (trace,) = sent
     assert isinstance(trace, Trace)
     assert trace.status is not None
@@ -295,15 +295,15 @@ def test_once_a_second_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_
     host.notable += records
     for _ in range(NOTABLE_TICKS):
         host.fan_out.tick()
-    asked = list(host.sent)
-    assert [(peer, type(request), request.txn) for peer, request in asked] == [
+    requests = list(host.sent)
+    assert [(peer, type(request), request.txn) for peer, request in requests] == [
         (2, NodeTraceRequest, txn),
         (3, NodeTraceRequest, txn),
     ]
-    here, elsewhere = TraceStep(9, 1, "", "begun"), TraceStep(7, 3, "s1", "arrived")
-    host.fan_out.receive(2, NodeTraceResponse(asked[0][1].number, TXN, [here], 22))
-    host.fan_out.receive(3, NodeTraceResponse(asked[1][1].number, None, [elsewhere], 22))
-    assert (records[0].remote_steps, records[1].remote_steps) == ([elsewhere], [])
+    local, remote = TraceStep(9, 1, "", "begun"), TraceStep(7, 3, "s1", "arrived")
+    host.fan_out.receive(2, NodeTraceResponse(requests[0][1].request_id, TXN, [local], 22))
+    host.fan_out.receive(3, NodeTraceResponse(requests[1][1].request_id, None, [remote], 22))
+    assert (records[0].remote_steps, records[1].remote_steps) == ([remote], [])
     assert host.notable == records[1:]
 
 
@@ -321,7 +321,7 @@ def test_a_foreign_id_a_wrong_filter_and_an_unbootstrapped_cluster_are_refused_a
     sent: list[Any] = []
     host.fan_out.trace("t1", sent.append)
     host.fan_out.transactions("fastest", 10, "", sent.append)
-    host.founded = False
+    host.is_bootstrapped = False
     host.fan_out.trace(TXN.id, sent.append)
     host.fan_out.transactions("newest", 10, "", sent.append)
     assert [type(error) for error in sent] == [NotFound, BadRequest, Unavailable, Unavailable]
@@ -335,20 +335,20 @@ def test_a_node_answers_the_fan_out_of_another(host: FakeHost) -> None:
         NodeTraceRequest(5, b"x"),
     ):
         assert host.fan_out.receive(2, request)
-    kinds = [(peer, type(message), message.number) for peer, message in host.sent]
+    kinds = [(peer, type(message), message.request_id) for peer, message in host.sent]
     assert kinds == [(2, NodeStatusResponse, 5), (2, NodeTransactionsResponse, 5), (2, NodeTraceResponse, 5)]
 
 
 def test_the_fan_out_does_not_consume_other_messages(host: FakeHost) -> None:
-    assert not host.fan_out.receive(2, "a message of the founding")
+    assert not host.fan_out.receive(2, "a message of the bootstrap")
 
 
 def test_a_node_that_does_not_know_a_request_is_neither_asked_nor_waited_for() -> None:
     host, answers = FakeHost(), list[Any]()
     host.older = {2, 3}
     host.fan_out.status(True, answers.append)
-    host.time_is_up()
+    host.fire_timers()
     assert (host.sent, len(answers)) == ([], 1)
     host.older = set()
     host.fan_out.status(True, answers.append)
-    assert len(answers) == 1, "the next question waits for them, because they did not miss an answer"
+    assert len(answers) == 1, "the next request waits for them, because they did not miss an answer"

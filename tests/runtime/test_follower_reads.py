@@ -45,7 +45,7 @@ class FakeHost:
 
     def __init__(self) -> None:
         self.env = self
-        self.askers: list[Callable[[int], None]] = []
+        self.ts_waiters: list[Callable[[int], None]] = []
         self.sent: list[tuple[int, str, Any]] = []
         self.to_leaders: list[tuple[str, Any]] = []
         self.applied = {"s1": 10, "s2": 10}
@@ -56,7 +56,7 @@ class FakeHost:
         return self.now * TICK_MS + self.paused_ms
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
-        self.askers.append(callback)
+        self.ts_waiters.append(callback)
 
     def applied_slot(self, group: str) -> int:
         return self.applied.get(group, -1)
@@ -84,23 +84,23 @@ def host() -> FakeHost:
 
 
 @pytest.fixture
-def known(host: FakeHost) -> ClosedTimestamps:
+def tracker(host: FakeHost) -> ClosedTimestamps:
     return ClosedTimestamps(host, lambda ts: None)  # type: ignore[arg-type]
 
 
-def pass_ticks(host: FakeHost, known: ClosedTimestamps, count: int) -> None:
+def pass_ticks(host: FakeHost, tracker: ClosedTimestamps, count: int) -> None:
     for _ in range(count):
         host.now += 1
-        known.tick()
+        tracker.tick()
 
 
-def close(host: FakeHost, known: ClosedTimestamps, ts: int, slot: int, shards: tuple[str, ...] = BOTH) -> None:
+def close(host: FakeHost, tracker: ClosedTimestamps, ts: int, slot: int, shards: tuple[str, ...] = BOTH) -> None:
     """Fetches the timestamp `ts`, and lets `shards` close it at `slot`."""
-    while not host.askers:
-        pass_ticks(host, known, 1)
-    host.askers.pop()(ts)
+    while not host.ts_waiters:
+        pass_ticks(host, tracker, 1)
+    host.ts_waiters.pop()(ts)
     for shard in shards:
-        known.on_closed(ClosedTimestampResponse(shard, ts, slot))
+        tracker.on_closed(ClosedTimestampResponse(shard, ts, slot))
 
 
 def ts_of(found: dict[str, ClosedTimestamp] | None) -> int:
@@ -110,120 +110,122 @@ def ts_of(found: dict[str, ClosedTimestamp] | None) -> int:
     return next(iter(found.values())).ts
 
 
-def test_closed_timestamps_are_requested_only_while_reads_need_them(host: FakeHost, known: ClosedTimestamps) -> None:
-    pass_ticks(host, known, 100)
-    assert host.askers == []
-    assert known.find(BOTH, SECOND) is None
-    pass_ticks(host, known, 1)
-    host.askers.pop()(100)
+def test_closed_timestamps_are_requested_only_while_reads_need_them(host: FakeHost, tracker: ClosedTimestamps) -> None:
+    pass_ticks(host, tracker, 100)
+    assert host.ts_waiters == []
+    assert tracker.find(BOTH, SECOND) is None
+    pass_ticks(host, tracker, 1)
+    host.ts_waiters.pop()(100)
     assert host.to_leaders == [(shard, ClosedTimestampRequest(1, 100)) for shard in BOTH]
-    pass_ticks(host, known, KEEP_POLLING_TICKS)
-    host.askers.clear()
-    known._is_fetching = False
-    pass_ticks(host, known, 100)
-    assert host.askers == []
+    pass_ticks(host, tracker, KEEP_POLLING_TICKS)
+    host.ts_waiters.clear()
+    tracker._is_fetching = False
+    pass_ticks(host, tracker, 100)
+    assert host.ts_waiters == []
 
 
 def test_all_shards_are_read_at_the_largest_timestamp_that_all_have_closed(
-    host: FakeHost, known: ClosedTimestamps
+    host: FakeHost, tracker: ClosedTimestamps
 ) -> None:
-    known.find(BOTH, SECOND)
-    close(host, known, 100, slot=5)
-    assert known.find(BOTH, SECOND) == {"s1": ClosedTimestamp(100, 5, 50), "s2": ClosedTimestamp(100, 5, 50)}
-    close(host, known, 200, slot=6, shards=("s1",))
-    assert ts_of(known.find(BOTH, SECOND)) == 100
-    assert ts_of(known.find(("s1",), SECOND)) == 200
-    known.on_closed(ClosedTimestampResponse("s2", 150, 7))
-    assert ts_of(known.find(BOTH, SECOND)) == 150
+    tracker.find(BOTH, SECOND)
+    close(host, tracker, 100, slot=5)
+    assert tracker.find(BOTH, SECOND) == {"s1": ClosedTimestamp(100, 5, 50), "s2": ClosedTimestamp(100, 5, 50)}
+    close(host, tracker, 200, slot=6, shards=("s1",))
+    assert ts_of(tracker.find(BOTH, SECOND)) == 100
+    assert ts_of(tracker.find(("s1",), SECOND)) == 200
+    tracker.on_closed(ClosedTimestampResponse("s2", 150, 7))
+    assert ts_of(tracker.find(BOTH, SECOND)) == 150
 
 
 def test_a_timestamp_is_used_only_after_the_local_replicas_applied_its_slot(
-    host: FakeHost, known: ClosedTimestamps
+    host: FakeHost, tracker: ClosedTimestamps
 ) -> None:
-    known.find(BOTH, SECOND)
-    close(host, known, 100, slot=5)
-    close(host, known, 200, slot=11)
-    assert ts_of(known.find(BOTH, SECOND)) == 100
+    tracker.find(BOTH, SECOND)
+    close(host, tracker, 100, slot=5)
+    close(host, tracker, 200, slot=11)
+    assert ts_of(tracker.find(BOTH, SECOND)) == 100
     host.applied["s1"] = 11
-    assert ts_of(known.find(BOTH, SECOND)) == 100
+    assert ts_of(tracker.find(BOTH, SECOND)) == 100
     host.applied["s2"] = 11
-    assert ts_of(known.find(BOTH, SECOND)) == 200
+    assert ts_of(tracker.find(BOTH, SECOND)) == 200
 
 
-def test_staleness_counts_from_before_the_timestamp_was_requested(host: FakeHost, known: ClosedTimestamps) -> None:
-    known.find(BOTH, SECOND)
-    pass_ticks(host, known, 1)
-    pass_ticks(host, known, 10)  # the oracle is slow
-    close(host, known, 100, slot=5)
-    pass_ticks(host, known, 10)
-    assert ts_of(known.find(BOTH, SECOND)) == 100
+def test_staleness_counts_from_before_the_timestamp_was_requested(host: FakeHost, tracker: ClosedTimestamps) -> None:
+    tracker.find(BOTH, SECOND)
+    pass_ticks(host, tracker, 1)
+    pass_ticks(host, tracker, 10)  # the oracle is slow
+    close(host, tracker, 100, slot=5)
+    pass_ticks(host, tracker, 10)
+    assert ts_of(tracker.find(BOTH, SECOND)) == 100
     host.paused_ms = 1
-    assert known.find(BOTH, SECOND) is None
-    assert ts_of(known.find(BOTH, StalenessBound(1_001, 0))) == 100
+    assert tracker.find(BOTH, SECOND) is None
+    assert ts_of(tracker.find(BOTH, StalenessBound(1_001, 0))) == 100
 
 
-def test_a_pause_of_the_process_counts_as_staleness(host: FakeHost, known: ClosedTimestamps) -> None:
-    known.find(BOTH, SECOND)
-    close(host, known, 100, slot=5)
+def test_a_pause_of_the_process_counts_as_staleness(host: FakeHost, tracker: ClosedTimestamps) -> None:
+    tracker.find(BOTH, SECOND)
+    close(host, tracker, 100, slot=5)
     host.paused_ms = 60_000
-    assert known.find(BOTH, SECOND) is None
+    assert tracker.find(BOTH, SECOND) is None
 
 
 def test_a_timestamp_below_the_last_fetch_is_as_stale_as_the_previous_fetch(
-    host: FakeHost, known: ClosedTimestamps
+    host: FakeHost, tracker: ClosedTimestamps
 ) -> None:
     """The shard closes a lower timestamp because a transaction is in flight there."""
-    known.find(("s1",), SECOND)
-    close(host, known, 100, slot=5, shards=("s1",))
-    host.askers.clear()
-    pass_ticks(host, known, MIN_POLL_TICKS)
-    close(host, known, 200, slot=5, shards=())
-    known.on_closed(ClosedTimestampResponse("s1", 150, 6))
-    (found,) = (known.find(("s1",), SECOND) or {}).values()
+    tracker.find(("s1",), SECOND)
+    close(host, tracker, 100, slot=5, shards=("s1",))
+    host.ts_waiters.clear()
+    pass_ticks(host, tracker, MIN_POLL_TICKS)
+    close(host, tracker, 200, slot=5, shards=())
+    tracker.on_closed(ClosedTimestampResponse("s1", 150, 6))
+    (found,) = (tracker.find(("s1",), SECOND) or {}).values()
     assert (found.ts, found.slot, found.fetched_ms) == (150, 6, 50)
-    known.on_closed(ClosedTimestampResponse("s1", 90, 7))
-    assert ts_of(known.find(("s1",), SECOND)) == 150
+    tracker.on_closed(ClosedTimestampResponse("s1", 90, 7))
+    assert ts_of(tracker.find(("s1",), SECOND)) == 150
 
 
-def test_nothing_below_the_token_is_read(host: FakeHost, known: ClosedTimestamps) -> None:
-    known.find(BOTH, SECOND)
-    close(host, known, 100, slot=5)
-    assert ts_of(known.find(BOTH, StalenessBound(1_000, 100))) == 100
-    assert known.find(BOTH, StalenessBound(1_000, 101)) is None
+def test_nothing_below_the_token_is_read(host: FakeHost, tracker: ClosedTimestamps) -> None:
+    tracker.find(BOTH, SECOND)
+    close(host, tracker, 100, slot=5)
+    assert ts_of(tracker.find(BOTH, StalenessBound(1_000, 100))) == 100
+    assert tracker.find(BOTH, StalenessBound(1_000, 101)) is None
 
 
 # -- reads of the past
 
 
-def test_a_past_timestamp_is_readable_once_all_shards_have_closed_it(host: FakeHost, known: ClosedTimestamps) -> None:
-    assert known.find_past(BOTH, 100) is None
-    close(host, known, 100, slot=5)
-    close(host, known, 200, slot=6, shards=("s1",))
-    assert known.find_past(BOTH, 100) == {"s1": ClosedTimestamp(100, 5, 50), "s2": ClosedTimestamp(100, 5, 50)}
-    assert known.find_past(BOTH, 70) == {"s1": ClosedTimestamp(70, 5, 50), "s2": ClosedTimestamp(70, 5, 50)}
-    assert known.find_past(BOTH, 101) is None
-    found = known.find_past(("s1",), 101)
+def test_a_past_timestamp_is_readable_once_all_shards_have_closed_it(host: FakeHost, tracker: ClosedTimestamps) -> None:
+    assert tracker.find_past(BOTH, 100) is None
+    close(host, tracker, 100, slot=5)
+    close(host, tracker, 200, slot=6, shards=("s1",))
+    assert tracker.find_past(BOTH, 100) == {"s1": ClosedTimestamp(100, 5, 50), "s2": ClosedTimestamp(100, 5, 50)}
+    assert tracker.find_past(BOTH, 70) == {"s1": ClosedTimestamp(70, 5, 50), "s2": ClosedTimestamp(70, 5, 50)}
+    assert tracker.find_past(BOTH, 101) is None
+    found = tracker.find_past(("s1",), 101)
     assert found is not None
     assert found["s1"][:2] == (101, 6)
     host.applied["s1"] = 5
-    assert known.find_past(("s1",), 101) is None
+    assert tracker.find_past(("s1",), 101) is None
 
 
-def test_past_reads_accept_any_staleness_and_keep_the_updates_running(host: FakeHost, known: ClosedTimestamps) -> None:
-    known.find_past(BOTH, 1)
-    close(host, known, 100, slot=5)
+def test_past_reads_accept_any_staleness_and_keep_the_updates_running(
+    host: FakeHost, tracker: ClosedTimestamps
+) -> None:
+    tracker.find_past(BOTH, 1)
+    close(host, tracker, 100, slot=5)
     host.paused_ms = 3_600_000
-    assert known.find_past(BOTH, 1) is not None
-    fixture = len(host.to_leaders)
-    pass_ticks(host, known, MAX_POLL_TICKS)
-    host.askers.pop()(200)
-    assert host.to_leaders[fixture:] == [(shard, ClosedTimestampRequest(1, 200)) for shard in BOTH]
+    assert tracker.find_past(BOTH, 1) is not None
+    before = len(host.to_leaders)
+    pass_ticks(host, tracker, MAX_POLL_TICKS)
+    host.ts_waiters.pop()(200)
+    assert host.to_leaders[before:] == [(shard, ClosedTimestampRequest(1, 200)) for shard in BOTH]
 
 
-NOTHING = Raw(msgpack.encode([]))
+NO_ROWS = Raw(msgpack.encode([]))
 
 
-class Fixture:
+class ReadHarness:
     """A gateway's reads. `responses` collects their results."""
 
     def __init__(self, host: FakeHost) -> None:
@@ -234,13 +236,13 @@ class Fixture:
         close(host, self.reads._closed, 100, slot=5)
         host.to_leaders.clear()
 
-    def ask(self, as_of: AsOf | None) -> None:
+    def begin(self, as_of: AsOf | None) -> None:
         parts: dict[str, list[Fragment]] = {shard: [] for shard in BOTH}
         self.reads.begin(parts, 1_000, as_of, lambda *answer: self.responses.append(answer), lambda stop: None)
 
     def answer(self, number: int) -> None:
         for shard in BOTH:
-            self.reads.handlers[SnapshotRows](2, SnapshotRows(number, shard, NOTHING))
+            self.reads.handlers[SnapshotRows](2, SnapshotRows(number, shard, NO_ROWS))
 
 
 def slots(sent: list[Any]) -> list[tuple[int, int]]:
@@ -248,29 +250,29 @@ def slots(sent: list[Any]) -> list[tuple[int, int]]:
 
 
 def test_a_closed_timestamp_is_read_locally_without_a_leader(host: FakeHost) -> None:
-    fixture = Fixture(host)
-    fixture.ask(AsOf(ts=90))
+    fixture = ReadHarness(host)
+    fixture.begin(AsOf(ts=90))
     host.now += 1
     fixture.reads.tick()
     assert (slots(host.sent), host.to_leaders) == ([(90, 5), (90, 5)], [])
-    fixture.answer(host.sent[0][2].number)
-    assert fixture.responses == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
+    fixture.answer(host.sent[0][2].request_id)
+    assert fixture.responses == [(90, {"s1": NO_ROWS, "s2": NO_ROWS}, None, -1)]
     assert fixture.reads.running == {}
 
 
 def test_a_relative_time_counts_from_a_fresh_timestamp(host: FakeHost) -> None:
-    fixture = Fixture(host)
-    fixture.ask(AsOf(ago_ms=1))
-    host.askers.pop()(95 + at_ms(1))
+    fixture = ReadHarness(host)
+    fixture.begin(AsOf(ago_ms=1))
+    host.ts_waiters.pop()(95 + at_ms(1))
     assert (slots(host.sent), host.to_leaders) == ([(95, 5), (95, 5)], [])
 
 
 @pytest.mark.parametrize("as_of", [AsOf(ts=101), None])
 def test_unclosed_and_current_timestamps_are_read_at_the_leaders(host: FakeHost, as_of: AsOf | None) -> None:
-    fixture = Fixture(host)
-    fixture.ask(as_of)
+    fixture = ReadHarness(host)
+    fixture.begin(as_of)
     if as_of is None:
-        host.askers.pop()(101)
+        host.ts_waiters.pop()(101)
     assert host.sent == []
     assert [(shard, message.ts, message.slot) for shard, message in host.to_leaders] == [
         ("s1", 101, 0),
@@ -279,23 +281,23 @@ def test_unclosed_and_current_timestamps_are_read_at_the_leaders(host: FakeHost,
 
 
 def test_the_leaders_read_the_same_timestamp_if_a_replica_refuses(host: FakeHost) -> None:
-    fixture = Fixture(host)
-    fixture.ask(AsOf(ts=90))
-    near = host.sent[0][2].number
-    fixture.reads.handlers[SnapshotRefused](1, SnapshotRefused(near, "s1", STALE, version=7))
+    fixture = ReadHarness(host)
+    fixture.begin(AsOf(ts=90))
+    request_id = host.sent[0][2].request_id
+    fixture.reads.handlers[SnapshotRefused](1, SnapshotRefused(request_id, "s1", STALE, version=7))
     assert [(shard, message.ts, message.slot) for shard, message in host.to_leaders] == [
         ("s1", 90, 0),
         ("s2", 90, 0),
     ]
-    fixture.answer(near)  # too late
+    fixture.answer(request_id)  # too late
     assert fixture.responses == []
-    fixture.answer(host.to_leaders[0][1].number)
-    assert fixture.responses == [(90, {"s1": NOTHING, "s2": NOTHING}, None, -1)]
+    fixture.answer(host.to_leaders[0][1].request_id)
+    assert fixture.responses == [(90, {"s1": NO_ROWS, "s2": NO_ROWS}, None, -1)]
 
 
 def test_a_timestamp_below_the_token_is_refused_and_leaves_no_state(host: FakeHost) -> None:
-    fixture = Fixture(host)
-    fixture.ask(AsOf(ts=90, session_token=91))
+    fixture = ReadHarness(host)
+    fixture.begin(AsOf(ts=90, session_token=91))
     ((ts, _, error, _),) = fixture.responses
     assert (ts, type(error)) == (0, BadRequest)
     assert (host.sent, host.to_leaders, fixture.reads.running) == ([], [], {})
@@ -305,54 +307,54 @@ def test_a_timestamp_below_the_token_is_refused_and_leaves_no_state(host: FakeHo
 
 
 def read(host: FakeHost) -> tuple[FollowerRead, list[Any]]:
-    ends: list[Any] = []
+    results: list[Any] = []
     closed = {shard: ClosedTimestamp(100, slot, 50) for slot, shard in enumerate(BOTH, start=5)}
     parts: dict[str, list[Fragment]] = {shard: [] for shard in BOTH}
-    return FollowerRead(host, 9, parts, closed, 1_000, ends.append), ends  # type: ignore[arg-type]
+    return FollowerRead(host, 9, parts, closed, 1_000, results.append), results  # type: ignore[arg-type]
 
 
 def test_a_shard_without_a_local_replica_is_read_on_another_node(host: FakeHost) -> None:
     del host.applied["s2"]
     read(host)
-    (here, one, message), (elsewhere, other, _) = host.sent
-    assert (here, one, other) == (1, "s1", "s2")
-    assert elsewhere in (2, 3)
+    (local, one, message), (remote, other, _) = host.sent
+    assert (local, one, other) == (1, "s1", "s2")
+    assert remote in (2, 3)
     assert message == SnapshotRead(9, 1, 100, [], 1_000 * TICK_MS, 5)
-    host.connected = {1, elsewhere ^ 1}
+    host.connected = {1, remote ^ 1}
     read(host)
-    assert host.sent[-1][0] == elsewhere ^ 1
+    assert host.sent[-1][0] == remote ^ 1
 
 
 def test_a_read_ends_with_the_rows_of_all_shards(host: FakeHost) -> None:
-    run, ends = read(host)
+    run, results = read(host)
     rows = Raw(msgpack.encode([ShardRows([[1]], 1)]))
     run.on_rows(SnapshotRows(9, "s1", rows))
     run.on_rows(SnapshotRows(9, "s1", rows))
     run.on_rows(SnapshotRows(9, "s7", rows))
-    assert ends == []
+    assert results == []
     run.on_rows(SnapshotRows(9, "s2", rows))
-    assert ends == [{"s1": rows, "s2": rows}]
+    assert results == [{"s1": rows, "s2": rows}]
 
 
 def test_a_refused_or_unanswered_read_falls_back_to_the_leaders(host: FakeHost) -> None:
-    run, ends = read(host)
+    run, results = read(host)
     run.on_refused(SnapshotRefused(9, "s1", BEHIND))
-    assert ends == [None]
+    assert results == [None]
     del host.applied["s2"]
-    run, ends = read(host)
+    run, results = read(host)
     host.now += REMOTE_TIMEOUT_TICKS - 1
     run.tick()
-    assert ends == []
+    assert results == []
     host.now += 1
     run.tick()
-    assert ends == [None]
+    assert results == [None]
 
 
 def test_local_replicas_get_half_of_the_timeout(host: FakeHost) -> None:
-    run, ends = read(host)
+    run, results = read(host)
     host.now += 499
     run.tick()
-    assert ends == []
+    assert results == []
     host.now += 1
     run.tick()
-    assert ends == [None]
+    assert results == [None]

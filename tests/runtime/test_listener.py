@@ -13,10 +13,18 @@ import pytest
 
 from nodes.network.connection import ConnectionLimits
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES
-from tests.runtime.harness import RunAsync, ask, authenticate, must_be_closed, must_still_serve, open_socket, running
+from tests.runtime.harness import (
+    RunAsync,
+    authenticate,
+    must_be_closed,
+    must_still_serve,
+    open_socket,
+    round_trip,
+    running,
+)
 from txstore.client.connection import Unreachable
 
-FEW = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, unauthenticated=3, clients=2)
+LOW_LIMITS = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, unauthenticated=3, clients=2)
 
 
 @contextmanager
@@ -35,12 +43,12 @@ def descriptors(more: int) -> Iterator[None]:
 
 def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(run_async: RunAsync) -> None:
     async def scenario() -> None:
-        async with running(1, limits=FEW) as (n1,):
+        async with running(1, limits=LOW_LIMITS) as (n1,):
             silent = [await open_socket(n1) for _ in range(10)]
             for reader, _ in silent[:7]:
                 await must_be_closed(reader)
             await must_still_serve(n1)
-            assert sum("turned away" in line for line in n1.lines) == 1
+            assert sum("turned away" in line for line in n1.log_lines) == 1
             for _, writer in silent:
                 writer.close()
 
@@ -49,12 +57,12 @@ def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(run_a
 
 def test_a_client_over_the_limit_is_refused_until_another_disconnects(run_async: RunAsync) -> None:
     async def scenario() -> None:
-        async with running(1, limits=FEW) as (n1,):
+        async with running(1, limits=LOW_LIMITS) as (n1,):
             writers = [await authenticate(n1) for _ in range(2)]
             with pytest.raises(Unreachable, match="n1 has 2 connections of clients"):
-                await ask(n1, "echo x")
+                await round_trip(n1, "echo x")
             writers[0].close()
-            await n1.until(lambda: len(n1.gone) == 1)
+            await n1.until(lambda: len(n1.lost_clients) == 1)
             await must_still_serve(n1)
             writers[1].close()
 
@@ -67,7 +75,7 @@ def test_silent_connections_never_take_the_descriptors_that_files_need(run_async
             # Both ends are in this process: each connection takes two descriptors.
             with descriptors(RESERVED_FOR_FILES + 2 * 20):
                 silent = [await open_socket(n1) for _ in range(30)]
-                await n1.until(lambda: any("turned away" in line for line in n1.lines))
+                await n1.until(lambda: any("turned away" in line for line in n1.log_lines))
                 with open("/dev/null") as lowest_free:
                     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
                     assert lowest_free.fileno() < limit
@@ -83,7 +91,7 @@ def test_the_last_descriptors_are_for_nodes_and_not_for_clients(run_async: RunAs
         async with running(1) as (n1,):
             with descriptors(RESERVED_FOR_FILES + RESERVED_FOR_NODES - 4):
                 with pytest.raises(Unreachable, match="keeps its last file descriptors"):
-                    await ask(n1, "echo x")
+                    await round_trip(n1, "echo x")
                 peer = await authenticate(n1, 2)
             await must_still_serve(n1)
             peer.close()

@@ -31,11 +31,11 @@ class Tables:
 
     def tables(self) -> list[TableDef]:
         columns = (ColumnDef("id", "BIGINT", True), ColumnDef("n", "INT", False, True, 7))
-        made = [
+        user_tables = [
             TableDef(number, name, number, 1, columns, (1, 0), (0,), (CheckDef("n_check", "n > 0"),))
             for number, name in enumerate(self.names, 2)
         ]
-        return [SYSTEM_TABLE, *made]
+        return [SYSTEM_TABLE, *user_tables]
 
 
 class FakeHost:
@@ -61,19 +61,19 @@ def page(catalog: Catalog, **fields: Any) -> list[str]:
 
 
 def catalog_of(*names: str) -> Catalog:
-    return reading(Tables(*names))
+    return catalog_from(Tables(*names))
 
 
-def reading(engine: Any) -> Catalog:
+def catalog_from(engine: Any) -> Catalog:
     catalog = Catalog()
     catalog.read_from(engine)
     return catalog
 
 
 def test_key_columns_are_listed_by_name_in_key_order() -> None:
-    (responses,) = listing.tables(catalog_of("a"), TablesRequest(1, "a"))
+    (listed,) = listing.tables(catalog_of("a"), TablesRequest(1, "a"))
     columns = [TableColumn("id", "BIGINT", False), TableColumn("n", "INT", True, True, 7)]
-    assert responses == TableInfo("a", 2, columns, ["n", "id"], ["id"], ["n_check"])
+    assert listed == TableInfo("a", 2, columns, ["n", "id"], ["id"], ["n_check"])
 
 
 def test_a_default_is_converted_to_the_type_of_the_client() -> None:
@@ -86,10 +86,10 @@ def test_a_default_is_converted_to_the_type_of_the_client() -> None:
         ColumnDef("none", "TIMESTAMPTZ", False, True, None),
     )
     engine.tables = lambda: [SYSTEM_TABLE, msgspec.structs.replace(table, columns=columns)]
-    (responses,) = listing.tables(reading(engine), TablesRequest(1, "a"))
+    (listed,) = listing.tables(catalog_from(engine), TablesRequest(1, "a"))
     second = datetime(1970, 1, 1, 0, 0, 1, 1, tzinfo=UTC)
-    assert [column.default for column in responses.columns] == [True, second, None, None]
-    assert [column.default_is_now for column in responses.columns] == [False, False, True, False]
+    assert [column.default for column in listed.columns] == [True, second, None, None]
+    assert [column.default_is_now for column in listed.columns] == [False, False, True, False]
 
 
 def test_tables_are_in_bytewise_order_and_omit_the_system_table() -> None:
@@ -129,34 +129,34 @@ def test_shards_own_all_slots_and_no_slot_twice(shards: int) -> None:
 
 def test_every_shard_is_listed_and_an_unknown_leader_is_zero() -> None:
     host: Any = FakeHost()
-    responses = listing.shards(host)
-    assert [shard.name for shard in responses] == ["s0", "s1", "s2", "s3", "s4", "s5", "s6"]
-    assert (responses[0].slots, responses[1].slots, responses[6].slots) == ([], [(0, 170)], [(854, 1023)])
-    assert [shard.leader for shard in responses] == [3, 3, 0, 3, 3, 3, 3]
-    assert responses[0].members == [3, 1, 2]
+    listed = listing.shards(host)
+    assert [shard.name for shard in listed] == ["s0", "s1", "s2", "s3", "s4", "s5", "s6"]
+    assert (listed[0].slots, listed[1].slots, listed[6].slots) == ([], [(0, 170)], [(854, 1023)])
+    assert [shard.leader for shard in listed] == [3, 3, 0, 3, 3, 3, 3]
+    assert listed[0].members == [3, 1, 2]
 
 
 def request_catalog(catalog: Catalog, host: Any) -> tuple[CatalogRpc, list[StoreError | None]]:
-    ends: list[StoreError | None] = []
-    return CatalogRpc(host, 7, catalog.when, 10, lambda version, error: ends.append(error)), ends
+    results: list[StoreError | None] = []
+    return CatalogRpc(host, 7, catalog.on_version, 10, lambda version, error: results.append(error)), results
 
 
 def test_a_list_waits_for_the_catalog_version_that_s0_reported() -> None:
     engine = Tables("a")
-    catalog = reading(engine)
-    request, ends = request_catalog(catalog, FakeHost())
+    catalog = catalog_from(engine)
+    request, results = request_catalog(catalog, FakeHost())
     for _ in range(2):
         request.on_response(CatalogVersionResponse(7, 3))
-    assert ends == []
+    assert results == []
     engine.names.append("b")
     catalog.refresh()
-    assert ends == [None]
+    assert results == [None]
 
 
 def test_a_list_that_does_not_become_fresh_in_time_is_unavailable() -> None:
     host = FakeHost()
-    request, ends = request_catalog(catalog_of("a"), host)
+    request, results = request_catalog(catalog_of("a"), host)
     request.on_response(CatalogVersionResponse(7, 3))
     host.now = 10
     request.tick()
-    assert [type(end) for end in ends] == [Unavailable]
+    assert [type(end) for end in results] == [Unavailable]

@@ -34,7 +34,7 @@ def new_gateway() -> Gateway:
 
 
 @pytest.mark.parametrize(
-    ("end", "kept"),
+    ("end", "recorded"),
     [
         (Unknown("no answer by the deadline"), []),  # its commit was requested and may still happen
         (Committed(7, {}, 7), []),  # its commit group has the decision
@@ -43,13 +43,13 @@ def new_gateway() -> Gateway:
     ],
     ids=["the commit was asked for", "committed", "changed nothing", "aborted"],
 )
-def test_only_a_final_outcome_that_no_commit_group_knows_is_kept(end: Any, kept: list[str]) -> None:
+def test_only_a_final_outcome_that_no_commit_group_knows_is_kept(end: Any, recorded: list[str]) -> None:
     gateway = new_gateway()
     OneShotRequest(gateway, Request([]), 0, b"", None)._record_outcome(
         gateway.host.trace.begin(TXN, 1, [], [], None), end
     )
     found = [(txn, state) for txn, (state, _) in gateway.attempts.outcomes.items()]
-    assert found == [(TXN, state) for state in kept]
+    assert found == [(TXN, state) for state in recorded]
 
 
 def test_an_exception_before_planning_is_reported_as_internal() -> None:

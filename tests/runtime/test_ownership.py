@@ -59,11 +59,11 @@ def test_only_its_user_and_an_operator_may_use_a_transaction() -> None:
         )  # fmt: skip
 
 
-@pytest.mark.parametrize("verb", [RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO])
-def test_any_node_refuses_requests_in_the_transaction_of_another_user(verb: int) -> None:
+@pytest.mark.parametrize("op", [RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO])
+def test_any_node_refuses_requests_in_the_transaction_of_another_user(op: int) -> None:
     gateway: Any = SimpleNamespace(host=RemoteHost(), attempts=None, rpc=None)
     responses: list[Any] = []
-    InteractiveTxns(gateway).handle(TxnRequest(1, ids.to_text(TXN), verb, user=MALLORY), responses.append)
+    InteractiveTxns(gateway).handle(TxnRequest(1, ids.to_text(TXN), op, user=MALLORY), responses.append)
     assert isinstance(responses[0], Forbidden)
 
 
@@ -93,7 +93,7 @@ class FakeNode:
     is_open, role = True, CLIENT
 
     def __init__(self) -> None:
-        self.taken: list[bytes] = []
+        self.priorities: list[bytes] = []
         self.responses: list[Any] = []
         constants = Constants()
         interactive = SimpleNamespace(begin=self.begin)
@@ -107,61 +107,63 @@ class FakeNode:
         self.responses.append(response_codec.decode(payload))
 
     def begin(self, user: int, priority: bytes, callback: Any) -> None:
-        self.taken.append(priority)
+        self.priorities.append(priority)
         callback(OpenTxnInfo("t1", 1, 1))
 
-    def submit(self, request: Request, user: int, named: bool, priority: bytes, on_started: Any, callback: Any) -> None:
-        self.taken.append(priority)
+    def submit(
+        self, request: Request, user: int, single_attempt: bool, priority: bytes, on_started: Any, callback: Any
+    ) -> None:
+        self.priorities.append(priority)
         callback(Conflict("lost", detail={"age": ids.priority_of(TXN).hex()}))
 
-    def ask(self, message: Any) -> Any:
+    def call(self, message: Any) -> Any:
         self.clients.receive(self, message)  # type: ignore[arg-type]
         return self.responses[-1]
 
 
 def test_the_priority_from_an_error_is_accepted_from_the_same_user() -> None:
     node = FakeNode()
-    failed = node.ask(ExecuteRequest(1, Request([Statement("DELETE")]), user=ALICE))
+    failed = node.call(ExecuteRequest(1, Request([Statement("DELETE")]), user=ALICE))
     priority = failed.error.detail["age"]
     assert priority == PrioritySigner(SECRET).to_text(ids.priority_of(TXN))
-    node.ask(BeginRequest(2, priority, user=ALICE))
-    node.ask(BeginRequest(3, priority))
-    node.ask(ExecuteRequest(4, Request([Statement("DELETE")]), priority=priority, user=ALICE))
-    assert node.taken == [b"", *[ids.priority_of(TXN)] * 3]
+    node.call(BeginRequest(2, priority, user=ALICE))
+    node.call(BeginRequest(3, priority))
+    node.call(ExecuteRequest(4, Request([Statement("DELETE")]), priority=priority, user=ALICE))
+    assert node.priorities == [b"", *[ids.priority_of(TXN)] * 3]
 
 
-def of_time(time: int, secret: bytes = SECRET) -> str:
+def priority_at(time: int, secret: bytes = SECRET) -> str:
     return PrioritySigner(secret).to_text(ids.priority_of(ids.new_txn_id(time, 2, 1, 1, "c1", CLUSTER, ALICE)))
 
 
 @pytest.mark.parametrize(
-    ("priority", "user", "why"),
+    ("priority", "user", "reason"),
     [
         ("00" * 32, ALICE, "did not come from an error"),
         ("00" * 20, ALICE, "did not come from an error"),
         ("no age", ALICE, "did not come from an error"),
         ("é" * 64, ALICE, "did not come from an error"),
         (ids.priority_of(TXN).hex(), ALICE, "did not come from an error"),
-        (of_time(NOW, b"the secret of another cluster"), ALICE, "did not come from an error"),
-        ("ff" + of_time(NOW)[2:], ALICE, "did not come from an error"),
-        (of_time(NOW), MALLORY, "age belongs to another user"),
-        (of_time(NOW - at_ms(Constants().txn_age_max_ms) - 1), ALICE, "older than a transaction may become"),
+        (priority_at(NOW, b"the secret of another cluster"), ALICE, "did not come from an error"),
+        ("ff" + priority_at(NOW)[2:], ALICE, "did not come from an error"),
+        (priority_at(NOW), MALLORY, "age belongs to another user"),
+        (priority_at(NOW - at_ms(Constants().txn_age_max_ms) - 1), ALICE, "older than a transaction may become"),
     ],
 )
-def test_a_forged_foreign_or_expired_priority_is_refused_with_a_reason(priority: str, user: int, why: str) -> None:
+def test_a_forged_foreign_or_expired_priority_is_refused_with_a_reason(priority: str, user: int, reason: str) -> None:
     node = FakeNode()
-    failed = node.ask(BeginRequest(1, priority, user=user))
+    failed = node.call(BeginRequest(1, priority, user=user))
     assert isinstance(failed, ErrorResponse)
-    assert (failed.error.code, failed.error.sqlstate, node.taken) == ("bad_request", "22023", [])
-    assert why in failed.error.message
+    assert (failed.error.code, failed.error.sqlstate, node.priorities) == ("bad_request", "22023", [])
+    assert reason in failed.error.message
     assert failed.error.message.endswith("nothing happened")
 
 
 def test_the_priority_in_a_stored_error_is_not_signed_twice() -> None:
     """An interactive transaction returns the same error object to every later request."""
-    node, kept = FakeNode(), Conflict("lost", detail={"age": ids.priority_of(TXN).hex()})
+    node, stored = FakeNode(), Conflict("lost", detail={"age": ids.priority_of(TXN).hex()})
     responses: list[StoreError] = []
     for number in (1, 2):
-        node.clients._responder(node, number, lambda number, end: end)(kept)  # type: ignore[arg-type]
+        node.clients._responder(node, number, lambda number, end: end)(stored)  # type: ignore[arg-type]
         responses.append(node.responses[-1].error.detail["age"])
-    assert responses == [of_time(NOW)] * 2
+    assert responses == [priority_at(NOW)] * 2

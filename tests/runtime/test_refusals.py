@@ -30,7 +30,7 @@ TXN, OTHER = (ids.new_txn_id(5, 7, 1, counter, "s1", b"cluster") for counter in 
 WINNER = ids.to_text(OTHER)
 TYPES = ("TEXT", "TIMESTAMPTZ", "BYTEA")
 VALUES = ("it", 1_767_312_000_000_000, b"\0a")
-GIVEN = ["it", datetime(2026, 1, 2, tzinfo=UTC), b"\0a"]
+CLIENT_VALUES = ["it", datetime(2026, 1, 2, tzinfo=UTC), b"\0a"]
 COLUMNS = tuple(ColumnDef(name, type) for name, type in zip(("place", "at", "tag"), TYPES, strict=True))
 VISITS = TableDef(4, "visits", 4, 1, (*COLUMNS, ColumnDef("n", "INT")), (0, 1, 2), (0,))
 
@@ -52,7 +52,7 @@ def error_for(
 @pytest.mark.parametrize("width", range(4))
 def test_a_key_is_reported_with_the_same_value_types_as_results(width: int) -> None:
     conflict, _ = error_for(WOUNDED, width)
-    assert (conflict.transaction, conflict.table, conflict.key) == (WINNER, "visits", GIVEN[:width])
+    assert (conflict.transaction, conflict.table, conflict.key) == (WINNER, "visits", CLIENT_VALUES[:width])
     wire = msgspec.msgpack.encode(conflict)
     assert msgspec.msgpack.decode(wire, type=ConflictInfo) == conflict
 

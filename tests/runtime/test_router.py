@@ -83,11 +83,11 @@ def test_a_refusal_without_a_usable_hint_moves_to_the_next_member(hint: int) -> 
 
 
 def test_refusals_cycle_through_all_members() -> None:
-    guesses, asked = router(), []
+    guesses, tried = router(), []
     for _ in range(4):
-        asked.append(guesses.leader_of("s1"))
-        guesses.on_leader_hint("s1", asked[-1], 0)
-    assert asked == [2, 3, 1, 2]
+        tried.append(guesses.leader_of("s1"))
+        guesses.on_leader_hint("s1", tried[-1], 0)
+    assert tried == [2, 3, 1, 2]
 
 
 def test_a_late_refusal_from_an_earlier_guess_is_ignored() -> None:

@@ -18,12 +18,12 @@ def check_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_nodes_renew_their_connections_and_lose_nobody(run_async: RunAsync) -> None:
     async def scenario() -> None:
-        present = SECRETS
-        async with running(3, secrets=lambda: present) as nodes:
-            present = {role: NEW[role] + b"\n" + SECRETS[role] for role in SECRETS}
+        current = SECRETS
+        async with running(3, secrets=lambda: current) as nodes:
+            current = {role: NEW[role] + b"\n" + SECRETS[role] for role in SECRETS}
             for node in nodes:
                 await node.until(lambda node=node: len(node.up) == 4)  # type: ignore[misc]
-            present = NEW
+            current = NEW
             for number, node in enumerate(nodes, start=1):
                 node.transport.send(number % 3 + 1, messages.encode([number]))
             for number, node in enumerate(nodes, start=1):
@@ -36,12 +36,12 @@ def test_nodes_renew_their_connections_and_lose_nobody(run_async: RunAsync) -> N
 @pytest.mark.parametrize("number", [0, 2])
 def test_a_connection_with_a_retired_secret_is_closed(run_async: RunAsync, number: int) -> None:
     async def scenario() -> None:
-        present = SECRETS
-        async with running(1, secrets=lambda: present) as (n1,):
+        current = SECRETS
+        async with running(1, secrets=lambda: current) as (n1,):
             writer = await authenticate(n1, number)
             role = NODE if number else CLIENT
-            present = {**SECRETS, role: NEW[role]}
-            await n1.until(lambda: any("its credential has ended" in line for line in n1.lines))
+            current = {**SECRETS, role: NEW[role]}
+            await n1.until(lambda: any("its credential has ended" in line for line in n1.log_lines))
             writer.close()
 
     run_async(scenario)

@@ -23,17 +23,19 @@ class Group:
     stopped: str
     leader: int
     delivered_slot: int
-    log = SimpleNamespace(leads=True, epoch=3, lagging_peers=lambda: [LAGGING], lacks_store=False)
+    log = SimpleNamespace(is_leader=True, epoch=3, lagging_peers=lambda: [LAGGING], needs_snapshot=False)
     driver = SimpleNamespace(log=logging.getLogger(__name__), constants=Constants())
     store = SimpleNamespace(
         applied=5,
-        copy=lambda: SimpleNamespace(size=len(STORE), read=lambda at, most: STORE[at : at + most], close=lambda: None),
+        copy=lambda: SimpleNamespace(
+            size=len(STORE), read=lambda at, limit: STORE[at : at + limit], close=lambda: None
+        ),
     )
 
     def __init__(self) -> None:
         self.sent: list[tuple[int, Any]] = []
 
-    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         callback(job(), None)
 
     def send(self, node: int, target: str, message: Any) -> None:
@@ -49,7 +51,7 @@ def test_a_leader_sends_its_store_to_a_lagging_replica_before_it_serves() -> Non
 def test_a_replica_that_lost_its_store_gets_one_that_connects_to_its_log() -> None:
     """The leader's store lags behind its applied slot, so the leader flushes it first."""
     group = Group()
-    group.log = SimpleNamespace(leads=True, epoch=3, lagging_peers=list, lacks_store=False)
+    group.log = SimpleNamespace(is_leader=True, epoch=3, lagging_peers=list, needs_snapshot=False)
     group.store = SimpleNamespace(applied=5, copy=Group.store.copy)
     group.stopped = ""
 
@@ -65,13 +67,13 @@ def test_a_replica_that_lost_its_store_gets_one_that_connects_to_its_log() -> No
     transfer.tick()
     assert [(node, each.slot, each.data) for node, each in group.sent] == [(LAGGING, 8, STORE)]
     group.now = REQUEST_TTL_TICKS
-    assert not transfer.lacks_store(LAGGING)
+    assert not transfer.needs_snapshot(LAGGING)
 
 
 def test_a_replica_that_lost_its_store_asks_the_leader_and_refuses_one_that_is_too_old() -> None:
     group = Group()
     group.leader, group.delivered_slot = 1, 0
-    group.log = SimpleNamespace(leads=False, first_slot=9, lagging_peers=list, lacks_store=True)
+    group.log = SimpleNamespace(is_leader=False, first_slot=9, lagging_peers=list, needs_snapshot=True)
 
     def incoming(group: str) -> None:
         raise AssertionError(f"{group} accepted a store that does not connect to its log")

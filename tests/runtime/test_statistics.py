@@ -17,7 +17,7 @@ TABLE = TableDef(7, "accounts", 1, 1, (ColumnDef("id", BIGINT),), (0,), (0,))
 
 def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
-    statistics.ran(
+    statistics.record_run(
         [BoundStatement("update", {2: fragment}, MergePlan(), (), -1, text=text)], user, 0.5, is_failed=False
     )
 
@@ -58,12 +58,12 @@ def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> Non
 
 
 def test_a_record_prepares_its_text_once_for_all_searches_until_it_changes() -> None:
-    record, message = AttemptRecord(b"", 1, [], 0), re.compile("delete")
+    record, pattern = AttemptRecord(b"", 1, [], 0), re.compile("delete")
     record.add_statements([Statement("SELECT 1")])
-    assert not record.mentions(message)
+    assert not record.mentions(pattern)
     record.add_statements([Statement("DELETE " + "İ" * 2_000)] * 3)
-    assert record.mentions(message)
-    prepared = record.searched
-    assert record.mentions(message)
-    assert record.searched is prepared
+    assert record.mentions(pattern)
+    prepared = record.search_text
+    assert record.mentions(pattern)
+    assert record.search_text is prepared
     assert len(prepared) == CHARACTERS_SEARCHED

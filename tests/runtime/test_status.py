@@ -7,13 +7,13 @@ import pytest
 from nodes.core.membership import NodeDescriptor
 from nodes.reports import status
 
-NEWCOMER = NodeDescriptor(4, b"\x05" * 16, "::1", 7104)
+JOINING_NODE = NodeDescriptor(4, b"\x05" * 16, "::1", 7104)
 ADDRESSES = {1: ("127.0.0.1", 7101), 2: ("127.0.0.1", 7102)}
 
 
-def answer(**descriptor: object) -> status.Status:
-    responses = {"boot": 3, "ready": True, "journal": {"free_bytes": 7}, "waiting": [], "leaving": [], "gone": []}
-    return status.before_bootstrap() | responses | {"version": "0.3.0"} | descriptor
+def report(**descriptor: object) -> status.Status:
+    defaults = {"boot": 3, "ready": True, "journal": {"free_bytes": 7}, "waiting": [], "leaving": [], "gone": []}
+    return status.before_bootstrap() | defaults | {"version": "0.3.0"} | descriptor
 
 
 @pytest.mark.parametrize(
@@ -25,34 +25,34 @@ def test_a_clock_is_compared_with_the_midpoint_of_the_round_trip(sent_ms, theirs
 
 
 def test_the_details_of_a_silent_node_are_null():
-    first, second = status.merged({1: answer()}, ADDRESSES, {1: 5, 2: 6}, {})["nodes"]
+    first, second = status.merged({1: report()}, ADDRESSES, {1: 5, 2: 6}, {})["nodes"]
     assert (first["up"], first["boot"], first["free_bytes"], first["clock_ahead_ms"]) == (True, 3, 7, 0)
     assert (second["up"], second["boot"], second["free_bytes"], second["clock_ahead_ms"]) == (False, None, None, None)
 
 
 def test_each_node_has_the_time_since_which_it_is_up_or_silent():
-    nodes = status.merged({1: answer()}, ADDRESSES, {1: 5, 2: 6}, {})["nodes"]
+    nodes = status.merged({1: report()}, ADDRESSES, {1: 5, 2: 6}, {})["nodes"]
     assert [(node["up"], node["since_ms"]) for node in nodes] == [(True, 5), (False, 6)]
 
 
 def test_the_clock_offset_of_a_peer_is_reported_as_measured():
-    merged = status.merged({1: answer(), 2: answer(clock_ahead_ms=-40)}, ADDRESSES, {1: 5, 2: 6}, {})
+    merged = status.merged({1: report(), 2: report(clock_ahead_ms=-40)}, ADDRESSES, {1: 5, 2: 6}, {})
     assert [node["clock_ahead_ms"] for node in merged["nodes"]] == [0, -40]
 
 
 def test_times_are_converted_to_the_clock_of_the_node_that_was_asked():
-    def seen(at_ms: int, kind: str) -> dict[str, object]:
+    def event(at_ms: int, kind: str) -> dict[str, object]:
         return {"at_ms": at_ms, "kind": kind, "node": 2, "group": "", "words": ""}
 
-    own = answer(per_second=[[60, 1, 0, 0], [61, 2, 0, 0]], changes=[seen(n, f"change {n}") for n in range(100)])
-    other = answer(clock_ahead_ms=-7_199_990, per_second=[[-7140, 3, 0, 0]], changes=[seen(-7_199_000, "clock set")])
-    merged = status.merged({1: own, 2: other}, ADDRESSES, {1: 5, 2: 6}, {})
+    local = report(per_second=[[60, 1, 0, 0], [61, 2, 0, 0]], changes=[event(n, f"change {n}") for n in range(100)])
+    other = report(clock_ahead_ms=-7_199_990, per_second=[[-7140, 3, 0, 0]], changes=[event(-7_199_000, "clock set")])
+    merged = status.merged({1: local, 2: other}, ADDRESSES, {1: 5, 2: 6}, {})
     assert merged["per_second"] == [[60, 4, 0, 0]]
     assert (merged["changes"][0]["kind"], merged["changes"][0]["at_ms"]) == ("clock set", 990)
 
 
 def test_aborts_are_added_up_by_cause():
-    first, second = answer(aborts={"wounded": 2, "busy": 1}), answer(aborts={"wounded": 3})
+    first, second = report(aborts={"wounded": 2, "busy": 1}), report(aborts={"wounded": 3})
     assert status.merged({1: first, 2: second}, ADDRESSES, {1: 5, 2: 6}, {})["aborts"] == {"busy": 1, "wounded": 5}
 
 
@@ -62,8 +62,8 @@ def system(leader: int | None) -> dict[str, object]:
 
 
 def test_waiting_leaving_and_removed_nodes_are_merged_from_all_answers():
-    first = answer(waiting=[[4, "n4:7104", "aa"], [5, "n5:7105", "bb"], [6, "n6:7106", "cc"]], leaving=[[2, 0], [3, 0]])
-    second = answer(waiting=[[4, "n4:7104", "aa"]], leaving=[[2, 5]], gone=[3, 6], groups=[system(2)])
+    first = report(waiting=[[4, "n4:7104", "aa"], [5, "n5:7105", "bb"], [6, "n6:7106", "cc"]], leaving=[[2, 0], [3, 0]])
+    second = report(waiting=[[4, "n4:7104", "aa"]], leaving=[[2, 5]], gone=[3, 6], groups=[system(2)])
     merged = status.merged({1: second, 2: first}, ADDRESSES | {5: ("n5", 7105)}, {1: 5, 2: 6, 5: 7}, {})
     assert merged["waiting"] == [[4, "n4:7104", "aa"]]  # n5 was added and n6 removed
     assert merged["leaving"] == [[2, 5]]  # the leader of s0 knows the successor
@@ -71,6 +71,6 @@ def test_waiting_leaving_and_removed_nodes_are_merged_from_all_answers():
 
 
 def test_a_joining_node_is_found_whichever_node_it_contacted():
-    descriptor = status.joining_node([answer(), answer(waiting=[list(status.waiting_entry(NEWCOMER))])], 4)
-    assert descriptor == NEWCOMER
-    assert status.joining_node([answer()], 4) is None
+    descriptor = status.joining_node([report(), report(waiting=[list(status.waiting_entry(JOINING_NODE))])], 4)
+    assert descriptor == JOINING_NODE
+    assert status.joining_node([report()], 4) is None

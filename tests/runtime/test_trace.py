@@ -50,8 +50,8 @@ class Node:
         self.clock = Clock()
         self.trace = TraceRecorder(NODE, self.clock)
 
-    def listed(self, which: str, most: int = 10_000) -> list[TxnSummary]:
-        return self.trace.transactions(which, most, FIRST_PAGE)
+    def listed(self, which: str, limit: int = 10_000) -> list[TxnSummary]:
+        return self.trace.transactions(which, limit, FIRST_PAGE)
 
     def attempt(
         self, counter: int, took_us: int = 0, state: str = COMMITTED, statements: Any = STATEMENTS
@@ -74,48 +74,48 @@ def counters(found: list[Any]) -> list[int]:
 
 def test_an_attempt_is_reported_with_its_statements_but_not_their_values(node: Node) -> None:
     node.attempt(1)
-    (responses,) = node.listed(NEWEST)
-    assert (responses.id, responses.gateway, responses.state, responses.shards) == (
+    (reported,) = node.listed(NEWEST)
+    assert (reported.id, reported.gateway, reported.state, reported.shards) == (
         ids.to_text(txn_of(1)),
         NODE,
         COMMITTED,
         ["s1", "s2"],
     )
-    assert [(one.sql, one.params) for one in responses.statements] == [(STATEMENTS[0].sql, ["text", "integer"])]
-    assert SECRET.encode() not in msgspec.msgpack.encode(responses)
+    assert [(one.sql, one.params) for one in reported.statements] == [(STATEMENTS[0].sql, ["text", "integer"])]
+    assert SECRET.encode() not in msgspec.msgpack.encode(reported)
 
 
 def test_named_parameters_and_every_type_of_value_have_a_type(node: Node) -> None:
     values = {"a": 1, "b": "x", "c": True, "d": None, "e": 1.5, "f": b"x", "g": [1], "h": {}}
     node.attempt(1, statements=[Statement("SELECT :a", values)])
-    (responses,) = node.listed(NEWEST)
-    assert responses.statements[0].params == ["integer", "text", "boolean", "null", "number", "bytes", "list", "object"]
+    (reported,) = node.listed(NEWEST)
+    assert reported.statements[0].params == ["integer", "text", "boolean", "null", "number", "bytes", "list", "object"]
 
 
 def test_a_large_request_keeps_its_first_statements_and_counts_the_rest(node: Node) -> None:
     node.attempt(1, statements=[Statement("x" * 100_000, list(range(500)))] * 1_000)
-    (responses,) = node.listed(NEWEST)
-    assert (len(responses.statements), responses.left_out) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
-    assert len(responses.statements[0].sql) == traces.STATEMENT_CHARACTERS
-    assert len(responses.statements[0].params) == traces.PARAMS_KEPT
+    (reported,) = node.listed(NEWEST)
+    assert (len(reported.statements), reported.omitted) == (traces.STATEMENTS_KEPT, 1_000 - traces.STATEMENTS_KEPT)
+    assert len(reported.statements[0].sql) == traces.STATEMENT_CHARACTERS
+    assert len(reported.statements[0].params) == traces.PARAMS_KEPT
 
 
 def test_statements_that_come_one_by_one_are_added(node: Node) -> None:
     record = node.attempt(1, state=ACTIVE)
     record.add_statements([Statement("COMMIT AND CHAIN")])
-    (responses,) = node.listed(NEWEST)
-    assert [one.sql for one in responses.statements] == [STATEMENTS[0].sql, "COMMIT AND CHAIN"]
-    assert (responses.state, responses.ended_us, responses.duration_us) == (ACTIVE, 0, 0)
+    (reported,) = node.listed(NEWEST)
+    assert [one.sql for one in reported.statements] == [STATEMENTS[0].sql, "COMMIT AND CHAIN"]
+    assert (reported.state, reported.ended_us, reported.duration_us) == (ACTIVE, 0, 0)
 
 
 def test_the_newest_are_bounded_and_an_evicted_attempt_can_still_end(node: Node) -> None:
-    lasting = node.attempt(1, state=ACTIVE)
+    active = node.attempt(1, state=ACTIVE)
     for counter in range(2, traces.NEWEST_KEPT + 2):
         node.attempt(counter)
     assert counters(node.listed(NEWEST)) == list(range(2, traces.NEWEST_KEPT + 2))
-    node.trace.record_gateway_event(trace_events.VOTED, lasting.txn, "s1")
+    node.trace.record_gateway_event(trace_events.VOTED, active.txn, "s1")
     node.clock.now += 10**6
-    node.trace.end(lasting, COMMITTED)
+    node.trace.end(active, COMMITTED)
     assert 1 in counters(node.listed(SLOW))
 
 
@@ -161,14 +161,14 @@ def test_a_page_starts_after_the_cursor(node: Node, which: str) -> None:
 def test_an_attempt_links_to_its_retry(node: Node) -> None:
     first = node.attempt(1, state=ABORTED)
     node.trace.begin(txn_of(2), 2, ["s1"], STATEMENTS, first)
-    responses = {one.id: one.retried_as for one in node.listed(NEWEST)}
-    assert responses == {ids.to_text(txn_of(1)): ids.to_text(txn_of(2)), ids.to_text(txn_of(2)): ""}
+    reported = {one.id: one.retried_as for one in node.listed(NEWEST)}
+    assert reported == {ids.to_text(txn_of(1)): ids.to_text(txn_of(2)), ids.to_text(txn_of(2)): ""}
 
 
 def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
     node.trace.end(node.attempt(1, state=ACTIVE), UNDECIDED, code="outcome_unknown")
-    (responses,) = node.listed(NEWEST)
-    assert (responses.state, responses.code) == (UNDECIDED, "outcome_unknown")
+    (reported,) = node.listed(NEWEST)
+    assert (reported.state, reported.code) == (UNDECIDED, "outcome_unknown")
 
 
 # -- steps
@@ -203,9 +203,9 @@ def test_a_cause_is_reported_as_text_and_its_winner_as_an_id(node: Node) -> None
 def test_every_step_can_be_reported(node: Node, step: str) -> None:
     values = tuple(7 if name != "winner" else b"" for name in trace_events.DETAILS[step])
     node.trace.add_event(step, txn_of(1), "c1", values)
-    _, (responses,) = node.trace.find(txn_of(1))
-    assert responses.step == step
-    assert len(responses.detail) == len(values)
+    _, (reported,) = node.trace.find(txn_of(1))
+    assert reported.step == step
+    assert len(reported.detail) == len(values)
 
 
 def test_an_unknown_id_has_no_steps(node: Node) -> None:

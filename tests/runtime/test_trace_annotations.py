@@ -38,8 +38,8 @@ class Node:
     def send(self, payload: bytes) -> None:
         self.responses.append(response_codec.decode(payload))
 
-    def keep(self, notes: list[TraceAnnotation], user: int = 0) -> Any:
-        self.clients.receive(self, AnnotateRequest(3, notes, user=user))  # type: ignore[arg-type]
+    def annotate(self, batch: list[TraceAnnotation], user: int = 0) -> Any:
+        self.clients.receive(self, AnnotateRequest(3, batch, user=user))  # type: ignore[arg-type]
         return self.responses[-1]
 
     def steps(self) -> list[TraceStep]:
@@ -49,7 +49,7 @@ class Node:
 @pytest.mark.parametrize("user", [0, ALICE])
 def test_annotations_from_a_program_or_the_owner_become_steps_of_the_trace(user: int) -> None:
     node = Node()
-    assert isinstance(node.keep([PREPARED, COMMITTED], user), AnnotateResponse)
+    assert isinstance(node.annotate([PREPARED, COMMITTED], user), AnnotateResponse)
     assert node.steps() == [
         TraceStep(PREPARED.at_us, 0, "billing", "prepared", {"note": "part 1"}),
         TraceStep(COMMITTED.at_us, 0, "billing", "committed"),
@@ -78,15 +78,15 @@ def test_one_invalid_annotation_refuses_the_whole_message(
     wrong: TraceAnnotation, user: int, code: str, message: str
 ) -> None:
     node = Node()
-    failed = node.keep([PREPARED, wrong], user)
+    failed = node.annotate([PREPARED, wrong], user)
     assert isinstance(failed, ErrorResponse)
-    assert (failed.number, failed.error.code, failed.error.outcome) == (3, code, "did_not_happen")
+    assert (failed.request_id, failed.error.code, failed.error.outcome) == (3, code, "did_not_happen")
     assert message in failed.error.message
     assert node.steps() == []
 
 
 def test_a_message_has_a_bounded_number_of_annotations() -> None:
     node = Node()
-    assert isinstance(node.keep([PREPARED] * (MAX_ANNOTATIONS + 1)), ErrorResponse)
+    assert isinstance(node.annotate([PREPARED] * (MAX_ANNOTATIONS + 1)), ErrorResponse)
     assert node.steps() == []
-    assert isinstance(node.keep([PREPARED] * MAX_ANNOTATIONS), AnnotateResponse)
+    assert isinstance(node.annotate([PREPARED] * MAX_ANNOTATIONS), AnnotateResponse)

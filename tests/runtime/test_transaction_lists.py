@@ -23,16 +23,16 @@ from txstore.protocol.requests import (
 )
 
 
-def answer(*found: TxnSummary, since_us: int = 1) -> NodeTransactionsResponse:
+def response(*found: TxnSummary, since_us: int = 1) -> NodeTransactionsResponse:
     return NodeTransactionsResponse(0, list(found), since_us)
 
 
-def walked(answers: dict[int, list[TxnSummary]], which: str, limit: int) -> list[list[str]]:
+def all_pages(answers: dict[int, list[TxnSummary]], which: str, limit: int) -> list[list[str]]:
     """Returns the ids on all pages. Like a real node, each node answers with `limit` + 1 rows after the cursor."""
     found, after = [], ""
     while True:
         responses = {
-            node: answer(*transactions._page(one, which, limit + 1, transactions.rank_of_cursor(after)))
+            node: response(*transactions._page(one, which, limit + 1, transactions.rank_of_cursor(after)))
             for node, one in answers.items()
         }
         page = transactions.merged(responses, sorted(answers), which, limit, after)
@@ -50,16 +50,16 @@ def test_pages_hold_everything_once_and_in_one_order(which: str, limit: int) -> 
         for node in (1, 2, 3)
     }
     every = sorted((one for found in nodes.values() for one in found), key=lambda one: transactions.rank(one, which))
-    walk = walked(nodes, which, limit)
-    assert [id for page in walk for id in page] == [one.id for one in reversed(every)]
-    assert all(len(page) == limit for page in walk[:-1])
-    assert len(walk[-1]) <= limit
+    pages = all_pages(nodes, which, limit)
+    assert [id for page in pages for id in page] == [one.id for one in reversed(every)]
+    assert all(len(page) == limit for page in pages[:-1])
+    assert len(pages[-1]) <= limit
 
 
 def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> None:
     early_slow, late_fast = transaction(1, begun_us=10, took_us=900, time=1), transaction(2, begun_us=20, time=2)
     for which, first in ((NEWEST, late_fast), (SLOW, early_slow), (IN_DOUBT, early_slow)):
-        page = transactions.merged({1: answer(late_fast, early_slow)}, [1], which, 1, "")
+        page = transactions.merged({1: response(late_fast, early_slow)}, [1], which, 1, "")
         assert page.transactions == [first]
 
 
@@ -69,14 +69,16 @@ def test_a_transaction_in_doubt_on_several_shards_is_one_row() -> None:
         one.state, one.in_doubt = UNDECIDED, {shard: age_ms}
         return one
 
-    page = transactions.merged({1: answer(waiting("s1", 30)), 2: answer(waiting("s4", 50))}, [1, 2], IN_DOUBT, 10, "")
+    page = transactions.merged(
+        {1: response(waiting("s1", 30)), 2: response(waiting("s4", 50))}, [1, 2], IN_DOUBT, 10, ""
+    )
     (one,) = page.transactions
     assert (one.in_doubt, one.begun_us) == ({"s1": 30, "s4": 50}, 1_000_000 - 50)
 
 
 def test_a_page_names_the_silent_nodes_and_how_far_back_the_others_remember() -> None:
-    page = transactions.merged({1: answer(since_us=40), 3: answer(since_us=70)}, [1, 2, 3], NEWEST, 10, "")
-    assert (page.silent, page.since_us, page.next) == ([2], {1: 40, 3: 70}, "")
+    page = transactions.merged({1: response(since_us=40), 3: response(since_us=70)}, [1, 2, 3], NEWEST, 10, "")
+    assert (page.unreachable, page.since_us, page.next) == ([2], {1: 40, 3: 70}, "")
 
 
 @pytest.mark.parametrize(
@@ -102,7 +104,7 @@ def test_steps_of_all_nodes_are_sorted_by_time() -> None:
     status = TxnStatus(one.id, COMMITTED, "happened", 99)
     trace = transactions.merged_trace(one.id, status, responses, [1, 2, 3])
     assert [step.at_us for step in trace.steps] == [9, 10, 30, 40]
-    assert (trace.transaction, trace.status, trace.silent, trace.since_us) == (one, status, [3], {1: 7, 2: 5})
+    assert (trace.transaction, trace.status, trace.unreachable, trace.since_us) == (one, status, [3], {1: 7, 2: 5})
 
 
 def test_a_step_that_two_nodes_report_appears_once() -> None:
@@ -117,12 +119,12 @@ def test_a_step_that_two_nodes_report_appears_once() -> None:
 
 
 def test_an_annotation_that_was_sent_to_two_nodes_appears_once() -> None:
-    noted = TraceStep(10, 0, "billing", "prepared")
-    responses: dict[int, Any] = {node: NodeTraceResponse(0, None, [noted], 5) for node in (1, 2)}
-    assert transactions.merged_steps(responses) == [noted]
+    annotation = TraceStep(10, 0, "billing", "prepared")
+    responses: dict[int, Any] = {node: NodeTraceResponse(0, None, [annotation], 5) for node in (1, 2)}
+    assert transactions.merged_steps(responses) == [annotation]
 
 
 def test_an_id_that_no_node_knows_has_an_empty_trace() -> None:
     one = transaction(1)
     trace = transactions.merged_trace(one.id, None, {1: NodeTraceResponse(0, None, [], 7)}, [1])
-    assert (trace.transaction, trace.steps, trace.since_us, trace.silent) == (None, [], {1: 7}, [])
+    assert (trace.transaction, trace.steps, trace.since_us, trace.unreachable) == (None, [], {1: 7}, [])

@@ -57,11 +57,11 @@ def test_queued_messages_leave_in_one_write_and_clients_come_first(
             await authenticate(n1)
             writer = await authenticate(n1)
             writer.write(encode_frame(requests.encode("hello")))
-            await n1.until(lambda: len(n1.asked) == 1)
+            await n1.until(lambda: len(n1.client_requests) == 1)
             with monkeypatch.context() as patch:
                 patch.setattr(Connection, "flush", recorded)
                 n1.transport.send(2, messages.encode([1]))
-                n1.asked[0][0].send(b"named")
+                n1.client_requests[0][0].send(b"named")
                 n1.transport.send(2, messages.encode([2]))
                 await n2.until(lambda: len(n2.received) == 2)
             writer.close()
@@ -139,15 +139,15 @@ def test_a_client_that_does_not_read_is_dropped_and_holds_up_nobody(run_async: R
             writer = await authenticate(n1)
             writer.transport.pause_reading()  # type: ignore[attr-defined]
             writer.write(encode_frame(requests.encode("much")))
-            await n1.until(lambda: len(n1.asked) == 1)
-            slow = n1.asked[0][0]
+            await n1.until(lambda: len(n1.client_requests) == 1)
+            slow = n1.client_requests[0][0]
             for number in range(40):
                 slow.send(bytes(1 << 20))
                 n1.transport.send(2, messages.encode([number]))
                 n1.transport.flush()
-            await n1.until(lambda: n1.gone == [slow])
+            await n1.until(lambda: n1.lost_clients == [slow])
             await n2.until(lambda: n2.received_from(1) == list(range(40)))
-            assert sum("wait to be read" in line for line in n1.lines) == 1
+            assert sum("wait to be read" in line for line in n1.log_lines) == 1
             writer.close()
 
     run_async(scenario)
@@ -158,14 +158,14 @@ def test_closing_a_client_flushes_its_output_and_ignores_its_input(run_async: Ru
         async with running(1) as (n1,):
             writer = await authenticate(n1)
             writer.write(encode_frame(requests.encode("one")))
-            await n1.until(lambda: len(n1.asked) == 1)
-            connection = n1.asked[0][0]
+            await n1.until(lambda: len(n1.client_requests) == 1)
+            connection = n1.client_requests[0][0]
             connection.send(b"farewell")
             connection.close()
             connection.send(b"too late")
             writer.write(encode_frame(requests.encode("two")))
-            await n1.until(lambda: n1.gone == [connection])
-            assert len(n1.asked) == 1
+            await n1.until(lambda: n1.lost_clients == [connection])
+            assert len(n1.client_requests) == 1
             writer.close()
 
     run_async(scenario)
@@ -188,8 +188,8 @@ def test_an_exception_in_a_handler_is_not_blamed_on_the_sender() -> None:
             n1.on_request = lambda *_: 1 / 0
             writer = await authenticate(n1)
             writer.write(encode_frame(requests.encode("hello")))
-            await n1.until(lambda: len(n1.gone) == 1)
-            assert not any("closed" in line for line in n1.lines)
+            await n1.until(lambda: len(n1.lost_clients) == 1)
+            assert not any("closed" in line for line in n1.log_lines)
             writer.close()
 
     for loop_factory in (asyncio.new_event_loop, uvloop.new_event_loop):
@@ -203,7 +203,7 @@ def test_a_removed_node_learns_of_its_removal_whenever_it_dials(run_async: RunAs
     async def scenario() -> None:
         responses: list[str] = []
         async with running(3) as (n1, n2, n3):
-            n2.transport.on_removed = lambda: n2._note(responses, "removed")
+            n2.transport.on_removed = lambda: n2._record(responses, "removed")
             if not is_connected:
                 n2.transport.add_peer(1, ("127.0.0.1", 1))
                 n1.transport.remove_peer(2)

@@ -48,13 +48,13 @@ def test_a_refused_peer_gets_the_reason_and_is_logged_once(
 ) -> None:
     async def scenario() -> None:
         async with running(2) as (n1, _):
-            n1.lines.clear()
+            n1.log_lines.clear()
             assert reason in await refusal(n1.transport.port, number, **changes)
-            await n1.until(lambda: bool(n1.lines))
-            assert len(n1.lines) == 1
-            assert reason in n1.lines[0]
-            assert not [secret for secret in SECRETS.values() if secret.decode() in n1.lines[0]]
-            assert (n1.lost, n1.gone) == ([], [])
+            await n1.until(lambda: bool(n1.log_lines))
+            assert len(n1.log_lines) == 1
+            assert reason in n1.log_lines[0]
+            assert not [secret for secret in SECRETS.values() if secret.decode() in n1.log_lines[0]]
+            assert (n1.lost, n1.lost_clients) == ([], [])
             await must_still_serve(n1)
 
     run_async(scenario)
@@ -67,7 +67,7 @@ def test_the_wrong_node_at_an_address_is_not_accepted(run_async: RunAsync) -> No
         await n2.transport.start()
         misled = Node(1, {**free_ports(1), 3: ports[2]}, {})
         await misled.transport.start()
-        await misled.until(lambda: any("n2 answers where n3 was dialled" in line for line in misled.lines))
+        await misled.until(lambda: any("n2 answers where n3 was dialled" in line for line in misled.log_lines))
         assert misled.up == []
         for node in (misled, n2):
             await node.transport.stop()
@@ -89,13 +89,13 @@ GARBAGE = [
 def test_garbage_from_unauthenticated_clients_closes_only_their_connections(run_async: RunAsync) -> None:
     async def scenario() -> None:
         async with running(2) as (n1, _):
-            n1.lines.clear()
+            n1.log_lines.clear()
             for garbage in GARBAGE:
                 reader, writer = await open_socket(n1)
                 writer.write(garbage)
                 await must_be_closed(reader)
                 writer.close()
-            assert len(n1.lines) == connection.MAX_LOG_LINES  # unauthenticated clients must not fill the log
+            assert len(n1.log_lines) == connection.MAX_LOG_LINES  # unauthenticated clients must not fill the log
             await must_still_serve(n1)
             assert n1.lost == []
 
@@ -117,13 +117,13 @@ def test_a_bad_frame_of_a_client_closes_its_connection_and_what_follows_is_not_r
     async def scenario() -> None:
         async with running(1) as (n1,):
             for count, bad in enumerate(BAD_FRAMES, start=1):
-                n1.lines.clear()
+                n1.log_lines.clear()
                 writer = await authenticate(n1)
                 writer.write(encode_frame(requests.encode("good")) + bad + encode_frame(requests.encode("late")))
-                await n1.until(lambda count=count: len(n1.gone) == count)  # type: ignore[misc]
-                assert len(n1.lines) == 1
+                await n1.until(lambda count=count: len(n1.lost_clients) == count)  # type: ignore[misc]
+                assert len(n1.log_lines) == 1
                 writer.close()
-            assert [request for _, request in n1.asked] == ["good"] * len(BAD_FRAMES)
+            assert [request for _, request in n1.client_requests] == ["good"] * len(BAD_FRAMES)
             await must_still_serve(n1)
 
     run_async(scenario)
@@ -149,13 +149,13 @@ def test_a_half_open_connection_is_closed_in_time(run_async: RunAsync) -> None:
     async def scenario() -> None:
         async with running(1, limits=SHORT_HANDSHAKE) as (n1,):
             silent, silent_writer = await open_socket(n1)
-            halting, halting_writer = await open_socket(n1)
-            halting_writer.write(b"\0\0")
+            stalled, stalled_writer = await open_socket(n1)
+            stalled_writer.write(b"\0\0")
             await must_be_closed(silent)
-            await must_be_closed(halting)
-            assert sum("handshake was not done in time" in line for line in n1.lines) == 2
+            await must_be_closed(stalled)
+            assert sum("handshake was not done in time" in line for line in n1.log_lines) == 2
             silent_writer.close()
-            halting_writer.close()
+            stalled_writer.close()
 
     run_async(scenario)
 

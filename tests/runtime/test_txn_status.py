@@ -22,20 +22,20 @@ TEXT = ids.to_text(TXN)
 
 
 class FakeHost:
-    """A fake n1 for inquiries and relays. `sent` holds its messages to other gateways."""
+    """A fake n1 for RPCs and forwarded requests. `sent` holds its messages to other gateways."""
 
     node, boot, now, shards, coordinators, cluster_id = 1, 1, 0, 6, 3, CLUSTER
 
     def __init__(self) -> None:
         self.connected = {1, 2, 3}
         self.sent: list[tuple[int, Any]] = []
-        self.fixture: list[Any] = []
+        self.to_leaders: list[Any] = []
 
     def send(self, node: int, target: str, message: Any) -> None:
         self.sent.append((node, message))
 
     def to_leader(self, group: str, message: Any) -> int:
-        self.fixture.append(message)
+        self.to_leaders.append(message)
         return 3
 
     def leader_of(self, group: str) -> int:
@@ -45,8 +45,8 @@ class FakeHost:
         return node in self.connected
 
 
-class Fixture:
-    """One inquiry about the status of TXN. `responses` collects the answers."""
+class LookupHarness:
+    """One lookup of the status of TXN. `responses` collects the answers."""
 
     def __init__(self, fence: bool = False, timeout_ms: int = 10_000) -> None:
         self.host = FakeHost()
@@ -56,19 +56,19 @@ class Fixture:
         self.rpc.txn_status(TEXT, fence, timeout_ms, self.responses.append)
 
     def commit_group_responds(self, state: str, commit_ts: int = 0) -> None:
-        assert self.host.fixture, "the home was not asked"
-        number = self.host.fixture[-1].number
+        assert self.host.to_leaders, "the commit group was not asked"
+        number = self.host.to_leaders[-1].request_id
         self.rpc.receive(3, TxnStatusResponse(number, TXN, state, commit_ts, "", known_since=7))
 
     def gateway_responds(self, state: str, reason: str, fenced: bool = False) -> None:
         ((node, message),) = self.host.sent
         assert (node, message.txn, message.fenced) == (2, TXN, fenced)
-        self.rpc.receive(2, GatewayStatusResponse(message.number, state, reason))
+        self.rpc.receive(2, GatewayStatusResponse(message.request_id, state, reason))
 
     @property
     def states(self) -> list[str]:
         """Returns the states of the reported statuses."""
-        return [responses.state for responses in self.responses if isinstance(responses, TxnStatus)]
+        return [each.state for each in self.responses if isinstance(each, TxnStatus)]
 
     def wait(self, ticks: int) -> None:
         for _ in range(ticks):
@@ -81,97 +81,97 @@ class Fixture:
     [(ACTIVE, UNKNOWN), (ABORTED, DID_NOT_HAPPEN), (UNDECIDED, UNKNOWN), (COMMITTED, HAPPENED)],
 )
 def test_the_originating_gateway_is_asked_if_the_commit_group_has_no_decision(state: str, outcome: str) -> None:
-    fixture = Fixture()
-    fixture.commit_group_responds(UNDECIDED)
-    assert fixture.responses == []
-    fixture.gateway_responds(state, "in words")
-    assert fixture.responses == [TxnStatus(TEXT, state, outcome, 0, "in words", known_since=7)]
+    lookup = LookupHarness()
+    lookup.commit_group_responds(UNDECIDED)
+    assert lookup.responses == []
+    lookup.gateway_responds(state, "in words")
+    assert lookup.responses == [TxnStatus(TEXT, state, outcome, 0, "in words", known_since=7)]
 
 
 @pytest.mark.parametrize("state", [COMMITTED, ABORTED, ACTIVE, "expired"])
 def test_a_status_that_the_commit_group_knows_needs_no_gateway(state: str) -> None:
-    fixture = Fixture()
-    fixture.commit_group_responds(state, 5)
-    assert fixture.states == [state]
-    assert fixture.host.sent == []
+    lookup = LookupHarness()
+    lookup.commit_group_responds(state, 5)
+    assert lookup.states == [state]
+    assert lookup.host.sent == []
 
 
 @pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
 def test_a_lookup_gives_up_on_an_unreachable_gateway(is_connected: bool, ticks: int) -> None:
-    fixture = Fixture()
-    fixture.commit_group_responds(UNDECIDED)
+    lookup = LookupHarness()
+    lookup.commit_group_responds(UNDECIDED)
     if not is_connected:
-        fixture.host.connected.remove(2)
-    fixture.wait(ticks - 1)
-    assert fixture.responses == []
-    fixture.wait(1)
-    (responses,) = fixture.responses
-    assert isinstance(responses, TxnStatus)
-    assert responses.state == UNDECIDED
-    assert "n2, which minted the id" in responses.reason
-    assert "fence it" in responses.reason
+        lookup.host.connected.remove(2)
+    lookup.wait(ticks - 1)
+    assert lookup.responses == []
+    lookup.wait(1)
+    (status,) = lookup.responses
+    assert isinstance(status, TxnStatus)
+    assert status.state == UNDECIDED
+    assert "n2, which minted the id" in status.reason
+    assert "fence it" in status.reason
 
 
 @pytest.mark.parametrize("state", [ACTIVE, ABORTED, UNDECIDED])
 def test_a_fence_goes_to_the_originating_gateway_and_then_to_the_commit_group(state: str) -> None:
-    fixture = Fixture(fence=True)
-    assert fixture.host.fixture == []
-    fixture.gateway_responds(state, "", fenced=True)
-    (request,) = fixture.host.fixture
+    lookup = LookupHarness(fence=True)
+    assert lookup.host.to_leaders == []
+    lookup.gateway_responds(state, "", fenced=True)
+    (request,) = lookup.host.to_leaders
     assert request.fence
-    assert fixture.states == []
-    fixture.commit_group_responds(ABORTED)
-    assert fixture.states == [ABORTED]
-    fixture.wait(100)
-    assert (len(fixture.host.sent), len(fixture.host.fixture)) == (1, 1)
+    assert lookup.states == []
+    lookup.commit_group_responds(ABORTED)
+    assert lookup.states == [ABORTED]
+    lookup.wait(100)
+    assert (len(lookup.host.sent), len(lookup.host.to_leaders)) == (1, 1)
 
 
-@pytest.mark.parametrize(("at_commit_group", "responses"), [(UNDECIDED, COMMITTED), (ABORTED, ABORTED)])
-def test_a_fence_does_not_abort_a_committed_read_only_transaction(at_commit_group: str, responses: str) -> None:
+@pytest.mark.parametrize(("at_commit_group", "expected"), [(UNDECIDED, COMMITTED), (ABORTED, ABORTED)])
+def test_a_fence_does_not_abort_a_committed_read_only_transaction(at_commit_group: str, expected: str) -> None:
     """The exception is a transaction that was fenced earlier, while its gateway was unreachable."""
-    fixture = Fixture(fence=True)
-    fixture.gateway_responds(COMMITTED, "it only read", fenced=True)
-    (request,) = fixture.host.fixture
+    lookup = LookupHarness(fence=True)
+    lookup.gateway_responds(COMMITTED, "it only read", fenced=True)
+    (request,) = lookup.host.to_leaders
     assert not request.fence
-    fixture.commit_group_responds(at_commit_group)
-    assert fixture.states == [responses]
+    lookup.commit_group_responds(at_commit_group)
+    assert lookup.states == [expected]
 
 
 @pytest.mark.parametrize(("is_connected", "ticks"), [(False, 1), (True, GATEWAY_TICKS)])
 def test_a_fence_proceeds_if_the_gateway_does_not_answer(is_connected: bool, ticks: int) -> None:
-    fixture = Fixture(fence=True)
+    lookup = LookupHarness(fence=True)
     if not is_connected:
-        fixture.host.connected.remove(2)
-    fixture.wait(ticks - 1)
-    assert fixture.host.fixture == []
-    fixture.wait(1)
-    (request,) = fixture.host.fixture
+        lookup.host.connected.remove(2)
+    lookup.wait(ticks - 1)
+    assert lookup.host.to_leaders == []
+    lookup.wait(1)
+    (request,) = lookup.host.to_leaders
     assert request.fence
-    fixture.commit_group_responds(ABORTED)
-    assert fixture.states == [ABORTED]
+    lookup.commit_group_responds(ABORTED)
+    assert lookup.states == [ABORTED]
 
 
 def test_a_fence_that_has_little_time_spends_it_on_the_commit_group() -> None:
-    fixture = Fixture(fence=True, timeout_ms=1_000)
-    fixture.wait(int(20 * GATEWAY_SHARE))
-    assert len(fixture.host.fixture) == 1
+    lookup = LookupHarness(fence=True, timeout_ms=1_000)
+    lookup.wait(int(20 * GATEWAY_SHARE))
+    assert len(lookup.host.to_leaders) == 1
 
 
 # -- requests in a transaction that another node holds
 
 
 def forwarder(host: FakeHost) -> Forwarder:
-    def within(message: TxnRequest, callback: Any) -> None:
+    def on_request(message: TxnRequest, callback: Any) -> None:
         raise AssertionError("nothing is asked of this node")
 
-    return Forwarder(host, within)  # type: ignore[arg-type]
+    return Forwarder(host, on_request)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("verb", [RUN, COMMIT])
-def test_a_request_for_a_disconnected_holder_is_refused_at_once(verb: int) -> None:
+@pytest.mark.parametrize("op", [RUN, COMMIT])
+def test_a_request_for_a_disconnected_holder_is_refused_at_once(op: int) -> None:
     host, responses = FakeHost(), []
     host.connected.remove(2)
-    forwarder(host).forward(2, TxnRequest(0, TEXT, verb, timeout_ms=60_000), responses.append)
+    forwarder(host).forward(2, TxnRequest(0, TEXT, op, timeout_ms=60_000), responses.append)
     (error,) = responses
     assert isinstance(error, Unavailable)
     assert (error.info.outcome, error.info.retryable, error.info.transaction) == (DID_NOT_HAPPEN, True, TEXT)
@@ -179,16 +179,16 @@ def test_a_request_for_a_disconnected_holder_is_refused_at_once(verb: int) -> No
     assert host.sent == []
 
 
-@pytest.mark.parametrize(("verb", "kind"), [(RUN, Unavailable), (COMMIT, OutcomeUnknown)])
-def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(verb: int, kind: type[StoreError]) -> None:
+@pytest.mark.parametrize(("op", "kind"), [(RUN, Unavailable), (COMMIT, OutcomeUnknown)])
+def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(op: int, kind: type[StoreError]) -> None:
     host, responses = FakeHost(), []
-    passing = forwarder(host)
-    passing.forward(2, TxnRequest(0, TEXT, verb, timeout_ms=60_000), responses.append)
+    proxy = forwarder(host)
+    proxy.forward(2, TxnRequest(0, TEXT, op, timeout_ms=60_000), responses.append)
     host.connected.remove(2)
     for _ in range(RESEND_TICKS):
         assert responses == []
         host.now += 1
-        passing.tick()
+        proxy.tick()
     (error,) = responses
     assert isinstance(error, kind)
     assert (error.info.retryable, error.info.transaction) == (False, TEXT)
@@ -197,25 +197,25 @@ def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(verb: int, 
 
 def test_a_forwarded_request_survives_a_quick_reconnect() -> None:
     host, responses = FakeHost(), []
-    passing = forwarder(host)
-    passing.forward(2, TxnRequest(0, TEXT, RUN, timeout_ms=60_000), responses.append)
+    proxy = forwarder(host)
+    proxy.forward(2, TxnRequest(0, TEXT, RUN, timeout_ms=60_000), responses.append)
     host.connected.remove(2)
     for ticks in range(RESEND_TICKS):
         host.connected |= {2} if ticks == RESEND_TICKS - 2 else set()
         host.now += 1
-        passing.tick()
+        proxy.tick()
     (_, first), (_, again) = host.sent
     assert isinstance(first, ForwardRequest)
     assert first == again
-    passing.on_response(ForwardResponse(first.number))
+    proxy.on_response(ForwardResponse(first.request_id))
     assert responses == [[]]
 
 
 def test_an_unanswered_request_names_the_key_as_its_user_wrote_it() -> None:
     """Fencing the stored digest instead would report "aborted" for a key that may still commit."""
-    fixture, key = Fixture(), "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
+    lookup, key = LookupHarness(), "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
     errors: list[Any] = []
-    fixture.rpc.txn_status(key, True, 50, errors.append, user=7)
-    fixture.host.now = 1
-    fixture.rpc.tick()
+    lookup.rpc.txn_status(key, True, 50, errors.append, user=7)
+    lookup.host.now = 1
+    lookup.rpc.tick()
     assert [error.info.transaction for error in errors] == [key]

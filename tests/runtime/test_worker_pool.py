@@ -55,7 +55,7 @@ def send(worker: socket.socket, message: Any) -> None:
 def test_a_task_that_times_out_before_a_worker_is_ready_never_starts() -> None:
     """A worker cannot be stopped before it has reported its process id, so it would keep working in vain."""
 
-    async def harness() -> None:
+    async def scenario() -> None:
         fork_server = FakeForkServer()
         workers = WorkerPool(fork_server, asyncio.get_running_loop())  # type: ignore[arg-type]
         ended: list[StoreError | None] = []
@@ -75,11 +75,11 @@ def test_a_task_that_times_out_before_a_worker_is_ready_never_starts() -> None:
         await eventually_async(lambda: value)
         assert len(fork_server.forked) == 1, "the slow worker should serve the next task"
 
-    asyncio.run(harness())
+    asyncio.run(scenario())
 
 
 def test_a_worker_that_ends_before_it_is_ready_is_replaced() -> None:
-    async def harness() -> None:
+    async def scenario() -> None:
         fork_server = FakeForkServer()
         workers = WorkerPool(fork_server, asyncio.get_running_loop())  # type: ignore[arg-type]
         value: list[Any] = []
@@ -91,7 +91,7 @@ def test_a_worker_that_ends_before_it_is_ready_is_replaced() -> None:
         send(fork_server.forked[1], TaskResult())
         await eventually_async(lambda: value)
 
-    asyncio.run(harness())
+    asyncio.run(scenario())
 
 
 class PoolHarness:

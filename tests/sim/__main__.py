@@ -6,7 +6,7 @@
 The seeds are consecutive, and start at F or 0. A tenth as many that spill are added (spills.py), and a few with the
 profile "shop". Each failure is printed with the command that replays it. The first failure of each invariant is shrunk,
 and its last steps are charted. A table then shows how often each important branch was reached (coverage.py). With at
-least ENOUGH seeds and no --profile, a branch that was never reached also counts as a failure.
+least MIN_COVERAGE_SEEDS seeds and no --profile, a branch that was never reached also counts as a failure.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from tests.sim import coverage
 from tests.sim.failure import explain
 from tests.sim.faults import PROFILES
 from tests.sim.report import Report
-from tests.sim.schedule import numbers_of
-from tests.sim.shop.traffic import BUSY
+from tests.sim.schedule import parse_event_ids
+from tests.sim.shop.traffic import BUSY_SEEDS
 from tests.sim.shrink import MAX_RUNS
 from tests.sim.simulation import simulate
 from tests.sim.tracing.chart import chart
@@ -30,17 +30,17 @@ from tests.sim.tracing.recorder import Recorder
 from tests.sim.workloads import spills
 
 PROCESSES = 2
-ENOUGH = 200
-BUSY_EVERY = 25  # there is one more run, with the profile "shop", for this many seeds
+MIN_COVERAGE_SEEDS = 200
+SHOP_EVERY = 25  # there is one more run, with the profile "shop", for this many seeds
 
 
-def _one(task: tuple[int, str]) -> Report:
+def _run_seed(task: tuple[int, str]) -> Report:
     return simulate(*task)
 
 
 def _seeds(first: int, count: int, profile: str) -> list[int]:
     plain = range(first, first + count)
-    shop = [] if profile else [BUSY[seed] for seed in plain[::BUSY_EVERY]]
+    shop = [] if profile else [BUSY_SEEDS[seed] for seed in plain[::SHOP_EVERY]]
     return list(dict.fromkeys([*plain, *spills.SEEDS[first : first + count // 10], *shop]))
 
 
@@ -69,7 +69,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="replay this seed")
     parser.add_argument("--first", type=int, default=0, help="the first of the consecutive seeds")
     parser.add_argument("--profile", choices=sorted(PROFILES), default="")
-    parser.add_argument("--without", type=numbers_of, default=frozenset(), metavar="3,7.1-7.4", help="events to skip")
+    parser.add_argument(
+        "--without", type=parse_event_ids, default=frozenset(), metavar="3,7.1-7.4", help="events to skip"
+    )
     parser.add_argument("--trace", action="store_true", help="with --seed: chart the whole run")
     parser.add_argument("--shrink", type=int, default=MAX_RUNS, metavar="RUNS", help="tries to shrink; 0 is off")
     arguments = parser.parse_args()
@@ -81,7 +83,7 @@ def main() -> int:
     committed = 0
     reached: Counter[str] = Counter()
     with multiprocessing.Pool(PROCESSES) as pool:
-        for report in pool.imap_unordered(_one, tasks):
+        for report in pool.imap_unordered(_run_seed, tasks):
             committed += report.committed
             reached += report.reached
             if report.violation:
@@ -90,7 +92,7 @@ def main() -> int:
     seconds = time.monotonic() - began
     print("\n".join(coverage.table(reached)))
     print(f"{len(tasks)} seeds, {len(failed)} failed, {committed} transactions committed, {seconds:.0f} s")
-    missing = coverage.missing(reached) if arguments.seeds >= ENOUGH and not arguments.profile else []
+    missing = coverage.missing(reached) if arguments.seeds >= MIN_COVERAGE_SEEDS and not arguments.profile else []
     if missing:
         print("never reached:", ", ".join(missing))
     _explain_first(failed, arguments.shrink)

@@ -39,24 +39,24 @@ class ActorRunner:
 
     def _step(self, actor: Actor, response: Any) -> None:
         """Resumes an actor. It gets None if its node is silent."""
-        cluster, wanted, pending = self.simulation.cluster, actor.send(response), [actor]
+        cluster, action, pending = self.simulation.cluster, actor.send(response), [actor]
 
         def resume(response: Any = None) -> None:
             if pending:
                 self._step(pending.pop(), response)
 
-        cluster.timeline.at(wanted if isinstance(wanted, int) else 2 * TIMEOUT_MS * MS, resume)
+        cluster.timeline.at(action if isinstance(action, int) else 2 * TIMEOUT_MS * MS, resume)
         node = cluster.nodes[self.rng.choice(cluster.members())].process
-        if isinstance(wanted, int) or node is None:
+        if isinstance(action, int) or node is None:
             return
 
         def send() -> None:
-            if isinstance(wanted, Request):
+            if isinstance(action, Request):
                 operation = Operation(0, [], 0, False, False, TIMEOUT_MS)
-                self.simulation.monitor.of_statements[id(wanted.statements)] = operation
-                node.driver.gateway.submit(wanted, 0, False, b"", lambda name: None, resume)
+                self.simulation.monitor.by_statements[id(action.statements)] = operation
+                node.driver.gateway.submit(action, 0, False, b"", lambda name: None, resume)
             else:
-                node.driver.gateway.feeds.ask(wanted, resume)
+                node.driver.gateway.feeds.handle(action, resume)
             node.driver.wake()
 
-        node.do(send)
+        node.execute(send)

@@ -256,9 +256,9 @@ def _before(owner: type, method: str) -> Callable[[Probe], Probe]:
         inner = getattr(owner, method)
 
         @functools.wraps(inner)
-        def outer(self: Any, *arguments: Any, **named: Any) -> Any:
-            counted.update(probe(self, *arguments, **named))
-            return inner(self, *arguments, **named)
+        def outer(self: Any, *arguments: Any, **kwargs: Any) -> Any:
+            counted.update(probe(self, *arguments, **kwargs))
+            return inner(self, *arguments, **kwargs)
 
         _register(owner, method, outer)
         return probe
@@ -273,9 +273,9 @@ def _after(owner: type, method: str) -> Callable[[Probe], Probe]:
         inner = getattr(owner, method)
 
         @functools.wraps(inner)
-        def outer(self: Any, *arguments: Any, **named: Any) -> Any:
-            result = inner(self, *arguments, **named)
-            counted.update(probe(self, result, *arguments, **named))
+        def outer(self: Any, *arguments: Any, **kwargs: Any) -> Any:
+            result = inner(self, *arguments, **kwargs)
+            counted.update(probe(self, result, *arguments, **kwargs))
             return result
 
         _register(owner, method, outer)
@@ -296,8 +296,8 @@ _before(Coordinator, "step_down")(lambda self: iter(["leadership ended"]))
 _after(paxos_leader.Leader, "tick")(lambda self, result, now: _if(not result, "leader without a majority stepped down"))
 _before(RaftLog, "truncate")(lambda self, slot: _if(slot <= self.last_slot, "conflicting suffix cut"))
 _after(Acceptor, "page")(lambda self, result, from_slot: _if(result[1], "phase 1 in pages"))
-_after(LeaderRebalancer, "tick")(lambda self, result, *asked: _if(result, "group given back to its preferred leader"))
-_before(LeaderRebalancer, "begin")(lambda self, handed_over: _if(handed_over, "leadership transferred"))
+_after(LeaderRebalancer, "tick")(lambda self, result, *rest: _if(result, "group given back to its preferred leader"))
+_before(LeaderRebalancer, "begin")(lambda self, was_transferred: _if(was_transferred, "leadership transferred"))
 _before(Driver, "join")(lambda self, code, joined: iter(["replica begun by a new member"]))
 _before(ReplicaLoader, "rebuild")(lambda self, group: iter(["replica begun again without its store"]))
 _before(Placement, "_leave")(lambda self, group, slot: iter(["replica removed"]))
@@ -308,19 +308,21 @@ def _changes(self: Placement, group: Group, members: Any) -> Iterator[str]:
     yield from _if(len(members.voters) > len(group.configuration.members.voters), "learner made a voter")
 
 
-@_before(PrepareRound, "ask")
+@_before(PrepareRound, "prepares")
 def _prepares(self: PrepareRound, members: Any) -> Iterator[str]:
-    asked = self._next_slot
-    yield from _if(len(asked) > 1 and not asked.keys() >= set(members.voters), "members found in phase 1 asked too")
+    contacted = self._next_slot
+    yield from _if(
+        len(contacted) > 1 and not contacted.keys() >= set(members.voters), "members found in phase 1 asked too"
+    )
 
 
 _before(Group, "compact")(lambda self, slot: iter(["log compacted"]))
 
 
-@_before(SnapshotTransfer, "_exchange")
+@_before(SnapshotTransfer, "_swap_store")
 def _installs_snapshot(self: SnapshotTransfer, store: Any, epoch: int) -> Iterator[str]:
     yield "snapshot installed"
-    yield from _if(self.group.log.lacks_store, "snapshot installed over a corrupt store")
+    yield from _if(self.group.log.needs_snapshot, "snapshot installed over a corrupt store")
 
 
 _before(SnapshotReceiver, "accept")(lambda self, chunk: _if(chunk.offset > self.received, "chunk out of order"))
@@ -329,7 +331,7 @@ _before(SnapshotSender, "tick")(lambda self: _if(self._stalled_ticks + 1 >= RESE
 
 @_before(SnapshotTransfer, "_start")
 def _store_begins(self: SnapshotTransfer, sender: int, chunk: SnapshotChunk) -> Iterator[str]:
-    before = self._receiving
+    before = self._receiver
     yield from _if(before is not None and 0 < before.received < before.size, "partial snapshot replaced")
 
 
@@ -344,8 +346,8 @@ def _store_is_complete(
 
 @_before(raft.Leader, "tick")
 def _raft_leader_ticks(self: raft.Leader) -> Iterator[str]:
-    heard = 1 + sum(self._is_active(progress) for progress in self.peers.values())
-    yield from _if(heard < self.replica.members.quorum, "leader without a majority stepped down")
+    active = 1 + sum(self._is_active(progress) for progress in self.peers.values())
+    yield from _if(active < self.replica.members.quorum, "leader without a majority stepped down")
 
 
 @_before(RaftReplica, "become_candidate")
@@ -383,14 +385,12 @@ def _compacted(self: Compaction, result: list[bytes]) -> Iterator[str]:
         yield from _if(isinstance(decode_record(record)[1], LogReset), "log rewritten")
 
 
-_before(Group, "stop")(lambda self, why: iter(["replica stopped by a lost engine"]))
-_before(DiskMonitor, "update")(
-    lambda self, trouble: _if(trouble and not self.write_error, "low on disk: writes refused")
-)
+_before(Group, "stop")(lambda self, reason: iter(["replica stopped by a lost engine"]))
+_before(DiskMonitor, "update")(lambda self, error: _if(error and not self.write_error, "low on disk: writes refused"))
 
 # -- transactions
 
-_after(ShardState, "is_late")(lambda self, result, txn: _if(result, "late message refused"))
+_after(ShardState, "is_too_old")(lambda self, result, txn: _if(result, "late message refused"))
 _before(ShardState, "evaluate")(
     lambda self, fragments, *rest: _if(
         self.applied > self.engine.applied,
@@ -403,7 +403,7 @@ _before(StatementProcessor, "catch_up")(lambda self, version, deadline: iter(["s
 _before(EndTxnBatcher, "propose")(
     lambda self, *entries: _if(entries and self._waiting, "outcome batched with another entry")
 )
-_before(Coordinator, "_hold")(lambda self, leading, serve: iter(["value waits for a reservation"]))
+_before(Coordinator, "_defer")(lambda self, leading, serve: iter(["value waits for a reservation"]))
 _before(IdempotencyKeys, "on_fenced")(lambda self, entry: iter(["key fenced"]))
 
 
@@ -412,7 +412,7 @@ _after(RowLocker, "wait_for_prepared")(
 )
 
 
-@_after(RowLocker, "_free")
+@_after(RowLocker, "_unlocked_rows")
 def _skips_locked(self: RowLocker, result: Any, active: Any, fragment: Any, rows: Any, changed: Any) -> Iterator[str]:
     wanted = len(rows) if fragment.rows.limit < 0 else fragment.rows.limit
     yield from _if(result != rows[:wanted], "row that SKIP LOCKED left out")
@@ -444,11 +444,11 @@ def _executes(self: Attempt, shard: str) -> Iterator[str]:
     )
 
 
-@_before(InDoubtResolver, "_ask")
+@_before(InDoubtResolver, "_request_outcome")
 def _resolves(self: InDoubtResolver, txn: bytes, doubt: Any) -> Iterator[str]:
     is_inherited = self.host.now - doubt.since < FIRST_REQUEST_TICKS
-    yield from _if(is_inherited and not doubt.asks_commit_group, "in doubt, asked by a new leader at once")
-    yield from _if(doubt.asks_commit_group, "in doubt, commit group asked")
+    yield from _if(is_inherited and not doubt.is_escalated, "in doubt, asked by a new leader at once")
+    yield from _if(doubt.is_escalated, "in doubt, commit group asked")
 
 
 @_before(Attempt, "on_in_doubt")
@@ -467,14 +467,14 @@ def _aborts(self: Coordinator, txn: bytes, reason: str) -> Iterator[str]:
 
 
 @_before(Coordinator, "_send_outcome")
-def _sends_outcome(self: Coordinator, doubter: Any, decision: Any) -> Iterator[str]:
+def _sends_outcome(self: Coordinator, participant: Any, decision: Any) -> Iterator[str]:
     yield from _if(decision is None, "outcome sent although expired")
 
 
 @_before(Coordinator, "_on_timestamp_request")
 def _oracle(self: Coordinator, leading: Any, message: Any) -> Iterator[str]:
     seen = self.__dict__.setdefault("_seen_requests", set())
-    request = (message.node, message.boot, message.number)
+    request = (message.node, message.boot, message.request_id)
     yield from _if(request in seen, "oracle asked again")
     seen.add(request)
 
@@ -494,7 +494,7 @@ def _retries(self: OneShotRequest, parts: Any, work: Any) -> Iterator[str]:
     yield from _if(self.id, "attempt retried")
 
 
-@_before(OneShotRequest, "_repeat")
+@_before(OneShotRequest, "_replay")
 def _keyed(self: OneShotRequest, record: Any) -> Iterator[str]:
     yield "key had another outcome"
 
@@ -532,7 +532,7 @@ _before(FollowerRead, "on_refused")(lambda self, message: iter(["follower read r
 _after(FollowerRead, "on_rows")(lambda self, result, message: _if(not self._missing, "follower read"))
 
 
-@_before(LocalReader, "_answer")
+@_before(LocalReader, "_respond")
 def _answers(self: LocalReader, message: Any, rows: Any, error: BaseException | None) -> Iterator[str]:
     yield from _if(isinstance(error, SnapshotTooOld), "snapshot too old")
 

@@ -31,13 +31,13 @@ def explain(report: Report, max_runs: int = MAX_RUNS) -> str:
     if small.without:
         lines += [f"  {event}"[:WIDTH] for event in sorted(small.events, key=lambda event: event.due)]
     lines += ["", *chart(cut_at(recorder.steps, small.violation), LAST)]
-    return "\n".join([*lines, " " * 12 + formatting.with_names(small.violation)])
+    return "\n".join([*lines, " " * 12 + formatting.with_short_ids(small.violation)])
 
 
 def cut_at(steps: list[ChartEvent], violation: str) -> list[ChartEvent]:
-    """Returns the steps up to the last one that concerns the violation, and BEHIND more."""
+    """Returns the steps up to the last one that concerns the violation, and CONTEXT_STEPS more."""
     names = [f"request {number} gets" for number in _REQUEST.findall(violation)]
-    names += [match[0] for match in re.finditer(r"\bn\d+\.\d+\.\d+\b", formatting.with_names(violation))]
+    names += [match[0] for match in re.finditer(r"\bn\d+\.\d+\.\d+\b", formatting.with_short_ids(violation))]
     for end in range(len(steps), 0, -1):
         if any(name in steps[end - 1].text for name in names):
             return steps[: end + CONTEXT_STEPS]

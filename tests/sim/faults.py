@@ -97,7 +97,7 @@ class FaultInjector:
         self.plan_stale, self.begin_reader = plan_stale, begin_reader
         self.schedule = schedule
         self.rng = schedule.rng
-        self.is_over = False
+        self.is_healed = False
         self._damaged: set[str] = set()  # groups
         self._plan(PROFILES[profile])
 
@@ -112,7 +112,7 @@ class FaultInjector:
 
     def stop(self) -> None:
         """Heals all faults, restarts crashed nodes and resumes paused ones."""
-        self.is_over = True
+        self.is_healed = True
         self.cluster.network_faults.clear()
         for node in self.cluster.nodes.values():
             if node.process is not None and node.process.is_paused:
@@ -231,11 +231,11 @@ class FaultInjector:
     def _submit_later(self, minimum: float, limit: float, draw: Callable[[], tuple[int, Steps]]) -> None:
         """Schedules a request as an event of its own. `draw` returns its node and steps when it is due."""
 
-        def ask() -> None:
-            if not self.is_over:
+        def submit() -> None:
+            if not self.is_healed:
                 self.submit(*draw())
 
-        self.schedule.at(int(self.rng.uniform(minimum, limit) * SECOND), "request", ask)
+        self.schedule.at(int(self.rng.uniform(minimum, limit) * SECOND), "request", submit)
 
     def _report_peer_lost(self, group: str, number: int, peer: int) -> None:
         """Makes the group's replica on node `number` believe that its connection to `peer` broke."""
@@ -251,7 +251,7 @@ class FaultInjector:
             replica.on_peer_lost(peer)
             driver.wake()
 
-        process.do(lose)
+        process.execute(lose)
 
     def _partition_leader(self, group: str, leader: int, seconds: float) -> None:
         """Cuts the leader's replica off in one or both directions. Usually the others notice at once and elect."""
@@ -329,15 +329,15 @@ class FaultInjector:
         group = self.rng.choice(("c1", "c1", "c1", "s1", "s2"))
         self._depose(group, 0, self.rng.randint(2, 4), tries=1)
 
-    def _depose(self, group: str, epoch: int, left: int, tries: int = 500) -> None:
+    def _depose(self, group: str, epoch: int, remaining: int, tries: int = 500) -> None:
         """Waits for a leader of a newer epoch, cuts it off, and reconnects the previous one."""
         code = ids.group_code(group)
-        led = [(d.groups[code].served_epoch, d.node) for d in self.cluster.drivers() if code in d.groups]
-        newest, leader = max(led, default=(0, 0))
-        if self.is_over or not left or not tries:
+        leaders = [(d.groups[code].served_epoch, d.node) for d in self.cluster.drivers() if code in d.groups]
+        newest, leader = max(leaders, default=(0, 0))
+        if self.is_healed or not remaining or not tries:
             return
         if newest <= epoch:
-            self._later(0.001, 0.004, lambda: self._depose(group, epoch, left, tries - 1))
+            self._later(0.001, 0.004, lambda: self._depose(group, epoch, remaining, tries - 1))
             return
         network_faults = self.cluster.network_faults
         network_faults.cut_logs = {cut for cut in network_faults.cut_logs if cut[2] != code}
@@ -345,7 +345,7 @@ class FaultInjector:
         for _ in range(self.rng.randint(0, 8)):
             self._submit_later(0, 0.05, lambda: (leader, self._uncontended_inserts()))
         pause = self.rng.choice((0.0, self.rng.uniform(0, 0.5)))
-        self._later(pause, pause, lambda: self._depose(group, newest, left - 1))
+        self._later(pause, pause, lambda: self._depose(group, newest, remaining - 1))
 
     def _uncontended_inserts(self) -> Steps:
         """Returns uncontended inserts, usually on two shards, so that many decisions run at once."""
@@ -372,19 +372,19 @@ class FaultInjector:
                 0, 0.8, lambda: (self._random_node(), self.rng.choice(([], self._uncontended_inserts())))
             )
 
-        asked = self.cluster.nodes[self._random_node()].process or process
+        gateway = self.cluster.nodes[self._random_node()].process or process
 
-        def give() -> None:
-            driver = asked.driver
+        def request_transfer() -> None:
+            driver = gateway.driver
             assert driver is not None, "a running node has a driver"
-            if asked is process:
+            if gateway is process:
                 if code in driver.groups:
                     driver.groups[code].transfer_leadership(transferee)
             else:
                 driver.gateway.rpc.transfer_leader(group, transferee, 3_000, lambda answer: None)
             driver.wake()
 
-        asked.do(give)
+        gateway.execute(request_transfer)
 
     def dueling_candidates(self) -> None:
         """Crashes the leader, and again when it votes, while two candidates that cannot reach each other compete."""
@@ -458,12 +458,12 @@ class FaultInjector:
         node.disk.fails = self.rng.choice(("write", "sync", "sync"))
         self.cluster.log_event(f"the next {node.disk.fails} will fail", node.number)
         if self.rng.random() < 0.5:
-            node.disk.start_dies_in = self.rng.randint(0, 2)
+            node.disk.startup_crash_after = self.rng.randint(0, 2)
         for _ in range(self.rng.randint(0, 2)):
             self._later(0.05, 3, lambda: self._power_off(node))
 
     def _power_off(self, node: SimNode) -> None:
-        if not self.is_over:
+        if not self.is_healed:
             self.cluster.crash(node.number, power=True)
             self._start_later(node, 0.01, 1)
 
@@ -472,7 +472,7 @@ class FaultInjector:
         for node in self._nodes() if self.rng.random() < 0.4 else [self._node()]:
             self._power_off(node)
             if self.rng.random() < 0.4:
-                node.disk.start_dies_in = self.rng.randint(0, 5)
+                node.disk.startup_crash_after = self.rng.randint(0, 5)
 
     def cut_power(self) -> None:
         """Cuts the power during a write and soon again, because each start must be able to read what the last left."""
@@ -488,12 +488,12 @@ class FaultInjector:
         node.disk.free = self.rng.randrange(LOW_BYTES)
         self.cluster.log_event("its disk runs low", node.number)
         self._later(0, 2, lambda: self._fill(node))
-        self._later(1, 4, node.disk.make_room)
+        self._later(1, 4, node.disk.free_space)
 
     def _fill(self, node: SimNode) -> None:
-        if node.disk.free < LOW_BYTES and not self.is_over:
-            node.disk.room = self.rng.choice((0, self.rng.randrange(3_000)))
-            self.cluster.log_event(f"its disk has {node.disk.room} bytes left", node.number)
+        if node.disk.free < LOW_BYTES and not self.is_healed:
+            node.disk.space_left = self.rng.choice((0, self.rng.randrange(3_000)))
+            self.cluster.log_event(f"its disk has {node.disk.space_left} bytes left", node.number)
 
     def slow_syncs(self) -> None:
         node = self._node()
@@ -511,7 +511,7 @@ class FaultInjector:
         """Reverts a running replica's store. A leader gets an error, but a shard's follower may not notice."""
         node = self._node()
         driver = node.process.driver if node.process is not None else None
-        if driver is None or self.is_over:
+        if driver is None or self.is_healed:
             return
         kinds = self.rng.choice(("s", "sc"))
         groups = [each for each in driver.groups.values() if each.group[0] in kinds and not each.stopped]
@@ -519,7 +519,7 @@ class FaultInjector:
             return
         group = self.rng.choice(groups)
         # A coordinator would serve old data until its next batch, so it always gets an error, as SQLite would give.
-        raises_error = bool(group.log.leads) or group.group[0] == "c" or self.rng.random() < 0.3
+        raises_error = bool(group.log.is_leader) or group.group[0] == "c" or self.rng.random() < 0.3
         if not node.stores.lose(group.group, raises_error):
             return
         how = "gets an error" if raises_error else "does not notice"

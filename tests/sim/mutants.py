@@ -24,7 +24,7 @@ from tests.support.mutants import MUTANTS, ROOT, copy_with
 MAX_SEEDS = 200
 SEEDS_FILE = Path(__file__).with_name("mutant_seeds.json")
 SIMULATED = [name for name, mutant in MUTANTS.items() if mutant.simulated]
-_SEEDS_BY_PREFIX = {"shop": traffic.BUSY, "spills": spills.SEEDS}  # the keys are first words of mutants' names
+_SEEDS_BY_PREFIX = {"shop": traffic.BUSY_SEEDS, "spills": spills.SEEDS}  # the keys are first words of mutants' names
 
 _SEARCH = """
 import json, sys

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tests.sim.schedule import Event, Number, numbers_text
+from tests.sim.schedule import Event, EventId, format_event_ids
 
 
 @dataclass
@@ -15,7 +15,7 @@ class Report:
     seed: int
     requested_profile: str
     profile: str
-    without: frozenset[Number] = frozenset()  # events that were left out
+    without: frozenset[EventId] = frozenset()  # events that were left out
     trace: str = ""
     invariant: str = ""
     violation: str = ""
@@ -28,5 +28,5 @@ class Report:
     def command(self) -> str:
         """Returns the command that replays the run."""
         profile = f" --profile {self.requested_profile}" if self.requested_profile else ""
-        without = f" --without {numbers_text(self.without)}" if self.without else ""
+        without = f" --without {format_event_ids(self.without)}" if self.without else ""
         return f"python -m tests.sim --seed {self.seed}{profile}{without}"

@@ -15,31 +15,31 @@ from dataclasses import dataclass, field
 
 from tests.sim.env.timeline import SECOND, Timeline
 
-Number = tuple[int, ...]
+EventId = tuple[int, ...]
 
 MAX_EVENTS = 10_000  # the limit on events in a run, and on parts of an event
 
 
 @dataclass(eq=False)
 class Event:
-    """`what` describes the event, and `effects` lists the effects that were recorded while it ran."""
+    """`label` describes the event, and `effects` lists the effects that were recorded while it ran."""
 
-    number: Number
+    number: EventId
     due: int
-    what: str
+    label: str
     parts: int = 0
     steps: int = 0
     effects: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
         effects = f": {', '.join(self.effects)}" if self.effects else ""
-        return f"{self.due / SECOND:9.4f} s  {number_text(self.number):>6}  {self.what}{effects}"
+        return f"{self.due / SECOND:9.4f} s  {format_event_id(self.number):>6}  {self.label}{effects}"
 
 
 class Schedule:
     """`at` plans an event. `later` plans a step of the current event, which cannot be left out separately."""
 
-    def __init__(self, timeline: Timeline, rng: random.Random, seed: str, without: Iterable[Number] = ()) -> None:
+    def __init__(self, timeline: Timeline, rng: random.Random, seed: str, without: Iterable[EventId] = ()) -> None:
         self.rng = rng
         self.events: list[Event] = []
         self.current: Event | None = None
@@ -53,17 +53,17 @@ class Schedule:
         """Reseeds `rng` for a phase of the run that draws numbers outside of events."""
         self.rng.seed(f"{self._seed} {part}")
 
-    def at(self, delay: int, what: str, callback: Callable[[], None]) -> None:
-        event = Event(self._next_number(), self._timeline.now + max(0, delay), what)
+    def at(self, delay: int, label: str, callback: Callable[[], None]) -> None:
+        event = Event(self._next_number(), self._timeline.now + max(0, delay), label)
         if event.number not in self._without:
             self.events.append(event)
-            self._timeline.at(delay, lambda: self._do(event, number_text(event.number), callback))
+            self._timeline.at(delay, lambda: self._do(event, format_event_id(event.number), callback))
 
     def later(self, delay: int, callback: Callable[[], None]) -> None:
         event = self.current
         assert event is not None, "only an event can plan a step"
         event.steps += 1
-        stream = f"{number_text(event.number)} step {event.steps}"
+        stream = f"{format_event_id(event.number)} step {event.steps}"
         self._timeline.at(delay, lambda: self._do(event, stream, callback))
 
     def event_id(self) -> int:
@@ -74,7 +74,7 @@ class Schedule:
             number = number * MAX_EVENTS + part
         return number
 
-    def _next_number(self) -> Number:
+    def _next_number(self) -> EventId:
         if self.current is None:
             self._planned += 1
             assert self._planned < MAX_EVENTS, "too many events for unique numbers"
@@ -96,32 +96,32 @@ class Schedule:
 # -- event numbers as text: "3,7.1-7.4,12-80"
 
 
-def number_text(number: Number) -> str:
+def format_event_id(number: EventId) -> str:
     return ".".join(map(str, number))
 
 
-def numbers_text(numbers: Iterable[Number]) -> str:
+def format_event_ids(numbers: Iterable[EventId]) -> str:
     """Formats the numbers, joining consecutive ones into ranges."""
-    ranges: list[tuple[Number, Number]] = []
+    ranges: list[tuple[EventId, EventId]] = []
     for number in sorted(numbers):
         if ranges and (*ranges[-1][1][:-1], ranges[-1][1][-1] + 1) == number:
             ranges[-1] = (ranges[-1][0], number)
         else:
             ranges.append((number, number))
-    return ",".join(number_text(a) if a == b else f"{number_text(a)}-{number_text(b)}" for a, b in ranges)
+    return ",".join(format_event_id(a) if a == b else f"{format_event_id(a)}-{format_event_id(b)}" for a, b in ranges)
 
 
-def numbers_of(text: str) -> frozenset[Number]:
-    """Parses the output of `numbers_text`, or raises ValueError."""
-    numbers: set[Number] = set()
+def parse_event_ids(text: str) -> frozenset[EventId]:
+    """Parses the output of `format_event_ids`, or raises ValueError."""
+    numbers: set[EventId] = set()
     for each in filter(None, text.split(",")):
         first, _, last = each.partition("-")
-        begin, end = _number_of(first), _number_of(last or first)
+        begin, end = _parse_event_id(first), _parse_event_id(last or first)
         if begin[:-1] != end[:-1] or begin > end:
             raise ValueError(f"{each} is not a range of numbers")
         numbers.update((*begin[:-1], number) for number in range(begin[-1], end[-1] + 1))
     return frozenset(numbers)
 
 
-def _number_of(text: str) -> Number:
+def _parse_event_id(text: str) -> EventId:
     return tuple(int(part) for part in text.split("."))

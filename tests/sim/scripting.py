@@ -14,9 +14,9 @@ from txstore.protocol.messages import RUN, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Statement
 
 
-def until(simulation: Simulation, holds: Callable[[], Any]) -> None:
+def until(simulation: Simulation, condition: Callable[[], Any]) -> None:
     for _ in range(20_000):
-        if holds():
+        if condition():
             return
         simulation.cluster.run(MS)
     raise AssertionError("it has not happened within 20 s")
@@ -29,20 +29,20 @@ def wait_for_response(simulation: Simulation, operation: Operation) -> Any:
 
 def staged(driver: Driver) -> list[str]:
     engine: Any = driver.groups[ids.group_code("s0")].store
-    return [entry.name for entry in engine.tables() if entry.builder]
+    return [entry.name for entry in engine.tables() if entry.job_id]
 
 
-Ask = Callable[[int, int, Steps], Any]
+Send = Callable[[int, int, Steps], Any]
 
 
-def begin_transaction(simulation: Simulation, driver: Driver) -> tuple[str, Ask]:
-    """Begins a transaction. Returns its id and `ask(verb, seq, steps)`, which runs a second and gives the answer."""
+def begin_transaction(simulation: Simulation, driver: Driver) -> tuple[str, Send]:
+    """Begins a transaction. Returns its id and `send(op, seq, steps)`, which runs a second and gives the answer."""
     response: list[Any] = []
 
-    def ask(verb: int, seq: int, steps: Steps) -> Any:
+    def send(op: int, seq: int, steps: Steps) -> Any:
         statements = [statement(step_name, arguments) for step_name, arguments in steps]
         driver.gateway.interactive.handle(
-            TxnRequest(0, response[0].id, verb, seq, statements, "", 5_000), response.append
+            TxnRequest(0, response[0].id, op, seq, statements, "", 5_000), response.append
         )
         driver.wake()
         simulation.cluster.run(SECOND)
@@ -52,7 +52,7 @@ def begin_transaction(simulation: Simulation, driver: Driver) -> tuple[str, Ask]
     driver.wake()
     simulation.cluster.run(SECOND)
     assert isinstance(response[0], OpenTxnInfo), response
-    return response[0].id, ask
+    return response[0].id, send
 
 
 class SqlClient:
@@ -66,22 +66,22 @@ class SqlClient:
         operation.request.statements[0].lock_timeout_ms = limit_ms
         return self.simulation.send(operation)
 
-    def ask(self, sql: str, limit_ms: int = 0) -> Any:
+    def query(self, sql: str, limit_ms: int = 0) -> Any:
         return wait_for_response(self.simulation, self.send(sql, limit_ms))
 
-    def answer(self, found: list[Any]) -> Any:
+    def wait_for(self, replies: list[Any]) -> Any:
         self.driver.wake()
-        until(self.simulation, lambda: found)
-        return found[0]
+        until(self.simulation, lambda: replies)
+        return replies[0]
 
     def begin(self, sql: str) -> str:
-        self.driver.gateway.interactive.begin(0, b"", (found := list[Any]()).append)
-        id: str = self.answer(found).id
+        self.driver.gateway.interactive.begin(0, b"", (replies := list[Any]()).append)
+        id: str = self.wait_for(replies).id
         self.call(id, RUN, Statement(sql))
         return id
 
-    def call(self, id: str, verb: int, *statements: Statement) -> Any:
+    def call(self, id: str, op: int, *statements: Statement) -> Any:
         self.driver.gateway.interactive.handle(
-            TxnRequest(0, id, verb, 0, list(statements), "s"), (found := list[Any]()).append
+            TxnRequest(0, id, op, 0, list(statements), "s"), (replies := list[Any]()).append
         )
-        return self.answer(found)
+        return self.wait_for(replies)

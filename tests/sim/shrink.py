@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tests.sim.report import Report
-from tests.sim.schedule import Number
+from tests.sim.schedule import EventId
 from tests.sim.simulation import simulate
 
 MAX_RUNS = 60  # these take about a minute
@@ -37,24 +37,24 @@ class Shrinker:
             self._reduce(self._parts)
         return self.report
 
-    def _events(self) -> list[Number]:
+    def _events(self) -> list[EventId]:
         """Returns the events latest first, so that those after the failure are removed quickly."""
         events = sorted(self.report.events, key=lambda event: event.due, reverse=True)
         return [event.number for event in events if len(event.number) == 1]
 
-    def _parts(self) -> list[Number]:
+    def _parts(self) -> list[EventId]:
         return [event.number for event in self.report.events if len(event.number) > 1]
 
-    def _reduce(self, which: Callable[[], list[Number]]) -> None:
-        size = len(which())
+    def _reduce(self, candidates: Callable[[], list[EventId]]) -> None:
+        size = len(candidates())
         while size:
-            if not self._leave_out_any(which, size) or size > 1:
+            if not self._leave_out_any(candidates, size) or size > 1:
                 size //= 2
 
-    def _leave_out_any(self, which: Callable[[], list[Number]], size: int) -> bool:
+    def _leave_out_any(self, candidates: Callable[[], list[EventId]], size: int) -> bool:
         """Makes one pass in chunks of `size`, and returns whether it removed any."""
         begin, any_left_out = 0, False
-        while chunk := which()[begin : begin + size]:
+        while chunk := candidates()[begin : begin + size]:
             if self.runs >= self._max_runs:
                 return False
             if self._try(chunk):
@@ -63,10 +63,10 @@ class Shrinker:
                 begin += size
         return any_left_out
 
-    def _try(self, chunk: list[Number]) -> bool:
+    def _try(self, chunk: list[EventId]) -> bool:
         self.runs += 1
-        gone = self.report.without.union(chunk)
-        without = frozenset(number for number in gone if number[:1] not in gone - {number})
+        omitted = self.report.without.union(chunk)
+        without = frozenset(number for number in omitted if number[:1] not in omitted - {number})
         report = self._run(self.report.seed, self.report.requested_profile, without)
         if report.invariant != self.report.invariant:
             return False

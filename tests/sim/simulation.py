@@ -22,8 +22,8 @@ from tests.sim.env.cluster import SimCluster, SimProcess
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.faults import FAULT_IDS, FAULT_PHASE, PROFILE_BY_DIGIT, PROFILES, RANDOM_PROFILES, FaultInjector
 from tests.sim.report import Report
-from tests.sim.schedule import Number, Schedule
-from tests.sim.shop.traffic import BUSY, Shop
+from tests.sim.schedule import EventId, Schedule
+from tests.sim.shop.traffic import BUSY_SEEDS, Shop
 from tests.sim.tracing import formatting
 from tests.sim.tracing.recorder import Recorder
 from tests.sim.workloads import expiry, spills
@@ -34,8 +34,8 @@ from tests.sim.workloads.lists import ListWorkload
 from tests.sim.workloads.node_replacement import NodeReplacement
 from tests.sim.workloads.operations import (
     ACCOUNTS,
-    EXTRA_KEYS,
-    EXTRAS,
+    DDL_KEYS,
+    DDL_TABLES,
     SCHEMA,
     Operation,
     OperationMix,
@@ -60,31 +60,33 @@ class Simulation:
     """One run, determined by its seed. `run` raises Violation if an invariant fails."""
 
     def __init__(
-        self, seed: int, profile: str = "", without: Iterable[Number] = (), constants: Constants | None = None
+        self, seed: int, profile: str = "", without: Iterable[EventId] = (), constants: Constants | None = None
     ) -> None:
         self.rng = random.Random(f"{seed} {profile}")
         self.profile = (
-            profile or ("shop" if seed in BUSY else PROFILE_BY_DIGIT.get(seed % 10)) or self.rng.choice(RANDOM_PROFILES)
+            profile
+            or ("shop" if seed in BUSY_SEEDS else PROFILE_BY_DIGIT.get(seed % 10))
+            or self.rng.choice(RANDOM_PROFILES)
         )
         assert self.profile in PROFILES, f"profiles: {', '.join(PROFILES)}"
         self.seed, self.shards = seed, self.rng.choice((2, 3))
         self.model = ReferenceModel()
         self.monitor = InvariantMonitor(self.model)
         self.operations: list[Operation] = []
-        self.max_acknowledged_ts = self.set_up_at = 0  # timestamps
+        self.max_acknowledged_ts = self.setup_ts = 0  # timestamps
         self.statuses: list[tuple[bytes, TxnStatus]] = []
-        self.replays = SnapshotChecker(self.model, self.rng)
+        self.snapshots = SnapshotChecker(self.model, self.rng)
         self.cluster = SimCluster(self.rng.getrandbits(64), self.shards, self._on_start, self.profile, constants)
         self.schedule = Schedule(self.cluster.timeline, self.rng, f"{seed} {profile}", without)
         self.model.constants, self.model.timeline = self.cluster.constants, self.cluster.timeline
         self.mix = OperationMix(self.rng, self.shards)
         self.lists = ListWorkload(self)
         self.shop = Shop(self, seed)
-        self.keyed = IdempotencyWorkload(self)
+        self.idempotency = IdempotencyWorkload(self)
         self.replacement = NodeReplacement(self)
         self.sessions = SessionWorkload(self, f"{seed} {profile}")
         self.readers = ReadOnlyWorkload(self, f"{seed} {profile}")
-        self.past = HistoricalReads(self, f"{seed} {profile}")
+        self.historical = HistoricalReads(self, f"{seed} {profile}")
         self.stale = StaleReads(self, f"{seed} {profile}")
         self.max_active = self.rng.choice((4_096, 4_096, 2 if self.profile != "shop" else 8))  # 4,096 is rarely met
         # With a limit of 3, most transactions escalate their locks.
@@ -93,7 +95,7 @@ class Simulation:
 
     def _on_start(self, process: SimProcess) -> None:
         self.monitor.on_start(process)
-        self.replays.on_start(process)
+        self.snapshots.on_start(process)
 
     def run(self) -> None:
         execution.MAX_ACTIVE, lock_planning.MAX_LOCKS = self.max_active, self.max_locks
@@ -109,13 +111,13 @@ class Simulation:
             return
         self.shop.set_up()
         self.set_up()
-        plan_stale, begin_reader = self.keyed.plan_stale, self.readers.begin_reader
+        plan_stale, begin_reader = self.idempotency.plan_stale, self.readers.begin_reader
         faults = FaultInjector(
             self.cluster, self.schedule, self.profile, self._submit_for_fault, plan_stale, begin_reader
         )
         within = int(self.rng.uniform(2, 9) * SECOND)
         self._plan_traffic(self.rng.randint(20, 60), within)
-        self.keyed.plan(self.rng.randint(0, 16), within)
+        self.idempotency.plan(self.rng.randint(0, 16), within)
         self.lists.plan(self.rng.randint(8, 20), within)
         self.sessions.plan(12, within)
         self.stale.plan(12, within)
@@ -125,7 +127,7 @@ class Simulation:
             self.replacement.plan()
         self._run(FAULT_PHASE)
         faults.stop()
-        self.sessions.is_over = True
+        self.sessions.is_healed = True
         self.schedule.begin("peace")  # the label seeds the healed phase, so mutant_seeds.json depends on it
         execution.MAX_ACTIVE = MAX_ACTIVE  # after the faults, no request may be refused as busy
         self.check_progress()
@@ -135,11 +137,11 @@ class Simulation:
             self._wait_until(lambda: quiescence.misplaced_leader(self.cluster.drivers()))
         if self.profile == "late":
             self.schedule.begin("rest")
-            self.rng.choice((expiry.linger, expiry.idle))(self)
+            self.rng.choice((expiry.light_traffic, expiry.idle))(self)
         self.schedule.begin("end")
         self.lists.read_final_state()
         self.shop.read_final_state()
-        self.replays.check_at_end(self._run)
+        self.snapshots.check_at_end(self._run)
         self.wait_for_quiescence()
         self.check_history()
 
@@ -154,10 +156,10 @@ class Simulation:
             self._until_committed([("schema", [sql])])
         self._until_committed([("open", list(range(ACCOUNTS)))])
         self.lists.set_up()
-        for name in EXTRAS:
+        for name in DDL_TABLES:
             self._until_committed([("create", [name])])
-            self._until_committed([("put", [name, key, key % 3]) for key in range(1, EXTRA_KEYS // 2)])
-        self.set_up_at = self.max_acknowledged_ts
+            self._until_committed([("put", [name, key, key % 3]) for key in range(1, DDL_KEYS // 2)])
+        self.setup_ts = self.max_acknowledged_ts
 
     def _until_committed(self, steps: Steps, node: int = 0, key: str = "") -> None:
         operation = self._until_answered(steps, node, key)
@@ -183,16 +185,16 @@ class Simulation:
             self.schedule.at(self.rng.randint(0, within) if alone else when, "request", request)
 
     def _one_request(self, steps: Steps) -> None:
-        if self.past.maybe_submit(steps):
+        if self.historical.maybe_submit(steps):
             return
         rng, operation = self.rng, self.submit_any(steps)
-        if operation.named and rng.random() < 0.5:
+        if operation.no_retry and rng.random() < 0.5:
             delay = int(rng.choice((rng.uniform(0, 0.02), rng.uniform(0, 2))) * SECOND)
             self.schedule.at(delay, "status of that request", lambda: self.look_up_or_fence(operation))
         step_name, arguments = steps[0]
         for _ in range(READERS if step_name == "add_column" else 0):  # they read the table while it is altered
-            see: Steps = [("scan", arguments[:1])]
-            self.schedule.at(rng.randint(0, 20 * MS), "reader", partial(self._one_request, see))
+            scan: Steps = [("scan", arguments[:1])]
+            self.schedule.at(rng.randint(0, 20 * MS), "reader", partial(self._one_request, scan))
 
     def submit_any(self, steps: Steps) -> Operation:
         rng = self.rng
@@ -205,12 +207,18 @@ class Simulation:
         self.submit(steps or self.mix.draw(), node, False, self.rng.choice((400, 1500, 4000)))
 
     def submit(
-        self, steps: Steps, node: int, named: bool = False, timeout_ms: int = 4_000, key: str = "", locked: Any = None
+        self,
+        steps: Steps,
+        node: int,
+        no_retry: bool = False,
+        timeout_ms: int = 4_000,
+        key: str = "",
+        locked: Any = None,
     ) -> Operation:
         """Submits a request. If `locked` is None, a random draw decides whether it reads under locks."""
         if locked is None:
             locked = self.rng.random() < 0.3
-        operation = Operation(len(self.operations), steps, node, named, locked, timeout_ms, key=key)
+        operation = Operation(len(self.operations), steps, node, no_retry, locked, timeout_ms, key=key)
         operation.start_ts = self.max_acknowledged_ts
         return self.send(operation)
 
@@ -218,7 +226,7 @@ class Simulation:
         operation.begun_at = self.cluster.timeline.now
         self.operations.append(operation)
         node, request = operation.node, operation.request
-        self.monitor.of_statements[id(request.statements)] = operation
+        self.monitor.by_statements[id(request.statements)] = operation
         process = self.cluster.nodes[node].process
         if process is None:
             return operation
@@ -226,9 +234,9 @@ class Simulation:
         def response(reply: Reply | StoreError) -> None:
             reply = as_received(reply)
             operation.response, operation.responded_at = reply, self.cluster.timeline.now
-            operation.end_ts = max(self.max_acknowledged_ts, self.model.newest)
+            operation.end_ts = max(self.max_acknowledged_ts, self.model.max_commit_ts)
             self.cluster.log_event(f"request {operation.number} gets {formatting.answer(reply)}", node, "<")
-            self.past.on_response(operation, reply)
+            self.historical.on_response(operation, reply)
             self.stale.on_response(operation, reply)
             if isinstance(reply, Reply):
                 self.max_acknowledged_ts = max(self.max_acknowledged_ts, reply.commit_ts, reply.ts)
@@ -237,10 +245,10 @@ class Simulation:
             driver = process.driver
             assert driver is not None, "a running node has a driver"
             self.cluster.log_event(operation.title, node, ">")
-            driver.gateway.submit(request, 0, operation.named, b"", lambda name: None, response)
+            driver.gateway.submit(request, 0, operation.no_retry, b"", lambda name: None, response)
             driver.wake()
 
-        process.do(begin)
+        process.execute(begin)
         return operation
 
     # -- statuses and fences
@@ -264,11 +272,11 @@ class Simulation:
             if isinstance(response, TxnStatus):
                 self._record_status(txn, response, fence, was_committed)
 
-        def ask(driver: Driver) -> None:
+        def send(driver: Driver) -> None:
             driver.gateway.rpc.txn_status(ids.to_text(txn), fence, 3_000, callback)
             driver.wake()
 
-        process.do(lambda: ask(process.driver))  # type: ignore[arg-type]
+        process.execute(lambda: send(process.driver))  # type: ignore[arg-type]
         return responses
 
     def _record_status(self, txn: bytes, status: TxnStatus, fence: bool, was_committed: bool) -> None:
@@ -282,22 +290,22 @@ class Simulation:
     # -- the end
 
     def check_progress(self) -> None:
-        self._wait_until(self.replacement.why_not_done)
+        self._wait_until(self.replacement.pending_reason)
         self.wait_for_quiescence()
-        here = self.cluster.members()
-        for node in here:
+        members = self.cluster.members()
+        for node in members:
             self._until_committed([("add", [a, 1]) for a in range(ACCOUNTS)])
             self._until_committed([("sum", [])])
             for operation in self.operations:
-                is_asked_here = here[operation.number % len(here)] == node
-                if is_asked_here and operation.txns and not isinstance(operation.response, Reply):
+                is_assigned = members[operation.number % len(members)] == node
+                if is_assigned and operation.txns and not isinstance(operation.response, Reply):
                     self._resolve_status(operation, node)
         self.stale.check_follower_reads()
-        self.past.check_follower_reads()
+        self.historical.check_follower_reads()
         self.wait_for_quiescence()
 
     def wait_for_quiescence(self) -> None:
-        targets = self._chosen()
+        targets = self._chosen_slots()
         self._wait_until(lambda: quiescence.unsettled(self.cluster.drivers(), targets))
 
     def _wait_until(self, pending_reason: Callable[[], str], step: int = SECOND // 4) -> None:
@@ -310,33 +318,33 @@ class Simulation:
 
     def _resolve_status(self, operation: Operation, node: int) -> None:
         """Asks for the operation's status, and asks again if an earlier fault still makes the node restart."""
-        responses, asked = list[TxnStatus | StoreError](), None
+        responses, contacted = list[TxnStatus | StoreError](), None
 
         def pending_reason() -> str:
-            nonlocal responses, asked
-            if not responses and asked is not self.cluster.nodes[node].process:
-                asked = self.cluster.nodes[node].process
+            nonlocal responses, contacted
+            if not responses and contacted is not self.cluster.nodes[node].process:
+                contacted = self.cluster.nodes[node].process
                 responses = self.look_up_status(operation.txns[-1], False, node)
             return "" if responses else "a status request has no answer"
 
         self._wait_until(pending_reason, 20 * MS)
         require(isinstance(responses[0], TxnStatus), "8 progress", f"no status after the faults: {responses}")
 
-    def _chosen(self) -> dict[str, int]:
+    def _chosen_slots(self) -> dict[str, int]:
         """Returns each group's highest applied slot. Watermarks keep adding entries, so zero lag is no usable goal."""
         return {group: len(log) for group, log in self.model.logs.items()}
 
     def check_history(self) -> None:
         dependencies.check(self.operations)
         self.check_logs()
-        history.check_existence(self.model, self.operations, self.set_up_at)
-        history.SerialRun(self.model, self.operations, self.set_up_at).run()
+        history.check_existence(self.model, self.operations, self.setup_ts)
+        history.SerialRun(self.model, self.operations, self.setup_ts).run()
         self.shop.check()
         self.check_engines()
 
     def check_logs(self) -> None:
         history.check_responses(self.model, self.operations)
-        idempotency.check(self.model, self.keyed.key_histories, self.cluster.constants.outcomes_kept_ms)
+        idempotency.check(self.model, self.idempotency.key_histories, self.cluster.constants.outcomes_kept_ms)
         for txn, status in self.statuses:
             history.check_status(self.model, txn, status)
         history.check_atomicity(self.model)
@@ -358,7 +366,7 @@ def _on_alarm(number: int, frame: object) -> None:
 
 
 def simulate(
-    seed: int, profile: str = "", without: frozenset[Number] = frozenset(), recorder: Recorder | None = None
+    seed: int, profile: str = "", without: frozenset[EventId] = frozenset(), recorder: Recorder | None = None
 ) -> Report:
     """Runs one seed. A failed assertion in the cores also counts as a violation."""
     signal.signal(signal.SIGVTALRM, _on_alarm)

@@ -16,8 +16,8 @@ NODES = (1, 2, 3)
 class BootstrapNode:
     """A node whose disk holds two records. A saved record becomes durable when the schedule calls `sync`."""
 
-    def __init__(self, scene: BootstrapCluster, number: int) -> None:
-        self.scene = scene
+    def __init__(self, cluster: BootstrapCluster, number: int) -> None:
+        self.cluster = cluster
         self.number = number
         self.cluster_identity: ClusterIdentity | None = None
         self.is_open = False
@@ -29,17 +29,17 @@ class BootstrapNode:
         """Restarts the node from its durable records."""
         self.unsaved = []
         self.bootstrapper = Bootstrapper(
-            self.number, NODES, b"i%d" % self.number, self.cluster_identity, self.is_open, self.scene.draw,
-            lambda node, message: self.scene.post(self.number, node, message),
+            self.number, NODES, b"i%d" % self.number, self.cluster_identity, self.is_open, self.cluster.new_identity,
+            lambda node, message: self.cluster.post(self.number, node, message),
             lambda record, callback: self.unsaved.append((record, callback)),
-            self.on_opened, self.scene.refused.append,
+            self.on_opened, self.cluster.refused.append,
         )  # fmt: skip
         return self.bootstrapper
 
     def on_opened(self, cluster_identity: ClusterIdentity) -> None:
         self.opened.append(cluster_identity)
-        held = [node.cluster_identity for node in self.scene.nodes.values()]
-        assert held == [cluster_identity] * len(NODES), (
+        identities = [node.cluster_identity for node in self.cluster.nodes.values()]
+        assert identities == [cluster_identity] * len(NODES), (
             "a node opened before all initial nodes had the cluster identity"
         )
 
@@ -59,15 +59,15 @@ class BootstrapCluster:
         self.rng = random.Random(seed)
         self.queue: list[tuple[int, int, Any]] = []
         self.refused: list[str] = []
-        self.drawn = 0
+        self.identities_created = 0
         self.now = 0
         self.nodes: dict[int, BootstrapNode] = {}
         for number in NODES:
             self.nodes[number] = BootstrapNode(self, number)
 
-    def draw(self, incarnations: dict[int, bytes]) -> ClusterIdentity:
-        self.drawn += 1
-        return ClusterIdentity(b"cluster %d" % self.drawn, incarnations, 3, 3)
+    def new_identity(self, incarnations: dict[int, bytes]) -> ClusterIdentity:
+        self.identities_created += 1
+        return ClusterIdentity(b"cluster %d" % self.identities_created, incarnations, 3, 3)
 
     def post(self, sender: int, to: int, message: Any) -> None:
         if self.rng.random() > 0.2:
@@ -94,11 +94,11 @@ class BootstrapCluster:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", range(300))
 def test_a_cluster_is_bootstrapped_once_despite_losses_and_crashes(seed: int, offset: int) -> None:
-    scene = BootstrapCluster(seed + offset)
+    cluster = BootstrapCluster(seed + offset)
     for _ in range(300):
-        scene.step(may_crash=True)
+        cluster.step(may_crash=True)
     for _ in range(1_500):
-        scene.step(may_crash=False)
-    assert all(node.is_open for node in scene.nodes.values())
-    assert len({node.cluster_identity.cluster_id for node in scene.nodes.values() if node.cluster_identity}) == 1
-    assert scene.refused == []
+        cluster.step(may_crash=False)
+    assert all(node.is_open for node in cluster.nodes.values())
+    assert len({node.cluster_identity.cluster_id for node in cluster.nodes.values() if node.cluster_identity}) == 1
+    assert cluster.refused == []

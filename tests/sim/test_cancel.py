@@ -9,7 +9,7 @@ from tests.sim.env.cluster import NODES
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import begin_transaction, wait_for_response
 from tests.sim.simulation import Simulation
-from tests.sim.workloads.operations import EXTRAS
+from tests.sim.workloads.operations import DDL_TABLES
 from txstore.errors import TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import RUN, CancelRequest
@@ -23,10 +23,10 @@ def test_a_cancelled_write_to_one_shard_waits_for_the_answer_of_the_fenced_shard
         simulation.cluster.run(5 * SECOND)
         driver = simulation.cluster.driver(NODES[0])
         assert driver is not None
-        update = [("increment", [EXTRAS[0], 1])]
-        _, ask = begin_transaction(simulation, driver)
-        assert isinstance(ask(RUN, 1, update), list)
-        write = simulation.submit(update, NODES[0], named=True, timeout_ms=10_000)
+        update = [("increment", [DDL_TABLES[0], 1])]
+        _, send = begin_transaction(simulation, driver)
+        assert isinstance(send(RUN, 1, update), list)
+        write = simulation.submit(update, NODES[0], no_retry=True, timeout_ms=10_000)
         simulation.cluster.run(SECOND // 2)
         (txn,) = write.txns
         assert WorkloadReport().respond(driver, CancelRequest(0, ids.to_text(txn))).running

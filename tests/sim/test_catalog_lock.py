@@ -10,7 +10,7 @@ from tests.sim.env.cluster import NODES
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import begin_transaction, wait_for_response
 from tests.sim.simulation import Simulation
-from tests.sim.workloads.operations import EXTRAS
+from tests.sim.workloads.operations import DDL_TABLES
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, RUN
 from txstore.protocol.requests import Reply
@@ -23,16 +23,16 @@ def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:
         simulation.cluster.run(5 * SECOND)
         driver = simulation.cluster.driver(NODES[0])
         assert driver is not None
-        held, free = EXTRAS
-        _, ask = begin_transaction(simulation, driver)
-        assert isinstance(ask(RUN, 1, [("increment", [held, 1])]), list)
+        held, free = DDL_TABLES
+        _, send = begin_transaction(simulation, driver)
+        assert isinstance(send(RUN, 1, [("increment", [held, 1])]), list)
         waits = simulation.submit([("add_column", [held, "more", 7])], NODES[1], timeout_ms=10_000)
         simulation.cluster.run(SECOND // 2)
         unblocked = simulation.submit([("add_column", [free, "more", 7])], NODES[2])
         simulation.cluster.run(SECOND // 2)
         assert isinstance(unblocked.response, Reply), "the ALTER was blocked by a row of another table"
         assert waits.response is None
-        assert isinstance(ask(COMMIT, 2, []), Reply)
+        assert isinstance(send(COMMIT, 2, []), Reply)
         assert isinstance(waits.response, Reply), "the ALTER was not replanned with the newer catalog"
     finally:
         simulation.cluster.close()
@@ -51,10 +51,10 @@ def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(lat
         behind = next(node for node in NODES if node != leader)
         cluster.network_faults.cut_logs = {(leader, behind, ids.group_code("s0"))}
         wait_for_response(simulation, simulation.submit([("schema", ["CREATE TABLE t (id INT PRIMARY KEY)"])], leader))
-        _, ask = begin_transaction(simulation, cluster.drivers()[NODES.index(leader)])
-        assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
+        _, send = begin_transaction(simulation, cluster.drivers()[NODES.index(leader)])
+        assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
         outdated = simulation.submit([("schema", [f"CREATE TABLE {late}"])], behind, timeout_ms=2_000)
         cluster.run(SECOND // 2)
         cluster.network_faults.clear()
         assert isinstance(wait_for_response(simulation, outdated), Reply)
-        assert isinstance(ask(COMMIT, 2, []), Reply)
+        assert isinstance(send(COMMIT, 2, []), Reply)

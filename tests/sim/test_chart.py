@@ -34,8 +34,8 @@ def test_a_chart_has_the_expected_layout() -> None:
         ChartEvent(1_001_500, ALL_UP, "Heartbeat term=4", 1, to=2, group="s0", is_heartbeat=True),
         ChartEvent(1_001_700, ALL_UP, "HeartbeatReply term=4", 2, to=1, group="s0", is_lost=True, is_heartbeat=True),
         ChartEvent(1_002_000, (UP, UP, DOWN), "crashes", 3, "X"),
-        ChartEvent(1_002_500, (UP, PAUSED, DOWN), "Append term=4", 2, to=3, group="s1", marks=("lost",), is_lost=True),
-        ChartEvent(2_003_000, ALL_UP, "Voted n1.1.4", 3, to=1, group="gw", marks=late),
+        ChartEvent(1_002_500, (UP, PAUSED, DOWN), "Append term=4", 2, to=3, group="s1", labels=("lost",), is_lost=True),
+        ChartEvent(2_003_000, ALL_UP, "Voted n1.1.4", 3, to=1, group="gw", labels=late),
     ]
     drawn = """\
                 n1        n2        n3         group
@@ -62,7 +62,7 @@ def test_consensus_and_transaction_messages_are_formatted_briefly() -> None:
         formatting.format_message("gw", Decided(TXN, False, 0, "wounded"))
         == "Decided n2.3.17 not commit reason=wounded"
     )
-    assert formatting.with_names(f"{TXN.hex()} or {ids.to_text(TXN)}") == "n2.3.17 or n2.3.17"
+    assert formatting.with_short_ids(f"{TXN.hex()} or {ids.to_text(TXN)}") == "n2.3.17 or n2.3.17"
 
 
 def test_the_chart_of_a_late_violation_ends_near_the_request_that_it_names() -> None:

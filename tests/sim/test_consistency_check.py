@@ -24,8 +24,8 @@ def change_a_row(simulation: Simulation, driver: Driver) -> None:
     engine._roll_back()
     for table in engine.tables():
         column = table.columns[-1].name
-        named = [name for (name,) in engine._main.read("SELECT name FROM sqlite_master")]
-        if table.physical in named and engine._main.read(f"SELECT 1 FROM {table.physical} WHERE {column} < 1000"):
+        existing = [name for (name,) in engine._main.read("SELECT name FROM sqlite_master")]
+        if table.physical in existing and engine._main.read(f"SELECT 1 FROM {table.physical} WHERE {column} < 1000"):
             engine._main.execute(f"UPDATE {table.physical} SET {column} = {column} + 1")
             return
     raise AssertionError("there is no row to change")
@@ -35,8 +35,8 @@ def rows_of(driver: Driver) -> list[str]:
     driver.groups[CODE].flush()
     store: Engine = driver.groups[CODE].store  # type: ignore[assignment]
     assert isinstance(store, SqliteEngine)
-    named = [name for (name,) in store._main.read("SELECT name FROM sqlite_master ORDER BY name")]
-    tables = [table.physical for table in store.tables() if table.physical in named]
+    existing = [name for (name,) in store._main.read("SELECT name FROM sqlite_master ORDER BY name")]
+    tables = [table.physical for table in store.tables() if table.physical in existing]
     return [repr(store._main.read(f"SELECT * FROM {table}")) for table in tables]
 
 
@@ -47,16 +47,16 @@ def test_a_replica_that_differs_from_the_majority_gets_a_new_store(is_leader: bo
         simulation.set_up()
         simulation.cluster.run(5 * SECOND)
         drivers = simulation.cluster.drivers()
-        wrong = next(each for each in drivers if bool(each.groups[CODE].served_epoch) == is_leader)
-        sound = rows_of(wrong)
-        change_a_row(simulation, wrong)
-        assert rows_of(wrong) != sound
-        before = wrong.groups[CODE]
+        diverged = next(each for each in drivers if bool(each.groups[CODE].served_epoch) == is_leader)
+        expected = rows_of(diverged)
+        change_a_row(simulation, diverged)
+        assert rows_of(diverged) != expected
+        before = diverged.groups[CODE]
         simulation.cluster.run(2 * PERIOD + 10 * SECOND)
         assert "differ from those that a majority" in before.stopped
         for driver in drivers:
             assert driver.groups[CODE].stop_reason == ""
-            assert rows_of(driver) == sound
+            assert rows_of(driver) == expected
         assert [driver.node for driver in drivers if driver.groups[CODE].consistency.fully_compared_at is not None]
     finally:
         simulation.cluster.close()

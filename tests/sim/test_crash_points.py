@@ -42,33 +42,33 @@ Failure = Callable[["CrashPoints", int, int], None]  # (steps, the acting node, 
 
 
 class CrashPoints:
-    """Counts steps for the time `within`, and fails step `wanted` (from 1). A dying node falls silent at once."""
+    """Counts steps for the time `within`, and fails step `fail_at` (from 1). A dying node falls silent at once."""
 
-    def __init__(self, cluster: SimCluster, wanted: int, within: int, fail: Failure) -> None:
+    def __init__(self, cluster: SimCluster, fail_at: int, within: int, fail: Failure) -> None:
         self.cluster = cluster
-        self.wanted, self.taken = wanted, 0
-        self.silent = 0
+        self.fail_at, self.count = fail_at, 0
+        self.crashing_node = 0
         self._fail = fail
         self._end = cluster.timeline.now + within
 
-    def take(self, node: int, peer: int = 0) -> bool:
+    def count_step(self, node: int, peer: int = 0) -> bool:
         """Counts a step, and returns whether it is the failing one."""
         if self.cluster.timeline.now > self._end:
             return False
-        self.taken += 1
-        if self.taken == self.wanted:
+        self.count += 1
+        if self.count == self.fail_at:
             self._fail(self, node, peer)
-        return self.taken == self.wanted
+        return self.count == self.fail_at
 
     def watch_syncs(self) -> None:
-        note = self.cluster.note
+        hash_event = self.cluster.hash_event
 
-        def noted(what: bytes, node: int, data: bytes) -> None:
-            note(what, node, data)
+        def watched(what: bytes, node: int, data: bytes) -> None:
+            hash_event(what, node, data)
             if what == b"sync":
-                self.take(node)
+                self.count_step(node)
 
-        self.cluster.note = noted  # type: ignore[method-assign]
+        self.cluster.hash_event = watched  # type: ignore[method-assign]
 
     def watch_frames(self, *kinds: type) -> None:
         """Counts frames as steps. With `kinds`, only frames that contain such a message count."""
@@ -83,8 +83,8 @@ class CrashPoints:
 
         def guarded(peer: int, items: list[tuple[int, Any]]) -> None:
             if not kinds or any(isinstance(message, kinds) for _, message in items):
-                self.take(number, peer)
-            if self.silent != number:
+                self.count_step(number, peer)
+            if self.crashing_node != number:
                 send(peer, items)
 
         network.send = guarded  # type: ignore[method-assign]
@@ -94,30 +94,30 @@ class CrashPoints:
         journal = self.cluster.nodes[number].journal
         assert journal is not None, "a running node has a journal"
 
-        def begun(calls: int) -> None:
+        def on_batch(calls: int) -> None:
             for call in range(calls + 1) if calls > 2 else ():
-                if self.take(number):
+                if self.count_step(number):
                     journal.last_call = lambda call=call: call  # type: ignore[method-assign,misc]
 
-        journal.on_batch = begun  # type: ignore[method-assign]
+        journal.on_batch = on_batch  # type: ignore[method-assign]
 
     def watch_store_syncs_of(self, number: int) -> None:
         stores = self.cluster.nodes[number].stores
-        keep = stores.keep
+        sync = stores.sync
 
-        def kept(group: str, store: Any) -> bool:
-            is_ours = keep(group, store)
-            self.take(number)
-            return is_ours
+        def watched(group: str, store: Any) -> bool:
+            is_current = sync(group, store)
+            self.count_step(number)
+            return is_current
 
-        stores.keep = kept  # type: ignore[method-assign]
+        stores.sync = watched  # type: ignore[method-assign]
 
     def kill(self, number: int) -> None:
-        self.silent = number
+        self.crashing_node = number
         self.cluster.timeline.at(0, lambda: self._die(number))
 
     def _die(self, number: int) -> None:
-        self.silent = 0
+        self.crashing_node = 0
         self.cluster.crash(number)
         self.cluster.timeline.at(DOWN_FOR, lambda: self.cluster.start(number))
 
@@ -140,7 +140,7 @@ def link_is_cut(steps: CrashPoints, node: int, peer: int) -> None:
 # -- scenarios, which return their number of steps
 
 
-def transfer(wanted: int, fail: Failure) -> int:
+def transfer(fail_at: int, fail: Failure) -> int:
     simulation = Simulation(SEED, "calm")
     try:
         simulation.set_up()
@@ -148,19 +148,19 @@ def transfer(wanted: int, fail: Failure) -> int:
         source = 0
         target = next(a for a in range(ACCOUNTS) if shard_of(a, shards) != shard_of(source, shards))
         steps = CrashPoints(
-            simulation.cluster, wanted, 120 * MS, fail
+            simulation.cluster, fail_at, 120 * MS, fail
         )  # without a crash, all nodes finish in this time
         steps.watch_syncs()
         steps.watch_frames()
-        asked = simulation.submit([("add", [source, -1]), ("add", [target, 1])], NODES[0], timeout_ms=3_000)
+        request = simulation.submit([("add", [source, -1]), ("add", [target, 1])], NODES[0], timeout_ms=3_000)
         settle(simulation)
-        assert wanted or isinstance(asked.response, Reply), "the transfer failed without any fault"
-        return steps.taken
+        assert fail_at or isinstance(request.response, Reply), "the transfer failed without any fault"
+        return steps.count
     finally:
         simulation.cluster.close()
 
 
-def snapshot_for_a_lagging_replica(wanted: int, fail: Failure) -> int:
+def snapshot_for_a_lagging_replica(fail_at: int, fail: Failure) -> int:
     """Restarts a node after the others have compacted the entries that it lacks."""
     simulation = Simulation(SEED, "calm", constants=SMALL)
     try:
@@ -172,11 +172,11 @@ def snapshot_for_a_lagging_replica(wanted: int, fail: Failure) -> int:
             simulation._until_committed([(step, ["late"])], NODES[0])
         simulation.cluster.run(5 * SECOND)  # the watermarks advance and the logs are compacted
         simulation.cluster.start(LAGGING_NODE)
-        steps = CrashPoints(simulation.cluster, wanted, 2 * SECOND, fail)
+        steps = CrashPoints(simulation.cluster, fail_at, 2 * SECOND, fail)
         steps.watch_frames(SnapshotChunk, ChunkAck)
         settle(simulation)
         assert coverage.counted["snapshot of many chunks received"] >= 3, "too few stores were transferred"
-        return steps.taken
+        return steps.count
     finally:
         simulation.cluster.close()
 
@@ -184,12 +184,12 @@ def snapshot_for_a_lagging_replica(wanted: int, fail: Failure) -> int:
 def _transfers(simulation: Simulation, count: int) -> None:
     """Submits ten transfers a second."""
     for number in range(count):
-        steps_of_one = [("add", [number % ACCOUNTS, -1]), ("add", [(number + 1) % ACCOUNTS, 1])]
-        simulation.submit(steps_of_one, NODES[number % 3], timeout_ms=3_000)
+        steps = [("add", [number % ACCOUNTS, -1]), ("add", [(number + 1) % ACCOUNTS, 1])]
+        simulation.submit(steps, NODES[number % 3], timeout_ms=3_000)
         simulation.cluster.run(100 * MS)
 
 
-def _until_segments_go(simulation: Simulation) -> None:
+def _until_segments_released(simulation: Simulation) -> None:
     """Submits transfers until the first node releases more journal segments. The node may crash meanwhile."""
     before = _released(simulation)
     for _ in range(10):
@@ -205,18 +205,18 @@ def _released(simulation: Simulation) -> int:
     return 0 if driver is None else driver.compaction.released
 
 
-def compaction(wanted: int, fail: Failure) -> int:
+def compaction(fail_at: int, fail: Failure) -> int:
     """Runs transactions while logs are compacted, stores are synced, and segments are begun and released."""
     simulation = Simulation(SEED, "calm", constants=SMALL)
     try:
         simulation.set_up()
-        _until_segments_go(simulation)
-        steps = CrashPoints(simulation.cluster, wanted, 2 * SECOND, fail)
+        _until_segments_released(simulation)
+        steps = CrashPoints(simulation.cluster, fail_at, 2 * SECOND, fail)
         steps.watch_batches_of(NODES[0])
         steps.watch_store_syncs_of(NODES[0])
-        _until_segments_go(simulation)
+        _until_segments_released(simulation)
         settle(simulation)
-        return steps.taken
+        return steps.count
     finally:
         simulation.cluster.close()
 
@@ -230,13 +230,13 @@ def settle(simulation: Simulation) -> None:
 Scenario = Callable[[int, Failure], int]
 
 
-def run_scenario(scenario: Scenario, wanted: int, fail: Failure) -> str:
+def run_scenario(scenario: Scenario, fail_at: int, fail: Failure) -> str:
     """Runs the scenario, and returns a description of its failure or ""."""
     try:
         with coverage.counting():
-            scenario(wanted, fail)
+            scenario(fail_at, fail)
     except Exception as error:  # whatever the code under test raises
-        return f"{fail.__name__} at step {wanted}: {error!r}"
+        return f"{fail.__name__} at step {fail_at}: {error!r}"
     return ""
 
 
@@ -245,7 +245,7 @@ def run_scenario(scenario: Scenario, wanted: int, fail: Failure) -> str:
     "is_sample", [pytest.param(True, id="sample"), pytest.param(False, id="all", marks=pytest.mark.long)]
 )
 @pytest.mark.parametrize(
-    ("scenario", "failures", "fewest"),
+    ("scenario", "failures", "min_steps"),
     [
         (transfer, [actor_dies], 40),
         (snapshot_for_a_lagging_replica, [actor_dies, receiver_dies, link_is_cut], 20),
@@ -254,15 +254,15 @@ def run_scenario(scenario: Scenario, wanted: int, fail: Failure) -> str:
     ids=lambda value: getattr(value, "__name__", ""),
 )
 def test_the_cluster_survives_a_failure_at_each_step(
-    scenario: Scenario, failures: list[Failure], fewest: int, is_sample: bool
+    scenario: Scenario, failures: list[Failure], min_steps: int, is_sample: bool
 ) -> None:
     with coverage.counting():
         steps = scenario(0, actor_dies)
     print(f"{steps} steps, {len(failures)} kinds of failure at each")
-    assert steps >= fewest, "the scenario has too few steps"
+    assert steps >= min_steps, "the scenario has too few steps"
     if is_sample:
-        plays = list(zip((steps // 4, steps // 2, 3 * steps // 4), itertools.cycle(failures)))
+        cases = list(zip((steps // 4, steps // 2, 3 * steps // 4), itertools.cycle(failures)))
     else:
-        plays = list(itertools.product(range(1, steps + 1), failures))
-    failed = [failure for wanted, fail in plays if (failure := run_scenario(scenario, wanted, fail))]
+        cases = list(itertools.product(range(1, steps + 1), failures))
+    failed = [failure for fail_at, fail in cases if (failure := run_scenario(scenario, fail_at, fail))]
     assert failed == []

@@ -31,12 +31,12 @@ def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() 
             assert not isinstance(response[0], StoreError), response[0]
             return response.pop()
 
-        def checks_after(verb: int, *texts: str) -> int:
+        def checks_after(op: int, *texts: str) -> int:
             statements = [Statement(sql) for sql in texts]
-            sessions.handle(TxnRequest(0, begun.id, verb, next(numbers), statements, name="s"), response.append)
+            sessions.handle(TxnRequest(0, begun.id, op, next(numbers), statements, name="s"), response.append)
             answer()
             (transaction,) = sessions.open.values()
-            return len(transaction._steps.deferred)
+            return len(transaction._access.deferred)
 
         sessions.begin(0, b"", response.append)
         begun = answer()

@@ -22,15 +22,15 @@ _numbers = count()
 
 def operation(steps: list[Any], begun_at: int, responded_at: int, *read: Any) -> Operation:
     """Returns a committed operation. `read` has the rows of each reading step, in order."""
-    made = Operation(next(_numbers), steps, 1)
-    made.begun_at, made.responded_at = begun_at, responded_at
+    op = Operation(next(_numbers), steps, 1)
+    op.begun_at, op.responded_at = begun_at, responded_at
     response = iter(read)
     results = [
         Result() if step_name in ("append", "write", "add_to_set") else Result([], next(response))
         for step_name, _ in steps
     ]
-    made.response = Reply("", "committed", 1, 1, [], results)
-    return made
+    op.response = Reply("", "committed", 1, 1, [], results)
+    return op
 
 
 def append(row: int, element: int) -> tuple[str, list[int]]:
@@ -49,27 +49,27 @@ def value(row: int) -> tuple[str, list[int]]:
     return "value", [row]
 
 
-def enter(group: int, row: int) -> tuple[str, list[int]]:
+def add_to_set(group: int, row: int) -> tuple[str, list[int]]:
     return "add_to_set", [group, row]
 
 
-def inside(group: int) -> tuple[str, list[int]]:
+def read_set(group: int) -> tuple[str, list[int]]:
     return "read_set", [group]
 
 
 def refused(steps: list[Any]) -> Operation:
-    made = operation(steps, 0, 9)
-    made.response = Conflict("it did not happen")
-    return made
+    op = operation(steps, 0, 9)
+    op.response = Conflict("it did not happen")
+    return op
 
 
 def unknown(steps: list[Any]) -> Operation:
-    made = operation(steps, 0, 9)
-    made.response = OutcomeUnknown("perhaps")
-    return made
+    op = operation(steps, 0, 9)
+    op.response = OutcomeUnknown("perhaps")
+    return op
 
 
-SOUND = {
+SERIALIZABLE = {
     "one after the other": [
         operation([append(1, 1)], 0, 1),
         operation([append(1, 2), items(1)], 2, 3, [[" 1 2"]]),
@@ -90,12 +90,12 @@ SOUND = {
         operation([value(2), write(1, 2)], 0, 9, [[1]]),
     ],
     "two groups, looked at and entered by turns": [
-        operation([inside(1), enter(2, 1)], 0, 9, []),
-        operation([inside(2), enter(1, 2)], 0, 9, [[1]]),
+        operation([read_set(1), add_to_set(2, 1)], 0, 9, []),
+        operation([read_set(2), add_to_set(1, 2)], 0, 9, [[1]]),
     ],
     "an aborted write is not read": [refused([append(1, 1)]), operation([items(1)], 0, 9, [[""]])],
 }
-BROKEN = {
+ANOMALIES = {
     "stale read of a list": [operation([append(1, 1)], 0, 1), operation([items(1)], 2, 3, [[""]])],
     "stale read of a register": [
         operation([write(1, 1)], 0, 1),
@@ -112,10 +112,10 @@ BROKEN = {
         operation([items(1), items(2)], 0, 9, [[" 2"]], [[" 1"]]),
     ],
     "write skew of groups": [
-        operation([inside(1), enter(2, 1)], 0, 9, []),
-        operation([inside(2), enter(1, 2)], 0, 9, []),
+        operation([read_set(1), add_to_set(2, 1)], 0, 9, []),
+        operation([read_set(2), add_to_set(1, 2)], 0, 9, []),
     ],
-    "stale look at a group": [operation([enter(1, 1)], 0, 1), operation([inside(1)], 2, 3, [])],
+    "stale look at a group": [operation([add_to_set(1, 1)], 0, 1), operation([read_set(1)], 2, 3, [])],
     "stale look at all rows": [
         operation([append(1, 1), write(1, 2)], 0, 1),
         operation([("read_all", [])], 2, 3, [[1, " 1", 0]]),
@@ -152,15 +152,15 @@ BROKEN = {
 }
 
 
-@pytest.mark.parametrize("name", SOUND)
+@pytest.mark.parametrize("name", SERIALIZABLE)
 def test_a_sound_history_has_no_cycle(name: str) -> None:
-    dependencies.check(SOUND[name])
+    dependencies.check(SERIALIZABLE[name])
 
 
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize("name", ANOMALIES)
 def test_an_anomaly_is_found(name: str) -> None:
     with pytest.raises(Violation) as found:
-        dependencies.check(BROKEN[name])
+        dependencies.check(ANOMALIES[name])
     assert found.value.invariant == dependencies.CYCLES
 
 

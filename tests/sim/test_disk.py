@@ -89,14 +89,14 @@ def test_data_that_a_failed_sync_lost_stays_visible_until_a_power_loss() -> None
 
 def test_a_full_disk_cuts_a_write_short_but_allows_overwrites() -> None:
     disk, fd = disk_with(bytes(100), 0)
-    disk.room = 10
+    disk.space_left = 10
     disk.write(fd, b"x" * 100, 0)
     with pytest.raises(OSError, match="write") as failure:
         disk.write(fd, b"y" * 50, 100)
     assert failure.value.errno == errno.ENOSPC
     assert disk.read(NAME) == b"x" * 100 + b"y" * 10
-    disk.make_room()
-    assert disk.room == UNLIMITED
+    disk.free_space()
+    assert disk.space_left == UNLIMITED
 
 
 @pytest.mark.parametrize("seed", SEEDS)

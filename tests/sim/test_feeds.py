@@ -185,7 +185,7 @@ def test_the_followers_of_a_node_apply_one_large_entry_in_a_tick(monkeypatch: py
     applied, apply = Counter[object](), driver.Group._apply
 
     def counting(self: driver.Group, entries: list[Entry]) -> None:
-        if not self.log.leads and self.group != "s0":
+        if not self.log.is_leader and self.group != "s0":
             applied[self.driver, self.driver.now] += sum(len(each.data) > 100 for each in entries)
         apply(self, entries)
 

@@ -19,12 +19,12 @@ from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, RUN
 from txstore.protocol.requests import Reply
 
-BRIEF = Constants(history_kept_ms=1_000, watermark_every_ms=300)
+SHORT_HISTORY = Constants(history_kept_ms=1_000, watermark_every_ms=300)
 
 
 @pytest.fixture
 def simulation() -> Iterator[Simulation]:
-    simulation = Simulation(SEEDS[0], "calm", constants=BRIEF)
+    simulation = Simulation(SEEDS[0], "calm", constants=SHORT_HISTORY)
     with closing(simulation.cluster):
         simulation.shop.set_up()
         simulation.cluster.run(SECOND)
@@ -59,12 +59,14 @@ def test_a_deposed_leader_causes_no_error_that_has_ceased_to_be_true(
     """The parent exists, but its shard's old leader does not know that. The key of a note is checked at the commit."""
     parent, child = on_shard(simulation, 1), on_shard(simulation, 2)
     old, new = depose(simulation, "s1")
-    made = wait_for_response(simulation, simulation.submit([("sign", [parent, "z"]), ("order", [parent, parent])], new))
-    assert isinstance(made, Reply)
+    reply = wait_for_response(
+        simulation, simulation.submit([("add_owner", [parent, "z"]), ("order", [parent, parent])], new)
+    )
+    assert isinstance(reply, Reply)
     steps: Steps = [(step_name, [child, parent])]
     if is_interactive:
-        _, ask = begin_transaction(simulation, simulation.cluster.drivers()[old - 1])
-        answers = [ask(RUN, 1, steps), ask(COMMIT, 2, [])]
+        _, send = begin_transaction(simulation, simulation.cluster.drivers()[old - 1])
+        answers = [send(RUN, 1, steps), send(COMMIT, 2, [])]
     else:
         answers = [wait_for_response(simulation, simulation.submit(steps, old, timeout_ms=100))]
     assert not [each for each in answers if isinstance(each, ConstraintViolation)]
@@ -88,30 +90,30 @@ def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulati
     driver.gateway._abandon(*driver.gateway.requests)
     driver.wake()
     simulation.cluster.run(SECOND)
-    minted = driver.gateway.attempts._counter
+    ids_issued = driver.gateway.attempts._counter
     simulation.cluster.run(SECOND)
-    assert (staged(driver), driver.gateway.attempts._counter) == ([], minted)
+    assert (staged(driver), driver.gateway.attempts._counter) == ([], ids_issued)
 
 
 def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simulation) -> None:
     driver = simulation.cluster.drivers()[0]
     with simulation.shop.small_pages():
-        asked = simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
+        request = simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
         until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.sessions) == 2)
-        simulation.cluster.pause(driver.node, 5 * BRIEF.history_kept_ms * MS)
-        assert isinstance(wait_for_response(simulation, asked), Reply)
+        simulation.cluster.pause(driver.node, 5 * SHORT_HISTORY.history_kept_ms * MS)
+        assert isinstance(wait_for_response(simulation, request), Reply)
 
 
 def test_a_stale_read_begins_again_if_its_snapshot_expires_between_two_rounds(simulation: Simulation) -> None:
     driver = simulation.cluster.drivers()[0]
     join: Steps = [("schema", ["SELECT count(*) FROM stock a JOIN stock b ON b.id = a.kind WHERE a.id < 99"])]
-    asked = simulation.send(Operation(len(simulation.operations), join, 1, timeout_ms=60_000, staleness_ms=20_000))
+    request = simulation.send(Operation(len(simulation.operations), join, 1, timeout_ms=60_000, staleness_ms=20_000))
     until(simulation, lambda: any(getattr(read, "_ts", 0) for read in driver.gateway.reads.running.values()))
-    simulation.cluster.pause(driver.node, 5 * BRIEF.history_kept_ms * MS)
+    simulation.cluster.pause(driver.node, 5 * SHORT_HISTORY.history_kept_ms * MS)
     for id in range(10, 40):  # a shard forgets history only while it writes
         simulation.submit([("stock", [id, 1])], 2)
         simulation.cluster.run(150 * MS)
-    assert isinstance(wait_for_response(simulation, asked), Reply)
+    assert isinstance(wait_for_response(simulation, request), Reply)
 
 
 @pytest.mark.parametrize("is_batch_waiting", [False, True])
@@ -120,15 +122,15 @@ def test_a_transaction_gets_its_next_value_although_a_schema_change_waits_for_it
 ) -> None:
     """The sequence's own transaction must not wait behind the change, nor behind a younger request's values."""
     driver = simulation.cluster.drivers()[0]
-    _, ask = begin_transaction(simulation, driver)
-    assert isinstance(ask(RUN, 1, [("ticket", [])]), list)
+    _, send = begin_transaction(simulation, driver)
+    assert isinstance(send(RUN, 1, [("ticket", [])]), list)
     change = simulation.submit([("schema", ["TRUNCATE tickets RESTART IDENTITY"])], 2, timeout_ms=20_000)
     simulation.cluster.run(200 * MS)
     if is_batch_waiting:
         simulation.submit([("ticket", [])], driver.node, timeout_ms=20_000)
         simulation.cluster.run(200 * MS)
-    assert [result.rows for result in ask(RUN, 2, [("ticket", [])])] in ([[[3], [4]]], [[[5], [6]]])
-    assert isinstance(ask(COMMIT, 3, []), Reply)
+    assert [result.rows for result in send(RUN, 2, [("ticket", [])])] in ([[[3], [4]]], [[[5], [6]]])
+    assert isinstance(send(COMMIT, 3, []), Reply)
     assert isinstance(wait_for_response(simulation, change), Reply)
 
 
@@ -148,13 +150,14 @@ def test_a_request_does_not_wait_for_a_sequence_until_the_deadline_of_another(si
 
 def test_requests_that_share_a_transaction_of_a_sequence_get_different_values(simulation: Simulation) -> None:
     wait_for_response(simulation, simulation.submit([("ticket", [])], 1))
-    asked = [simulation.submit([("ticket", [])], 1) for _ in range(6)]
-    given = [id for each in asked for (id,) in wait_for_response(simulation, each).results[0].rows]
-    assert sorted(given) == list(range(3, 15))
+    requests = [simulation.submit([("ticket", [])], 1) for _ in range(6)]
+    values = [id for each in requests for (id,) in wait_for_response(simulation, each).results[0].rows]
+    assert sorted(values) == list(range(3, 15))
 
 
 def test_a_node_gives_out_the_values_that_it_has_cached(simulation: Simulation) -> None:
     drawn = [
-        wait_for_response(simulation, simulation.submit([("draw", [2])], node)).results[0].rows for node in (1, 2, 1)
+        wait_for_response(simulation, simulation.submit([("next_values", [2])], node)).results[0].rows
+        for node in (1, 2, 1)
     ]
     assert drawn == [[[1], [2]], [[21], [22]], [[3], [4]]]

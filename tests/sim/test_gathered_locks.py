@@ -24,10 +24,10 @@ ROWS = (
     "INSERT INTO orders VALUES (1, 1, 0), (2, 2, 0)",
     "INSERT INTO stock VALUES (1, 1, 0), (2, 2, 0)",
 )
-SIGN, ORDER = "INSERT INTO owners VALUES ({}, '{}')".format, "INSERT INTO orders VALUES ({}, {})".format
+ADD_OWNER, ORDER = "INSERT INTO owners VALUES ({}, '{}')".format, "INSERT INTO orders VALUES ({}, {})".format
 CREDIT, TOTAL = "UPDATE owners SET credit = 1 WHERE id = {}".format, "UPDATE orders SET total = 1 WHERE id = {}".format
-WHOSE, BOUGHT = "SELECT * FROM owners WHERE mail = '{}'".format, "SELECT * FROM orders WHERE owner = {}".format
-LEAVE, STOCK = "DELETE FROM owners WHERE id = {}".format, "INSERT INTO stock VALUES ({})".format
+BY_MAIL, ORDERS_OF = "SELECT * FROM owners WHERE mail = '{}'".format, "SELECT * FROM orders WHERE owner = {}".format
+DELETE, STOCK = "DELETE FROM owners WHERE id = {}".format, "INSERT INTO stock VALUES ({})".format
 OWNER, ITEM = "SELECT * FROM owners WHERE id = {}".format, "SELECT * FROM stock WHERE id = {}".format
 JOIN = "SELECT * FROM orders JOIN owners ON owners.id = owner WHERE orders.id = 1"
 
@@ -38,51 +38,55 @@ class LockCase(NamedTuple):
     passes: list[str]
 
 
-def of_first_order(sql: str) -> LockCase:
+def reads_order(sql: str) -> LockCase:
     """Describes a read of the first order and its owner."""
     return LockCase(sql, [TOTAL(1), CREDIT(1)], [TOTAL(2), CREDIT(2), OWNER(1), ORDER(9, 1)])
 
 
-def of_all_stock(sql: str) -> LockCase:
+def scans_stock(sql: str) -> LockCase:
     return LockCase(sql, [STOCK(9)], ["SELECT count(*) FROM stock", CREDIT(2)])
 
 
-FEATURES = {
+CASES = {
     # An index locks the searched keys, whether or not a row has them, and then the rows that it finds.
-    "unique key": LockCase(WHOSE("a"), [CREDIT(1), LEAVE(1)], [CREDIT(2), SIGN(9, "z"), WHOSE("a")]),
-    "unique key, not there": LockCase(WHOSE("z"), [SIGN(9, "z")], [SIGN(9, "y"), CREDIT(1)]),
-    "index": LockCase(BOUGHT(1), [ORDER(9, 1), TOTAL(1), "UPDATE orders SET owner = 1 WHERE id = 2"], [ORDER(9, 2)]),
+    "unique key": LockCase(BY_MAIL("a"), [CREDIT(1), DELETE(1)], [CREDIT(2), ADD_OWNER(9, "z"), BY_MAIL("a")]),
+    "unique key, not there": LockCase(BY_MAIL("z"), [ADD_OWNER(9, "z")], [ADD_OWNER(9, "y"), CREDIT(1)]),
+    "index": LockCase(ORDERS_OF(1), [ORDER(9, 1), TOTAL(1), "UPDATE orders SET owner = 1 WHERE id = 2"], [ORDER(9, 2)]),
     "index range": LockCase("SELECT * FROM orders WHERE owner > 1", [ORDER(9, 3), TOTAL(2)], [TOTAL(1)]),
-    "index for update": LockCase(WHOSE("a") + " FOR UPDATE", [OWNER(1), WHOSE("a")], [OWNER(2), SIGN(9, "z")]),
+    "index for update": LockCase(BY_MAIL("a") + " FOR UPDATE", [OWNER(1), BY_MAIL("a")], [OWNER(2), ADD_OWNER(9, "z")]),
     "update by an index": LockCase("UPDATE orders SET total = 1 WHERE owner = 1", [ORDER(9, 1), JOIN], [ORDER(9, 2)]),
     # A write locks its entries.
-    "insert": LockCase(SIGN(9, "z"), [SIGN(8, "z"), WHOSE("z"), OWNER(9)], [SIGN(8, "y"), WHOSE("a")]),
+    "insert": LockCase(
+        ADD_OWNER(9, "z"), [ADD_OWNER(8, "z"), BY_MAIL("z"), OWNER(9)], [ADD_OWNER(8, "y"), BY_MAIL("a")]
+    ),
     "update of a unique key": LockCase(
-        "UPDATE owners SET mail = 'z' WHERE id = 1", [SIGN(9, "a"), SIGN(9, "z"), OWNER(1)], [SIGN(9, "y")]
+        "UPDATE owners SET mail = 'z' WHERE id = 1",
+        [ADD_OWNER(9, "a"), ADD_OWNER(9, "z"), OWNER(1)],
+        [ADD_OWNER(9, "y")],
     ),
     "update of the shard key": LockCase("UPDATE stock SET id = 9 WHERE id = 1", [ITEM(1), STOCK(9)], [STOCK(8)]),
-    "ON CONFLICT DO NOTHING": LockCase(SIGN(9, "a") + " ON CONFLICT DO NOTHING", [LEAVE(1)], [LEAVE(3)]),
+    "ON CONFLICT DO NOTHING": LockCase(ADD_OWNER(9, "a") + " ON CONFLICT DO NOTHING", [DELETE(1)], [DELETE(3)]),
     "ON CONFLICT DO UPDATE": LockCase(
-        SIGN(9, "a") + " ON CONFLICT (mail) DO UPDATE SET credit = 1", [OWNER(1), LEAVE(1)], [CREDIT(2)]
+        ADD_OWNER(9, "a") + " ON CONFLICT (mail) DO UPDATE SET credit = 1", [OWNER(1), DELETE(1)], [CREDIT(2)]
     ),
     # A child locks its parent, and a parent that goes locks the place of its children.
-    "new child": LockCase(ORDER(9, 3), [LEAVE(3), "UPDATE owners SET id = 7 WHERE id = 3"], [ORDER(8, 3), LEAVE(2)]),
-    "cascade": LockCase(LEAVE(1), [ORDER(9, 1), TOTAL(1), BOUGHT(1)], [ORDER(9, 2), TOTAL(2)]),
+    "new child": LockCase(ORDER(9, 3), [DELETE(3), "UPDATE owners SET id = 7 WHERE id = 3"], [ORDER(8, 3), DELETE(2)]),
+    "cascade": LockCase(DELETE(1), [ORDER(9, 1), TOTAL(1), ORDERS_OF(1)], [ORDER(9, 2), TOTAL(2)]),
     "deferred child": LockCase("INSERT INTO notes VALUES (1, 9)", ["SELECT * FROM notes"], [ORDER(9, 1)]),
     "sequence": LockCase("INSERT INTO tickets DEFAULT VALUES", [], ["INSERT INTO tickets DEFAULT VALUES"]),
     # A statement over several tables locks what it reads from each.
-    "JOIN": of_first_order(JOIN),
-    "comma join": of_first_order("SELECT * FROM orders o, owners w WHERE w.id = o.owner AND o.id = 1"),
-    "scalar subquery": of_first_order("SELECT * FROM owners WHERE id = (SELECT owner FROM orders WHERE id = 1)"),
-    "IN of a query": of_first_order("SELECT * FROM owners WHERE id IN (SELECT owner FROM orders WHERE id = 1)"),
-    "EXISTS": of_first_order("SELECT * FROM orders WHERE id = 1 AND EXISTS (SELECT FROM owners WHERE id = owner)"),
-    "UNION": of_first_order("SELECT id FROM orders WHERE id = 1 UNION SELECT id FROM owners WHERE id = 1"),
-    "WITH": of_first_order(f"WITH o (a, b, c, d) AS ({JOIN}) SELECT a FROM o"),
-    "join for update": LockCase(JOIN + " FOR UPDATE OF owners", [OWNER(1), TOTAL(1)], [BOUGHT(1), CREDIT(2)]),
+    "JOIN": reads_order(JOIN),
+    "comma join": reads_order("SELECT * FROM orders o, owners w WHERE w.id = o.owner AND o.id = 1"),
+    "scalar subquery": reads_order("SELECT * FROM owners WHERE id = (SELECT owner FROM orders WHERE id = 1)"),
+    "IN of a query": reads_order("SELECT * FROM owners WHERE id IN (SELECT owner FROM orders WHERE id = 1)"),
+    "EXISTS": reads_order("SELECT * FROM orders WHERE id = 1 AND EXISTS (SELECT FROM owners WHERE id = owner)"),
+    "UNION": reads_order("SELECT id FROM orders WHERE id = 1 UNION SELECT id FROM owners WHERE id = 1"),
+    "WITH": reads_order(f"WITH o (a, b, c, d) AS ({JOIN}) SELECT a FROM o"),
+    "join for update": LockCase(JOIN + " FOR UPDATE OF owners", [OWNER(1), TOTAL(1)], [ORDERS_OF(1), CREDIT(2)]),
     "view": LockCase("SELECT * FROM perks WHERE id = 1", [CREDIT(1)], [CREDIT(2)]),
-    "window": of_all_stock("SELECT sum(amount) OVER () FROM stock"),
-    "subquery": of_all_stock("SELECT count(*) FROM (SELECT DISTINCT kind FROM stock) s"),
-    "INSERT of a query": of_all_stock("INSERT INTO tickets (round) SELECT kind FROM stock"),
+    "window": scans_stock("SELECT sum(amount) OVER () FROM stock"),
+    "subquery": scans_stock("SELECT count(*) FROM (SELECT DISTINCT kind FROM stock) s"),
+    "INSERT of a query": scans_stock("INSERT INTO tickets (round) SELECT kind FROM stock"),
     "UPDATE FROM": LockCase(
         "UPDATE owners w SET credit = 1 FROM stock s WHERE s.id = 1 AND w.id = s.kind",
         [OWNER(1), "DELETE FROM stock WHERE id = 1"],
@@ -143,17 +147,17 @@ class Transaction:
         self._cluster.run(20 * MS)
 
 
-@pytest.mark.parametrize("name", FEATURES)
+@pytest.mark.parametrize("name", CASES)
 def test_others_wait_for_a_gathered_statement_or_not(simulation: Simulation, name: str) -> None:
-    feature = FEATURES[name]
-    first = Transaction(simulation, feature.sql)
-    answers = {feature.sql + ";": list(first.wait())}
-    for sql in feature.blocks + feature.passes:
+    case = CASES[name]
+    first = Transaction(simulation, case.sql)
+    answers = {case.sql + ";": list(first.wait())}
+    for sql in case.blocks + case.passes:
         second = Transaction(simulation, sql)
         answers[sql] = list(second.wait())
         second.roll_back()
     first.roll_back()
-    assert [sql for sql, response in answers.items() if not response] == feature.blocks
+    assert [sql for sql, response in answers.items() if not response] == case.blocks
     assert not [response for response in answers.values() if response and isinstance(response[0], Exception)]
 
 

@@ -19,7 +19,7 @@ PROFILES = ("calm", "pause", "clocks", "crash", "partition")
 WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
 
 
-class Contest(ActorRunner):
+class LeaseRun(ActorRunner):
     """`grants` maps each token to whether its lease is shared. `writes` has each commit's timestamp and token."""
 
     def __init__(self, seed: int, profile: str) -> None:
@@ -65,10 +65,10 @@ class Contest(ActorRunner):
             yield Request(lock_table.release(lease, 0), TIMEOUT_MS)
 
 
-def contest(seed: int, profile: str) -> Contest:
-    found = Contest(seed, profile)
-    found.run_actors((lock_table.CREATE, WRITES), [found.contend() for _ in range(CONTENDERS)])
-    return found
+def run_leases(seed: int, profile: str) -> LeaseRun:
+    run = LeaseRun(seed, profile)
+    run.run_actors((lock_table.CREATE, WRITES), [run.contend() for _ in range(CONTENDERS)])
+    return run
 
 
 @pytest.mark.parametrize(
@@ -77,9 +77,9 @@ def contest(seed: int, profile: str) -> Contest:
 def test_a_former_holder_never_commits(profile: str) -> None:
     grants = writes = refused = 0
     for seed in range(20):
-        found = contest(seed, profile)
-        assert found.stale_writes() == []
-        grants, writes, refused = grants + len(found.grants), writes + len(found.writes), refused + found.refused
+        run = run_leases(seed, profile)
+        assert run.stale_writes() == []
+        grants, writes, refused = grants + len(run.grants), writes + len(run.writes), refused + run.refused
         if min(grants, writes, refused) >= 10:
             return
     pytest.fail(f"it has seen only {grants} grants, {writes} writes and {refused} refusals")
@@ -89,7 +89,7 @@ def test_a_former_holder_never_commits(profile: str) -> None:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("profile", PROFILES)
 def test_no_write_is_stale_with_any_seed(seed: int, profile: str) -> None:
-    assert contest(seed, profile).stale_writes() == []
+    assert run_leases(seed, profile).stale_writes() == []
 
 
 MUTANTS = {
@@ -102,4 +102,4 @@ MUTANTS = {
 @pytest.mark.parametrize("bug", MUTANTS)
 def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_table, *MUTANTS[bug])
-    assert any(contest(seed, "calm").stale_writes() for seed in range(10))
+    assert any(run_leases(seed, "calm").stale_writes() for seed in range(10))

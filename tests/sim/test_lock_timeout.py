@@ -21,7 +21,7 @@ def client() -> Iterator[SqlClient]:
     client = SqlClient(Simulation(7, "calm"))
     with closing(client.simulation.cluster):
         for sql in ("CREATE TABLE t (id INT PRIMARY KEY, a INT)", "INSERT INTO t SELECT generate_series(1, 9), 0"):
-            assert isinstance(client.ask(sql), Reply)
+            assert isinstance(client.query(sql), Reply)
         yield client
 
 
@@ -59,7 +59,7 @@ def test_a_transaction_keeps_its_locks_and_goes_on_from_a_savepoint(client: SqlC
     client.call(id, SAVEPOINT)
     assert client.call(id, RUN, Statement("DELETE FROM t", lock_timeout_ms=LIMIT_MS)).info.sqlstate == "55P03"
     for key in range(2, 10):
-        assert client.ask(f"DELETE FROM t WHERE id = {key}", 1).info.sqlstate == "55P03"
+        assert client.query(f"DELETE FROM t WHERE id = {key}", 1).info.sqlstate == "55P03"
     client.call(id, ROLLBACK_TO)
     assert isinstance(client.call(id, COMMIT), Reply)
-    assert client.ask("SELECT count(*) FROM t WHERE a = 5").results[0].rows == [[8]]
+    assert client.query("SELECT count(*) FROM t WHERE a = 5").results[0].rows == [[8]]

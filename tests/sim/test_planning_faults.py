@@ -31,7 +31,7 @@ def test_an_internal_error_is_reported_and_the_node_keeps_running(
 ) -> None:
     simulation = Simulation(7, "calm")
 
-    def ask() -> Reply | StoreError | None:
+    def execute() -> Reply | StoreError | None:
         driver = simulation.cluster.driver(NODES[0])
         assert driver is not None
         driver.gateway.statements.plans, worker.process.plans = PlanCache(), PlanCache()
@@ -43,12 +43,12 @@ def test_an_internal_error_is_reported_and_the_node_keeps_running(
         simulation.set_up()
         with monkeypatch.context() as patch:
             patch.setattr(module, name, broken)
-            error = ask()
+            error = execute()
         if isinstance(error, Reply):  # a single shard committed before the rows were merged
             assert (name, error.results_lost, error.commit_ts > 0) == ("merge", True, True)
         else:
             assert isinstance(error, StoreError), error
             assert (error.info.code, error.info.outcome, error.info.retryable) == ("internal", DID_NOT_HAPPEN, False)
-        assert isinstance(ask(), Reply)
+        assert isinstance(execute(), Reply)
     finally:
         simulation.cluster.close()

@@ -54,9 +54,9 @@ def _run_race(simulation: Simulation, driver: Driver, rolls_back_after: int) -> 
     """Returns the answers to "begin", "read", "commit", "rollback", "status", and a "writer" of the same rows."""
     response: dict[str, Any] = {}
 
-    def within(verb: int, seq: int, name: str, looks: int = 0) -> None:
-        statements = [statement("read", [account]) for account in range(looks)]
-        message = TxnRequest(0, response["begin"].id, verb, seq, statements, "", 3_000)
+    def send(op: int, seq: int, name: str, reads: int = 0) -> None:
+        statements = [statement("read", [account]) for account in range(reads)]
+        message = TxnRequest(0, response["begin"].id, op, seq, statements, "", 3_000)
         driver.gateway.interactive.handle(message, partial(response.__setitem__, name))
         driver.wake()
 
@@ -64,11 +64,11 @@ def _run_race(simulation: Simulation, driver: Driver, rolls_back_after: int) -> 
     driver.wake()
     simulation.cluster.run(SECOND)
     assert isinstance(response["begin"], OpenTxnInfo), response
-    within(RUN, 1, "read", looks=6)
+    send(RUN, 1, "read", reads=6)
     simulation.cluster.run(SECOND)
-    within(COMMIT, 2, "commit")
+    send(COMMIT, 2, "commit")
     simulation.cluster.run(rolls_back_after)
-    within(ROLLBACK, 3, "rollback")
+    send(ROLLBACK, 3, "rollback")
     simulation.cluster.run(500 * MS)
     driver.gateway.rpc.txn_status(response["begin"].id, False, 3_000, partial(response.__setitem__, "status"))
     driver.wake()

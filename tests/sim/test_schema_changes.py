@@ -35,21 +35,21 @@ class SchemaTestbed:
     def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.cluster = simulation, simulation.cluster
 
-    def begin(self, *sqls: str, node: int = 1, timeout_ms: int = 10_000, as_of: str = "") -> Callable[[], Any]:
+    def submit(self, *sqls: str, node: int = 1, timeout_ms: int = 10_000, as_of: str = "") -> Callable[[], Any]:
         """Submits a request. Returns a function that waits for its reply or its error."""
         steps: Steps = [("schema", [sql]) for sql in sqls]
         operation = Operation(len(self.simulation.operations), steps, node, False, False, timeout_ms, as_of=as_of)
         return partial(wait_for_response, self.simulation, self.simulation.send(operation))
 
-    def ask(self, *sqls: str, as_of: str = "") -> Any:
+    def send(self, *sqls: str, as_of: str = "") -> Any:
         """Returns the rows of the last statement, or the sqlstate."""
-        answer = self.begin(*sqls, as_of=as_of)()
+        answer = self.submit(*sqls, as_of=as_of)()
         return answer.info.sqlstate if isinstance(answer, StoreError) else answer.results[-1].rows
 
-    def do(self, *sqls: str) -> None:
+    def execute(self, *sqls: str) -> None:
         """Runs each statement in a request of its own."""
         for sql in sqls:
-            assert isinstance(answer := self.begin(sql)(), Reply), f"{sql}: {answer!r}"
+            assert isinstance(answer := self.submit(sql)(), Reply), f"{sql}: {answer!r}"
 
     def staged(self) -> list[str]:
         return staged(self.cluster.drivers()[-1])
@@ -66,7 +66,7 @@ def store() -> Iterator[SchemaTestbed]:
     simulation = Simulation(7, "calm")
     with closing(simulation.cluster), simulation.shop.small_pages():
         store = SchemaTestbed(simulation)
-        store.do(*TABLES, *ROWS)
+        store.execute(*TABLES, *ROWS)
         yield store
 
 
@@ -77,17 +77,17 @@ def test_a_truncated_box_is_reported_with_a_remedy_that_works(
     store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     column = introspection._column
-    store.do("CREATE INDEX ON p (id)")
+    store.execute("CREATE INDEX ON p (id)")
     with monkeypatch.context() as patch:
         patch.setattr(introspection, "_column", lambda new, *more: column(replace(new, before="(1"), *more))
-        store.do("ALTER TABLE p ADD c box NOT NULL DEFAULT '(1,1),(0,0)'")
-    store.do("INSERT INTO p VALUES (0, '(2,2),(0,0)')")
+        store.execute("ALTER TABLE p ADD c box NOT NULL DEFAULT '(1,1),(0,0)'")
+    store.execute("INSERT INTO p VALUES (0, '(2,2),(0,0)')")
     for sql in ("DELETE FROM p", "ALTER TABLE p ADD CHECK (id < 9)"):
-        message = str(store.begin(sql)())
+        message = str(store.submit(sql)())
         assert """the table p has a damaged row where "id" = '1' """ in message
-    store.do(message.split("`")[1], "UPDATE p SET c = DEFAULT WHERE c = '(1'")
-    store.do("ALTER TABLE p ALTER c TYPE box USING c::box")
-    assert store.ask("SELECT area(c) FROM p ORDER BY id") == [[4], [1], [1]]
+    store.execute(message.split("`")[1], "UPDATE p SET c = DEFAULT WHERE c = '(1'")
+    store.execute("ALTER TABLE p ALTER c TYPE box USING c::box")
+    assert store.query("SELECT area(c) FROM p ORDER BY id") == [[4], [1], [1]]
 
 
 def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(
@@ -95,12 +95,12 @@ def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("nodes.sql.ddl.passes.may_exceed_page", lambda _: False)
-        store.do("ALTER TABLE p " + ", ".join(f"ADD c{n} name DEFAULT ''" for n in range(130)))
-    error = store.begin("SELECT p::text FROM p WHERE id = 2")()
+        store.execute("ALTER TABLE p " + ", ".join(f"ADD c{n} name DEFAULT ''" for n in range(130)))
+    error = store.submit("SELECT p::text FROM p WHERE id = 2")()
     assert error.info.sqlstate == "XX001"
     assert """damaged row where "id" = '2' (row is too big""" in str(error)
-    assert store.ask("SELECT * FROM p WHERE id = 2") == [[2, *[""] * 130]]
-    store.do("DELETE FROM p WHERE id = 2")
+    assert store.query("SELECT * FROM p WHERE id = 2") == [[2, *[""] * 130]]
+    store.execute("DELETE FROM p WHERE id = 2")
 
 
 def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
@@ -108,14 +108,14 @@ def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
 ) -> None:
     key = introspection._key
     with monkeypatch.context() as patch:
-        patch.setattr(introspection, "_key", lambda *given: replace(key(*given), type="INT"))
+        patch.setattr(introspection, "_key", lambda *args: replace(key(*args), type="INT"))
         create = "CREATE TABLE h (id int PRIMARY KEY, mail text)", "CREATE INDEX i ON h USING hash (lower(mail))"
-        assert store.ask(*create) == []
+        assert store.query(*create) == []
     for id, change in enumerate(["SELECT", "ALTER INDEX i RENAME TO j", "ALTER TABLE h ALTER id TYPE bigint"], 1):
-        store.do(f"INSERT INTO h VALUES ({id}, 'Ann')", change)
-        assert store.ask("SELECT count(*) FROM h WHERE lower(mail) = 'ann'") == [[id]]
-    store.do("CREATE INDEX k ON h USING hash (length(mail))")
-    assert "by index k" in str(store.ask("EXPLAIN SELECT * FROM h WHERE length(mail) = 3"))
+        store.execute(f"INSERT INTO h VALUES ({id}, 'Ann')", change)
+        assert store.query("SELECT count(*) FROM h WHERE lower(mail) = 'ann'") == [[id]]
+    store.execute("CREATE INDEX k ON h USING hash (length(mail))")
+    assert "by index k" in str(store.query("EXPLAIN SELECT * FROM h WHERE length(mail) = 3"))
 
 
 # -- what a change leaves
@@ -132,10 +132,10 @@ def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
 def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_other_pages(
     store: SchemaTestbed, change: str
 ) -> None:
-    store.do("UPDATE t SET a = 1 WHERE id = 20")
-    assert store.ask(change) == UNIQUE
-    store.do("UPDATE t SET a = 20 WHERE id = 20", change)
-    assert store.ask("INSERT INTO t VALUES (21, '1')") == UNIQUE
+    store.execute("UPDATE t SET a = 1 WHERE id = 20")
+    assert store.query(change) == UNIQUE
+    store.execute("UPDATE t SET a = 20 WHERE id = 20", change)
+    assert store.query("INSERT INTO t VALUES (21, '1')") == UNIQUE
 
 
 @pytest.mark.parametrize(
@@ -148,22 +148,24 @@ def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_oth
     ],
 )  # fmt: skip
 def test_a_foreign_key_follows_its_columns_into_a_new_table(store: SchemaTestbed, changes: list[str]) -> None:
-    store.do("CREATE TABLE c (id INT DEFAULT 5, p INT CONSTRAINT k REFERENCES p ON DELETE CASCADE, x INT)")
-    store.do("INSERT INTO c VALUES (1, 1, 2)", *changes)
-    assert store.ask("INSERT INTO c (p, x) VALUES (99, 1)") == FOREIGN_KEY
-    assert store.ask("DELETE FROM p WHERE id = 1", "SELECT * FROM c") == []
+    store.execute("CREATE TABLE c (id INT DEFAULT 5, p INT CONSTRAINT k REFERENCES p ON DELETE CASCADE, x INT)")
+    store.execute("INSERT INTO c VALUES (1, 1, 2)", *changes)
+    assert store.query("INSERT INTO c (p, x) VALUES (99, 1)") == FOREIGN_KEY
+    assert store.query("DELETE FROM p WHERE id = 1", "SELECT * FROM c") == []
 
 
 def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(store: SchemaTestbed) -> None:
-    store.do("CREATE TABLE c (id INT PRIMARY KEY, u INT UNIQUE, p INT REFERENCES p)", "INSERT INTO c VALUES (1, 1, 1)")
-    assert store.ask("ALTER TABLE c DROP p, ADD p INT DEFAULT 99 REFERENCES p") == FOREIGN_KEY
-    store.do("ALTER TABLE c DROP u, ADD u INT DEFAULT 7 UNIQUE")
-    assert store.ask("SELECT id FROM c WHERE u = 7") == [[1]]
+    store.execute(
+        "CREATE TABLE c (id INT PRIMARY KEY, u INT UNIQUE, p INT REFERENCES p)", "INSERT INTO c VALUES (1, 1, 1)"
+    )
+    assert store.query("ALTER TABLE c DROP p, ADD p INT DEFAULT 99 REFERENCES p") == FOREIGN_KEY
+    store.execute("ALTER TABLE c DROP u, ADD u INT DEFAULT 7 UNIQUE")
+    assert store.query("SELECT id FROM c WHERE u = 7") == [[1]]
 
 
 def test_an_index_that_becomes_deferrable_gets_new_entries(store: SchemaTestbed) -> None:
-    store.do("CREATE UNIQUE INDEX i ON t (a)", "ALTER TABLE t ADD UNIQUE USING INDEX i DEFERRABLE")
-    store.do("DELETE FROM t WHERE id = 1", "INSERT INTO t VALUES (21, 1)")
+    store.execute("CREATE UNIQUE INDEX i ON t (a)", "ALTER TABLE t ADD UNIQUE USING INDEX i DEFERRABLE")
+    store.execute("DELETE FROM t WHERE id = 1", "INSERT INTO t VALUES (21, 1)")
 
 
 @pytest.mark.parametrize(
@@ -178,58 +180,58 @@ def test_an_index_that_becomes_deferrable_gets_new_entries(store: SchemaTestbed)
 def test_an_index_refuses_overlong_values_while_it_is_being_built(store: SchemaTestbed, index: str) -> None:
     """An older transaction holds up the backfill, so that all writes come before its end."""
     value = random.Random(1).randbytes(1_500).hex()
-    store.do("CREATE DOMAIN label AS text", "ALTER TABLE t ADD note text")
-    _, ask = begin_transaction(store.simulation, store.cluster.drivers()[1])
-    built = store.begin(index)
+    store.execute("CREATE DOMAIN label AS text", "ALTER TABLE t ADD note text")
+    _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
+    built = store.submit(index)
     until(store.simulation, store.staged)
-    assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
+    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
     writes = [f"INSERT INTO t VALUES (0, 0, 0, '{value}')", f"UPDATE t SET note = '{value}' WHERE id = 1"]
-    assert [store.ask(sql) for sql in writes] == ["54000", "54000"]
-    store.do("INSERT INTO t VALUES (0, 0, 0, 'short')")
+    assert [store.query(sql) for sql in writes] == ["54000", "54000"]
+    store.execute("INSERT INTO t VALUES (0, 0, 0, 'short')")
     assert store.staged()
-    assert [type(each) for each in (ask(COMMIT, 2, []), built())] == [Reply, Reply]
+    assert [type(each) for each in (send(COMMIT, 2, []), built())] == [Reply, Reply]
     assert not store.staged()
 
 
 def test_a_backfill_checks_the_values_that_the_rows_will_have(store: SchemaTestbed) -> None:
     add, drop = "ALTER TABLE t ADD c INT DEFAULT {} REFERENCES p".format, "ALTER TABLE t ALTER c DROP DEFAULT"
-    assert store.ask(add(99), drop) == FOREIGN_KEY
-    assert store.ask(add(1), drop, "ALTER TABLE t ADD s SERIAL") == REFUSED
-    assert store.ask(add("1 NOT NULL"), drop) == []
-    store.do("CREATE TABLE g (id INT, p INT GENERATED ALWAYS AS (id + 1) STORED UNIQUE REFERENCES p)")
-    store.do("INSERT INTO g VALUES (1)")
-    assert store.ask("ALTER TABLE g ALTER p SET EXPRESSION AS (id + 99)") == FOREIGN_KEY
-    store.do("CREATE TABLE h (g INT REFERENCES g (p))", "INSERT INTO h VALUES (2)")
-    assert store.ask("ALTER TABLE g ALTER p SET EXPRESSION AS (id)") == REFUSED
+    assert store.query(add(99), drop) == FOREIGN_KEY
+    assert store.query(add(1), drop, "ALTER TABLE t ADD s SERIAL") == REFUSED
+    assert store.query(add("1 NOT NULL"), drop) == []
+    store.execute("CREATE TABLE g (id INT, p INT GENERATED ALWAYS AS (id + 1) STORED UNIQUE REFERENCES p)")
+    store.execute("INSERT INTO g VALUES (1)")
+    assert store.query("ALTER TABLE g ALTER p SET EXPRESSION AS (id + 99)") == FOREIGN_KEY
+    store.execute("CREATE TABLE h (g INT REFERENCES g (p))", "INSERT INTO h VALUES (2)")
+    assert store.query("ALTER TABLE g ALTER p SET EXPRESSION AS (id)") == REFUSED
 
 
 def test_not_valid_is_refused_if_it_would_have_to_spare_a_row(store: SchemaTestbed) -> None:
-    store.do("UPDATE t SET b = NULL WHERE id = 9")
-    assert store.ask("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == REFUSED
-    assert store.ask("ALTER TABLE t ADD CHECK (a < 20)") == CHECK
-    assert store.ask("ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p NOT VALID") == REFUSED
-    assert store.ask("ALTER TABLE t ADD NOT NULL b NOT VALID") == REFUSED
-    store.do("ALTER TABLE t ADD CHECK (a <= 20) NOT VALID")
+    store.execute("UPDATE t SET b = NULL WHERE id = 9")
+    assert store.query("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == REFUSED
+    assert store.query("ALTER TABLE t ADD CHECK (a < 20)") == CHECK
+    assert store.query("ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p NOT VALID") == REFUSED
+    assert store.query("ALTER TABLE t ADD NOT NULL b NOT VALID") == REFUSED
+    store.execute("ALTER TABLE t ADD CHECK (a <= 20) NOT VALID")
 
 
 def test_a_backfill_gives_out_no_value_that_a_sequence_gives_again(store: SchemaTestbed) -> None:
-    store.do("CREATE SEQUENCE s")
-    assert store.ask("ALTER TABLE t ADD n INT DEFAULT nextval('s')") == REFUSED
-    assert store.ask("ALTER TABLE t ALTER a TYPE BIGINT USING nextval('s')") == REFUSED
-    assert store.ask("ALTER TABLE t ADD n SERIAL", "ALTER TABLE p ADD n SERIAL") == []
-    assert store.ask("SELECT nextval('t_n_seq'), nextval('p_n_seq')") == [[21, 3]]
+    store.execute("CREATE SEQUENCE s")
+    assert store.query("ALTER TABLE t ADD n INT DEFAULT nextval('s')") == REFUSED
+    assert store.query("ALTER TABLE t ALTER a TYPE BIGINT USING nextval('s')") == REFUSED
+    assert store.query("ALTER TABLE t ADD n SERIAL", "ALTER TABLE p ADD n SERIAL") == []
+    assert store.query("SELECT nextval('t_n_seq'), nextval('p_n_seq')") == [[21, 3]]
 
 
 @pytest.mark.parametrize("option", ["CACHE 9223372036854775807", "INCREMENT 4000000000000000000"])
 def test_a_sequence_whose_steps_would_overflow_is_refused(store: SchemaTestbed, option: str) -> None:
-    assert store.ask(f"CREATE SEQUENCE s {option}") == REFUSED
+    assert store.query(f"CREATE SEQUENCE s {option}") == REFUSED
 
 
 def test_a_historical_read_finds_a_dropped_table_whose_name_an_older_table_has_taken(store: SchemaTestbed) -> None:
-    before = str(store.begin("SELECT * FROM p")().ts)
-    assert store.ask("DROP TABLE p", "ALTER TABLE t RENAME TO p") == []
-    assert store.ask("SELECT count(*) FROM p", as_of=before) == [[2]]
-    assert store.ask("SELECT count(*) FROM p JOIN p AS q USING (id)", as_of=before) == [[2]]
+    before = str(store.submit("SELECT * FROM p")().ts)
+    assert store.query("DROP TABLE p", "ALTER TABLE t RENAME TO p") == []
+    assert store.query("SELECT count(*) FROM p", as_of=before) == [[2]]
+    assert store.query("SELECT count(*) FROM p JOIN p AS q USING (id)", as_of=before) == [[2]]
 
 
 @pytest.mark.parametrize(
@@ -244,47 +246,47 @@ def test_a_historical_read_finds_a_dropped_table_whose_name_an_older_table_has_t
 def test_a_historical_read_sees_rows_that_a_later_constraint_forbids(
     store: SchemaTestbed, change: str, query: str, rows: list[Any]
 ) -> None:
-    before = str(store.begin("INSERT INTO t VALUES (0, 1, NULL)")().commit_ts)
-    store.do("DELETE FROM t WHERE id = 0", f"ALTER TABLE t {change}")
-    assert store.ask(query, as_of=before) == rows
+    before = str(store.submit("INSERT INTO t VALUES (0, 1, NULL)")().commit_ts)
+    store.execute("DELETE FROM t WHERE id = 0", f"ALTER TABLE t {change}")
+    assert store.query(query, as_of=before) == rows
 
 
 def test_every_snapshot_keeps_its_schema_after_a_restart(store: SchemaTestbed) -> None:
     changes = ("RENAME a TO c", "DROP b, ADD a INT DEFAULT 7", "ALTER c TYPE TEXT", "RENAME TO u")
     query, replies = "SELECT * FROM t WHERE id = 1", []
     for change in changes:
-        replies.append(store.begin(query)())
-        store.do(f"ALTER TABLE t {change}")
+        replies.append(store.submit(query)())
+        store.execute(f"ALTER TABLE t {change}")
     store.cluster.crash(1, power=False)
     store.cluster.start(1)
     store.cluster.run(SECOND)
     for reply in replies:
-        assert store.begin(query, as_of=str(reply.ts))().results == reply.results
-        assert store.ask("SELECT * FROM u", as_of=str(reply.ts)) == "42P01"
+        assert store.submit(query, as_of=str(reply.ts))().results == reply.results
+        assert store.query("SELECT * FROM u", as_of=str(reply.ts)) == "42P01"
 
 
 def test_a_snapshot_reads_a_sequence_that_was_changed_later(store: SchemaTestbed) -> None:
-    store.do("CREATE SEQUENCE s", "SELECT setval('s', 5)")
-    before = str(store.begin("TABLE p")().ts)
+    store.execute("CREATE SEQUENCE s", "SELECT setval('s', 5)")
+    before = str(store.submit("TABLE p")().ts)
     for change in ("ALTER SEQUENCE s INCREMENT 3", "ALTER SEQUENCE s RESTART", "DROP SEQUENCE s"):
-        store.do(change)
-        assert store.ask("SELECT last_value, is_called FROM s", as_of=before) == [[5, True]]
+        store.execute(change)
+        assert store.query("SELECT last_value, is_called FROM s", as_of=before) == [[5, True]]
 
 
 def test_a_historical_read_does_not_need_the_index_of_a_dropped_column(store: SchemaTestbed) -> None:
-    before = str(store.begin("CREATE INDEX ON t (b)")().commit_ts)
-    store.do("ALTER TABLE t DROP b", "DROP TABLE p")
-    assert store.ask("SELECT count(*) FROM t JOIN p USING (id)", as_of=before) == [[2]]
+    before = str(store.submit("CREATE INDEX ON t (b)")().commit_ts)
+    store.execute("ALTER TABLE t DROP b", "DROP TABLE p")
+    assert store.query("SELECT count(*) FROM t JOIN p USING (id)", as_of=before) == [[2]]
 
 
 def test_no_column_has_the_type_of_a_table_whose_columns_could_change(store: SchemaTestbed) -> None:
-    assert [store.ask(sql) for sql in ("CREATE TABLE c (v t[])", "CREATE TYPE c AS (v t)")] == [REFUSED, REFUSED]
+    assert [store.query(sql) for sql in ("CREATE TABLE c (v t[])", "CREATE TYPE c AS (v t)")] == [REFUSED, REFUSED]
 
 
 def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: SchemaTestbed) -> None:
-    store.do("CREATE TABLE c (p SERIAL REFERENCES t ON DELETE SET DEFAULT)", "INSERT INTO c VALUES (9)")
-    store.do("DELETE FROM t WHERE id = 9")
-    assert store.ask("SELECT p, nextval('c_p_seq') FROM c") == [[1, 2]]
+    store.execute("CREATE TABLE c (p SERIAL REFERENCES t ON DELETE SET DEFAULT)", "INSERT INTO c VALUES (9)")
+    store.execute("DELETE FROM t WHERE id = 9")
+    assert store.query("SELECT p, nextval('c_p_seq') FROM c") == [[1, 2]]
 
 
 # -- changes that meet
@@ -295,9 +297,9 @@ def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: S
 def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
     store: SchemaTestbed, other: str, delay_ms: int
 ) -> None:
-    begun_at, first = store.cluster.timeline.now, store.begin("ALTER TABLE t ALTER a TYPE TEXT")
+    begun_at, first = store.cluster.timeline.now, store.submit("ALTER TABLE t ALTER a TYPE TEXT")
     store.cluster.run(delay_ms * MS)
-    answers = [store.begin(other, node=2)(), first()]
+    answers = [store.submit(other, node=2)(), first()]
     assert store.cluster.timeline.now - begun_at < 5 * SECOND
     assert any(isinstance(each, Reply) for each in answers)
     assert all(isinstance(each, Reply) or each.info.retryable for each in answers)
@@ -305,27 +307,27 @@ def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
 
 def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(store: SchemaTestbed) -> None:
     """An older transaction holds back the change's last step on one shard, while another request takes the name."""
-    _, ask = begin_transaction(store.simulation, store.cluster.drivers()[1])
-    change = store.begin("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
+    _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
+    change = store.submit("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
     store.until_backfilling()
-    assert isinstance(ask(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
-    store.do("CREATE SEQUENCE i")
-    assert [type(each) for each in (ask(COMMIT, 2, []), change())] == [Reply, Reply]
-    assert store.ask("UPDATE t SET a = 1", "SELECT count(*) FROM t WHERE a = 1") == [[20]]
+    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
+    store.execute("CREATE SEQUENCE i")
+    assert [type(each) for each in (send(COMMIT, 2, []), change())] == [Reply, Reply]
+    assert store.query("UPDATE t SET a = 1", "SELECT count(*) FROM t WHERE a = 1") == [[20]]
     assert store.staged() == []
 
 
 def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: SchemaTestbed) -> None:
-    change = store.begin("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
+    change = store.submit("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
     store.until_backfilling()
-    assert store.ask("ALTER INDEX t_pkey RENAME TO t_expr_idx") == []
+    assert store.query("ALTER INDEX t_pkey RENAME TO t_expr_idx") == []
     assert isinstance(change(), Reply)
-    store.do(*(f"INSERT INTO t VALUES ({20 + n}, {-n}, {n})" for n in range(1, 9)))
+    store.execute(*(f"INSERT INTO t VALUES ({20 + n}, {-n}, {n})" for n in range(1, 9)))
 
 
 def test_a_unique_index_whose_gateway_has_died_stops_refusing_rows(store: SchemaTestbed) -> None:
-    store.begin("CREATE UNIQUE INDEX ON t (a)", timeout_ms=1_000)
+    store.submit("CREATE UNIQUE INDEX ON t (a)", timeout_ms=1_000)
     store.until_backfilling()
     store.cluster.crash(1)
     until(store.simulation, lambda: not store.staged())
-    assert isinstance(store.begin("UPDATE t SET a = 1", node=2)(), Reply)
+    assert isinstance(store.submit("UPDATE t SET a = 1", node=2)(), Reply)

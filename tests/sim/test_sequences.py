@@ -35,17 +35,17 @@ def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
         await pause
 
     monkeypatch.setattr(SchemaChanger, "_read_last_values", read_and_pause)
-    client.ask("CREATE SEQUENCE s")
+    client.query("CREATE SEQUENCE s")
     change = client.send("ALTER SEQUENCE s MAXVALUE 5")
     until(client.simulation, lambda: pause.waiter)
-    client.ask("SELECT nextval('s') FROM generate_series(1, 9)")
+    client.query("SELECT nextval('s') FROM generate_series(1, 9)")
     pause.resolve()
     assert wait_for_response(client.simulation, change).info.sqlstate == "22023"
-    assert client.ask("SELECT nextval('s')").results[0].rows == [[10]]
+    assert client.query("SELECT nextval('s')").results[0].rows == [[10]]
 
 
 def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: SqlClient) -> None:
-    client.ask("CREATE TABLE t (id SERIAL PRIMARY KEY)")
+    client.query("CREATE TABLE t (id SERIAL PRIMARY KEY)")
     holder = client.begin("SELECT * FROM t")
     change = client.send("TRUNCATE t RESTART IDENTITY")
     client.simulation.cluster.run(LIMIT_MS * MS)
@@ -56,7 +56,7 @@ def test_a_lock_timeout_ends_only_its_own_wait_for_a_sequence(client: SqlClient)
         "SELECT last_value FROM t_id_seq",
         "ALTER SEQUENCE t_id_seq MAXVALUE 5",
     ):
-        assert client.ask(sql, LIMIT_MS).info.sqlstate == "55P03", sql
+        assert client.query(sql, LIMIT_MS).info.sqlstate == "55P03", sql
     client.call(holder, ROLLBACK)
     assert isinstance(wait_for_response(client.simulation, change), Reply)
     assert wait_for_response(client.simulation, long_timeout).results[0].rows == [[1]]

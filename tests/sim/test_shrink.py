@@ -9,7 +9,7 @@ import pytest
 
 from tests.sim.mutants import run_python, search
 from tests.sim.report import Report
-from tests.sim.schedule import Event, Number, numbers_of, numbers_text
+from tests.sim.schedule import Event, EventId, format_event_ids, parse_event_ids
 from tests.sim.shrink import Shrinker
 from tests.sim.simulation import simulate
 from tests.support.mutants import copy_with
@@ -20,11 +20,11 @@ RUNS = 8
 
 def test_event_numbers_survive_a_round_trip_through_text() -> None:
     text = "1-6,7.1-7.2,8-12,20"
-    assert numbers_text(numbers_of(text)) == text
-    assert numbers_of("3,7,7.1") == {(3,), (7,), (7, 1)}
+    assert format_event_ids(parse_event_ids(text)) == text
+    assert parse_event_ids("3,7,7.1") == {(3,), (7,), (7, 1)}
     for wrong in ("3-1", "7.1-8.2", "7-7.2", "x"):
         with pytest.raises(ValueError, match=r"number|literal"):
-            numbers_of(wrong)
+            parse_event_ids(wrong)
 
 
 @pytest.mark.long
@@ -33,13 +33,13 @@ def test_leaving_events_out_does_not_change_the_others() -> None:
     left_out = frozenset(event.number for event in whole.events if len(event.number) == 1 and event.number[0] % 3 == 0)
     part = simulate(3, "crash", left_out)
 
-    def planned(report: Report) -> list[tuple[Number, int, str]]:
-        return [(event.number, event.due, event.what) for event in report.events if len(event.number) == 1]
+    def planned(report: Report) -> list[tuple[EventId, int, str]]:
+        return [(event.number, event.due, event.label) for event in report.events if len(event.number) == 1]
 
     assert planned(part) == [each for each in planned(whole) if each[0] not in left_out]
 
 
-def _fake_run(seed: int, requested_profile: str, without: frozenset[Number]) -> Report:
+def _fake_run(seed: int, requested_profile: str, without: frozenset[EventId]) -> Report:
     """Fakes a run of thirty events with two parts each. It breaks agreement if 5, 21 and 8.2 are present."""
     numbers = [number for event in range(1, 31) for number in ((event,), (event, 1), (event, 2))]
     left = [number for number in numbers if number not in without and number[:1] not in without]
@@ -54,7 +54,7 @@ def test_shrinking_keeps_exactly_the_events_that_matter() -> None:
     left = [event.number for event in shrinker.shrink().events]
     assert left == [(5,), (8,), (8, 2), (21,)]
     assert shrinker.runs < 60
-    assert numbers_text(shrinker.report.without) == "1-4,5.1-5.2,6-7,8.1,9-20,21.1-21.2,22-30"
+    assert format_event_ids(shrinker.report.without) == "1-4,5.1-5.2,6-7,8.1,9-20,21.1-21.2,22-30"
 
 
 def test_without_a_budget_nothing_is_tried() -> None:

@@ -12,13 +12,13 @@ import pytest
 
 from tests.sim.failure import explain
 from tests.sim.faults import CONSENSUS_MESSAGES, MESSAGES, PROFILES, FaultInjector
-from tests.sim.shop.traffic import BUSY
+from tests.sim.shop.traffic import BUSY_SEEDS
 from tests.sim.simulation import simulate
 from tests.sim.workloads import spills
 
 SEEDS = 200
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
-KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY}
+KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY_SEEDS}
 
 
 def test_faults_name_only_messages_and_methods_that_exist() -> None:

@@ -16,7 +16,7 @@ from nodes.sql.schema import Fragment
 from tests.core.txn.fakes import execute
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import ACCOUNTS, Simulation
-from tests.sim.workloads.operations import START, Steps, shard_of
+from tests.sim.workloads.operations import INITIAL_BALANCE, Steps, shard_of
 from txstore.errors import ReplicaStopped
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply
@@ -40,18 +40,18 @@ def receives_request(driver: Driver, group: Group, patch: pytest.MonkeyPatch) ->
     driver.receive(2, [(group.code, execute(txn, quick, finish=PREPARE))])
 
 
-@pytest.mark.parametrize("happens", [ticks, receives_request])
+@pytest.mark.parametrize("trigger", [ticks, receives_request])
 def test_a_failing_store_stops_only_its_replica(
-    monkeypatch: pytest.MonkeyPatch, happens: Callable[[Driver, Group, pytest.MonkeyPatch], None]
+    monkeypatch: pytest.MonkeyPatch, trigger: Callable[[Driver, Group, pytest.MonkeyPatch], None]
 ) -> None:
     simulation = Simulation(11, "calm")
     try:
         simulation.set_up()
         simulation.cluster.run(10 * SECOND)
         driver = next(each for each in simulation.cluster.drivers() if each.groups[ids.group_code("s1")].served_epoch)
-        broken, sound = (driver.groups[ids.group_code(name)] for name in ("s1", "s2"))
-        happens(driver, broken, monkeypatch)
-        assert (broken.stopped, sound.stopped) == ("disk I/O error", "")
+        broken, healthy = (driver.groups[ids.group_code(name)] for name in ("s1", "s2"))
+        trigger(driver, broken, monkeypatch)
+        assert (broken.stopped, healthy.stopped) == ("disk I/O error", "")
         assert broken.served_epoch == 0
         driver.tick()  # the stopped replica gets no more ticks
         assert driver.applied_slot("s1") == -1 < driver.applied_slot("s2")
@@ -85,15 +85,15 @@ def test_a_follower_whose_store_has_fallen_back_serves_no_stale_read(seed: int, 
     try:
         _, follower, account = revert_store(simulation)
         steps: Steps = [(step_name, [account] if step_name == "read" else [])]
-        right = START * (1 if step_name == "read" else ACCOUNTS) + 7
+        expected = INITIAL_BALANCE * (1 if step_name == "read" else ACCOUNTS) + 7
         for _ in range(5):
-            asked = simulation.stale.ask(steps, follower.node, 400, 0)
+            request = simulation.stale.submit(steps, follower.node, 400, 0)
             simulation.cluster.run(100 * MS)
-            assert not isinstance(asked.response, Reply) or int(asked.response.results[0].rows[0][0]) == right
+            assert not isinstance(request.response, Reply) or int(request.response.results[0].rows[0][0]) == expected
         assert "is not at the applied slot" in follower.groups[ids.group_code("s1")].stopped
         simulation.cluster.run(4 * SECOND)
-        assert isinstance(asked.response, Reply)
-        assert int(asked.response.results[0].rows[0][0]) == right
+        assert isinstance(request.response, Reply)
+        assert int(request.response.results[0].rows[0][0]) == expected
     finally:
         simulation.cluster.close()
 
@@ -111,11 +111,11 @@ def test_a_follower_whose_store_has_fallen_back_does_not_lead(seed: int) -> None
             simulation.cluster.run(10 * MS)
             assert transferee.groups[code].served_epoch == 0, "the follower became the leader"
         assert "is not at the applied slot" in transferee.groups[code].stopped
-        asked = simulation.submit([("add", [account, 1])], transferee.node, timeout_ms=8_000)
+        request = simulation.submit([("add", [account, 1])], transferee.node, timeout_ms=8_000)
         simulation.cluster.run(8 * SECOND)
         replicas = [driver.groups[code] for driver in simulation.cluster.drivers()]
         assert [replica.node for replica in replicas if replica.stopped] == [transferee.node]
         assert sum(replica.served_epoch > 0 for replica in replicas) == 1
-        assert asked.response is not None
+        assert request.response is not None
     finally:
         simulation.cluster.close()

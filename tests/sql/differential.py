@@ -72,9 +72,9 @@ class PostgresClient:
             address, autocommit=True, cursor_factory=psycopg.RawCursor, prepare_threshold=None
         )
         self._types: dict[int, str] = {}
-        for known in psycopg.postgres.types:
-            if known.name not in ("bool", "bytea", "int2", "int4", "int8", "oid", "float4", "float8"):
-                self.connection.adapters.register_loader(known.oid, _loader(_PARSERS.get(known.name, str)))
+        for info in psycopg.postgres.types:
+            if info.name not in ("bool", "bytea", "int2", "int4", "int8", "oid", "float4", "float8"):
+                self.connection.adapters.register_loader(info.oid, _loader(_PARSERS.get(info.name, str)))
         self.connection.adapters.register_loader(psycopg.postgres.types["box"].array_oid, _loader(str))
 
     def query(self, sql: str, params: Sequence[Any] = ()) -> QueryOutcome:
@@ -160,17 +160,17 @@ class StoreClient:
             "", [(column.name, column.type) for column in result.columns], result.rows, result.row_count
         )
 
-    def _control(self, verb: str, name: str) -> None:
+    def _control(self, command: str, name: str) -> None:
         """The client has no call that releases a savepoint, because that changes no data."""
         transaction = self.transaction
-        if verb == "BEGIN":
+        if command == "BEGIN":
             self.transaction = self.client.transaction()
             self.transaction.begin()
-        elif verb in ("COMMIT", "ROLLBACK") and transaction is not None:
+        elif command in ("COMMIT", "ROLLBACK") and transaction is not None:
             self.transaction = None
-            transaction.commit() if verb == "COMMIT" else transaction.rollback()
-        elif verb in ("SAVEPOINT", "ROLLBACK TO"):
-            transaction.savepoint(name) if verb == "SAVEPOINT" else transaction.rollback_to(name)
+            transaction.commit() if command == "COMMIT" else transaction.rollback()
+        elif command in ("SAVEPOINT", "ROLLBACK TO"):
+            transaction.savepoint(name) if command == "SAVEPOINT" else transaction.rollback_to(name)
 
     def explain(self, sql: str, params: Any = ()) -> str:
         return "\n".join(line for (line,) in self.execute(f"EXPLAIN {sql}", params).rows)

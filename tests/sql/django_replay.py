@@ -23,7 +23,7 @@ MIN_EQUAL = 0.99
 EQUAL, UNEXPLAINED = "equal", "unexplained"
 DDL = "DDL is refused in an interactive transaction, and is equal as a request of its own"
 TIES = "the statement leaves open which of several rows comes first, and the store's choice is a valid one"
-OWN_TABLE = "PostgreSQL's catalog also lists the store's own table txstore_tables"
+SYSTEM_TABLE = "PostgreSQL's catalog also lists the store's own table txstore_tables"
 NONDETERMINISTIC = "the values come from the clock or from a random number"
 
 _LIMIT = re.compile(r"(.*?)(?: LIMIT \d+)?(?: OFFSET (\d+))?(?: FOR (?:NO KEY )?UPDATE.*)?", re.S)
@@ -101,7 +101,7 @@ class Replay:
         if len(others) < len(ours.rows) and not difference(
             theirs, ours._replace(rows=others, row_count=len(others)), _is_ordered(sql)
         ):
-            return OWN_TABLE
+            return SYSTEM_TABLE
         if theirs.error or ours.error or (theirs.columns, theirs.row_count) != (ours.columns, ours.row_count):
             return UNEXPLAINED
         if _NONDETERMINISTIC.search(sql):

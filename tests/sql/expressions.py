@@ -27,7 +27,7 @@ _COLUMNS = {
     "INT": ["a", "id", "t.a"], "BIGINT": ["b"], "TEXT": ["s", "u"], "BOOLEAN": ["f", "g"], "DOUBLE": ["d", "e"],
     "BYTEA": ["y"], "UUID": ["i"], "TIMESTAMPTZ": ["z"], "NUMERIC": ["a::numeric", "b * 1.0", "id / 2.0"],
 }  # fmt: skip
-_USUAL = ["INT", "BIGINT", "TEXT", "BOOLEAN", "DOUBLE"] * 2 + ["BYTEA", "UUID", "TIMESTAMPTZ", "NUMERIC"]
+_TYPES = ["INT", "BIGINT", "TEXT", "BOOLEAN", "DOUBLE"] * 2 + ["BYTEA", "UUID", "TIMESTAMPTZ", "NUMERIC"]
 _NUMBERS = ["INT", "INT", "BIGINT", "DOUBLE"]
 _PATTERNS = ["a%", "%b", "_", "%", "a_c", "a\\%c", "%a%c%", "", "ab", "A%", "é_"]
 
@@ -64,15 +64,15 @@ def rows(rng: random.Random, count: int) -> list[tuple[object, ...]]:
 
 
 class Generator:
-    """Generates expressions and statements. `wrong` is the probability that an operand gets a random type."""
+    """Generates expressions and statements. `mistype_rate` is the probability that an operand gets a random type."""
 
-    def __init__(self, rng: random.Random, wrong: float = 0.03) -> None:
+    def __init__(self, rng: random.Random, mistype_rate: float = 0.03) -> None:
         self.rng = rng
-        self.wrong = wrong
+        self.mistype_rate = mistype_rate
 
     def expression(self, type: str, depth: int) -> str:
-        if self.rng.random() < self.wrong:
-            type = self.rng.choice(_USUAL)
+        if self.rng.random() < self.mistype_rate:
+            type = self.rng.choice(_TYPES)
         if depth <= 0 or self.rng.random() < 0.15:
             return self.leaf(type)
         makers = {"INT": self._integer, "BIGINT": self._bigint, "TEXT": self._text, "BOOLEAN": self._boolean,
@@ -97,78 +97,78 @@ class Generator:
             return rng.choice(_LITERALS[type])
         return rng.choice(["true", "false", "TRUE", "'t'", "'maybe'"] if rng.random() < 0.3 else ["true", "false"])
 
-    def _any(self) -> str:
-        return self.rng.choice(_USUAL)
+    def _any_type(self) -> str:
+        return self.rng.choice(_TYPES)
 
     def _number(self, depth: int) -> str:
         return self.expression(self.rng.choice(_NUMBERS), depth)
 
-    def _whole(self, depth: int) -> str:
+    def _integral(self, depth: int) -> str:
         return self.expression(self.rng.choice(_NUMBERS[:3]), depth)
 
     def _branches(self, type: str, depth: int) -> str:
-        def of() -> str:
+        def expr() -> str:
             return self.expression(type, depth)
 
         condition = self.expression("BOOLEAN", depth)
-        other = self._any()
+        other = self._any_type()
         return self.rng.choice(
             [
-                f"coalesce({of()}, {of()})",
-                f"nullif({of()}, {of()})",
-                f"CASE WHEN {condition} THEN {of()} ELSE {of()} END",
-                f"CASE WHEN {condition} THEN {of()} WHEN {self.expression('BOOLEAN', depth)} THEN {of()} END",
-                f"CASE {self.leaf(other)} WHEN {self.leaf(other)} THEN {of()} ELSE {of()} END",
+                f"coalesce({expr()}, {expr()})",
+                f"nullif({expr()}, {expr()})",
+                f"CASE WHEN {condition} THEN {expr()} ELSE {expr()} END",
+                f"CASE WHEN {condition} THEN {expr()} WHEN {self.expression('BOOLEAN', depth)} THEN {expr()} END",
+                f"CASE {self.leaf(other)} WHEN {self.leaf(other)} THEN {expr()} ELSE {expr()} END",
             ]
         )
 
     def _integer(self, depth: int) -> str:
-        of = self.expression
+        expr = self.expression
         kind = self.rng.randrange(9)
         if kind < 4:
-            return f"{of('INT', depth)} {self.rng.choice('+-*/%')} {of('INT', depth)}"
+            return f"{expr('INT', depth)} {self.rng.choice('+-*/%')} {expr('INT', depth)}"
         return [
-            f"{self.rng.choice('+-')} {of('INT', depth)}",
-            f"abs({of('INT', depth)})",
-            f"{self.rng.choice(['length', 'char_length'])}({of('TEXT', depth)})",
-            f"CAST({of(self._any(), depth)} AS INT)",
+            f"{self.rng.choice('+-')} {expr('INT', depth)}",
+            f"abs({expr('INT', depth)})",
+            f"{self.rng.choice(['length', 'char_length'])}({expr('TEXT', depth)})",
+            f"CAST({expr(self._any_type(), depth)} AS INT)",
             self._branches("INT", depth),
         ][kind - 4]
 
     def _bigint(self, depth: int) -> str:
-        of = self.expression
+        expr = self.expression
         kind = self.rng.randrange(8)
         if kind < 4:
-            return f"{of('BIGINT', depth)} {self.rng.choice('+-*/%')} {self._whole(depth)}"
+            return f"{expr('BIGINT', depth)} {self.rng.choice('+-*/%')} {self._integral(depth)}"
         return [
-            f"- {of('BIGINT', depth)}",
-            f"abs({of('BIGINT', depth)})",
-            f"({of(self._any(), depth)})::bigint",
+            f"- {expr('BIGINT', depth)}",
+            f"abs({expr('BIGINT', depth)})",
+            f"({expr(self._any_type(), depth)})::bigint",
             self._branches("BIGINT", depth),
         ][kind - 4]
 
     def _double(self, depth: int) -> str:
-        of = self.expression
+        expr = self.expression
         kind = self.rng.randrange(9)
         if kind < 4:
-            return f"{of('DOUBLE', depth)} {self.rng.choice('+-*/')} {self._number(depth)}"
+            return f"{expr('DOUBLE', depth)} {self.rng.choice('+-*/')} {self._number(depth)}"
         return [
-            f"{self.rng.choice('+-')} {of('DOUBLE', depth)}",
-            f"abs({of('DOUBLE', depth)})",
-            f"CAST({of(self._any(), depth)} AS double precision)",
+            f"{self.rng.choice('+-')} {expr('DOUBLE', depth)}",
+            f"abs({expr('DOUBLE', depth)})",
+            f"CAST({expr(self._any_type(), depth)} AS double precision)",
             f"{self._number(depth)} * {self.rng.choice(['1.5', '0.1', '-2e3', '1e-2'])}",
             self._branches("DOUBLE", depth),
         ][kind - 4]
 
     def _numeric(self, depth: int) -> str:
-        of = self.expression
+        expr = self.expression
         kind = self.rng.randrange(7)
         if kind < 3:
-            return f"{of('NUMERIC', depth)} {self.rng.choice('+-*/%')} {self._whole(depth)}"
+            return f"{expr('NUMERIC', depth)} {self.rng.choice('+-*/%')} {self._integral(depth)}"
         return [
-            f"- {of('NUMERIC', depth)}",
-            f"abs({of('NUMERIC', depth)})",
-            f"CAST({of(self.rng.choice(['INT', 'BIGINT', 'TEXT']), depth)} AS numeric)",
+            f"- {expr('NUMERIC', depth)}",
+            f"abs({expr('NUMERIC', depth)})",
+            f"CAST({expr(self.rng.choice(['INT', 'BIGINT', 'TEXT']), depth)} AS numeric)",
             self._branches("NUMERIC", depth),
         ][kind - 3]
 
@@ -182,15 +182,15 @@ class Generator:
         return f"({self.expression(self.rng.choice([type, type, 'TEXT']), depth)})::{name}"
 
     def _text(self, depth: int) -> str:
-        of = self.expression
+        expr = self.expression
         return [
-            lambda: f"{of('TEXT', depth)} || {of('TEXT', depth)}",
-            lambda: f"{of('TEXT', depth)} || {of(self._any(), depth)}",
-            lambda: f"{self.rng.choice(['lower', 'upper'])}({of('TEXT', depth)})",
-            lambda: f"substr({of('TEXT', depth)}, {self.leaf('INT')})",
-            lambda: f"substring({of('TEXT', depth)}, {self.leaf('INT')}, {self.leaf('INT')})",
-            lambda: f"substring({of('TEXT', depth)} from {self.rng.randrange(-1, 4)} for {self.rng.randrange(0, 4)})",
-            lambda: f"CAST({of(self._any(), depth)} AS TEXT)",
+            lambda: f"{expr('TEXT', depth)} || {expr('TEXT', depth)}",
+            lambda: f"{expr('TEXT', depth)} || {expr(self._any_type(), depth)}",
+            lambda: f"{self.rng.choice(['lower', 'upper'])}({expr('TEXT', depth)})",
+            lambda: f"substr({expr('TEXT', depth)}, {self.leaf('INT')})",
+            lambda: f"substring({expr('TEXT', depth)}, {self.leaf('INT')}, {self.leaf('INT')})",
+            lambda: f"substring({expr('TEXT', depth)} from {self.rng.randrange(-1, 4)} for {self.rng.randrange(0, 4)})",
+            lambda: f"CAST({expr(self._any_type(), depth)} AS TEXT)",
             lambda: self._branches("TEXT", depth),
         ][self.rng.randrange(8)]()
 
@@ -215,7 +215,7 @@ class Generator:
     def _test(self, depth: int) -> str:
         if self.rng.random() < 0.5:
             keyword = self.rng.choice(["IS NULL", "IS NOT NULL", "ISNULL", "NOTNULL"])
-            return f"{self.expression(self._any(), depth)} {keyword}"
+            return f"{self.expression(self._any_type(), depth)} {keyword}"
         keyword = self.rng.choice(["IS TRUE", "IS NOT TRUE", "IS FALSE", "IS NOT FALSE"])
         return f"{self.expression('BOOLEAN', depth)} {keyword}"
 
@@ -248,22 +248,22 @@ class Generator:
     def select(self) -> str:
         kind = self.rng.randrange(6)
         if kind == 0:
-            return f"SELECT {self.expression(self._any(), 3)} FROM t WHERE id = {self.rng.randrange(1, 12)}"
+            return f"SELECT {self.expression(self._any_type(), 3)} FROM t WHERE id = {self.rng.randrange(1, 12)}"
         if kind == 1:
             return self._aggregates()
         if kind in (2, 3):
             return self._groups()
-        listed = ", ".join(self.expression(self._any(), 2) for _ in range(self.rng.randrange(1, 3)))
-        listed = self.rng.choice([listed, "*", "t.*, a"])
+        targets = ", ".join(self.expression(self._any_type(), 2) for _ in range(self.rng.randrange(1, 3)))
+        targets = self.rng.choice([targets, "*", "t.*, a"])
         distinct = "DISTINCT " if self.rng.random() < 0.15 else ""
-        return f"SELECT {distinct}{listed} FROM t{self.where()}{self._order(distinct)}"
+        return f"SELECT {distinct}{targets} FROM t{self.where()}{self._order(distinct)}"
 
     def _order(self, distinct: str) -> str:
         if distinct:
             return self.rng.choice(["", " ORDER BY 1"])
         nulls = self.rng.choice(["", "", " NULLS FIRST", " NULLS LAST"])
         direction = self.rng.choice(["", " ASC", " DESC"])
-        key = self.rng.choice(["1", "a", "b", "s", "f", self.expression(self._any(), 1)])
+        key = self.rng.choice(["1", "a", "b", "s", "f", self.expression(self._any_type(), 1)])
         limit = self.rng.choice(["", "", " LIMIT 3", " LIMIT 2 OFFSET 1", " OFFSET 2", " LIMIT ALL", " LIMIT 0"])
         return f" ORDER BY {key}{direction}{nulls}, id{limit}"
 
@@ -271,38 +271,38 @@ class Generator:
         return self.rng.choice(
             [
                 "count(*)",
-                f"count({self.expression(self._any(), 1)})",
-                f"count(DISTINCT {self.expression(self._any(), 1)})",
+                f"count({self.expression(self._any_type(), 1)})",
+                f"count(DISTINCT {self.expression(self._any_type(), 1)})",
                 f"sum({self._number(1)})",
                 f"sum({self._number(0)})",
-                f"min({self.expression(self._any(), 1)})",
-                f"max({self.expression(self._any(), 1)})",
+                f"min({self.expression(self._any_type(), 1)})",
+                f"max({self.expression(self._any_type(), 1)})",
                 "max(a) - min(a)",
                 "count(*) + 1",
                 "count(*) * NULL",
-                f"avg({self._whole(1)})",
-                f"avg({self._whole(0)})",
+                f"avg({self._integral(1)})",
+                f"avg({self._integral(0)})",
                 f"avg({self.leaf('DOUBLE')})",
                 f"sum(DISTINCT {self.expression('INT', 0)})",
                 f"avg(DISTINCT {self.expression('INT', 0)})",
-                f"coalesce(sum({self._whole(0)}), 0)",
+                f"coalesce(sum({self._integral(0)}), 0)",
             ]
         )
 
     def _aggregates(self) -> str:
-        listed = ", ".join(self._aggregate() for _ in range(self.rng.randrange(1, 4)))
-        return f"SELECT {listed} FROM t{self.where()}"
+        targets = ", ".join(self._aggregate() for _ in range(self.rng.randrange(1, 4)))
+        return f"SELECT {targets} FROM t{self.where()}"
 
     def _groups(self) -> str:
         """Returns a query that groups by one or two keys, and sometimes selects ungrouped columns."""
         rng = self.rng
-        keys = [self.expression(self._any(), rng.choice((0, 0, 0, 1))) for _ in range(rng.choice((1, 1, 2)))]
+        keys = [self.expression(self._any_type(), rng.choice((0, 0, 0, 1))) for _ in range(rng.choice((1, 1, 2)))]
         keys = ["id", *keys] if rng.random() < 0.15 else keys
-        listed = [key if rng.random() < 0.7 else f"({key})" for key in keys]
-        listed += [self._aggregate() for _ in range(rng.randrange(0, 3))]
+        targets = [key if rng.random() < 0.7 else f"({key})" for key in keys]
+        targets += [self._aggregate() for _ in range(rng.randrange(0, 3))]
         if rng.random() < 0.1:
-            listed.append(self.leaf(self._any()))
-        named = [str(i + 1) if rng.random() < 0.15 else key for i, key in enumerate(keys)]
+            targets.append(self.leaf(self._any_type()))
+        group_by = [str(i + 1) if rng.random() < 0.15 else key for i, key in enumerate(keys)]
         having = ""
         if rng.random() < 0.4:
             sign = rng.choice(["=", "<", ">=", "<>"])
@@ -315,11 +315,15 @@ class Generator:
         )
         distinct = "DISTINCT " if rng.random() < 0.08 else ""
         tail = "" if distinct else tail
-        return f"SELECT {distinct}{', '.join(listed)} FROM t{self.where()} GROUP BY {', '.join(named)}{having}{tail}"
+        return (
+            f"SELECT {distinct}{', '.join(targets)} FROM t{self.where()} GROUP BY {', '.join(group_by)}{having}{tail}"
+        )
 
     def write(self) -> str:
         kind = self.rng.randrange(4)
-        result = self.rng.choice(["", "", " RETURNING *", f" RETURNING id, {self.expression(self._any(), 1)} AS x"])
+        result = self.rng.choice(
+            ["", "", " RETURNING *", f" RETURNING id, {self.expression(self._any_type(), 1)} AS x"]
+        )
         if kind == 0:
             return f"DELETE FROM t{self.where()}{result}"
         if kind == 1:
@@ -331,8 +335,8 @@ class Generator:
         types = {"a": "INT", "b": "BIGINT", "s": "TEXT", "f": "BOOLEAN", "d": "DOUBLE", "y": "BYTEA", "i": "UUID",
                  "z": "TIMESTAMPTZ"}  # fmt: skip
         changes = self.rng.sample(list(types), self.rng.randrange(1, 3))
-        listed = ", ".join(f"{column} = {self._value(types[column])}" for column in changes)
-        return f"UPDATE t SET {listed}{self.where()}{result}"
+        targets = ", ".join(f"{column} = {self._value(types[column])}" for column in changes)
+        return f"UPDATE t SET {targets}{self.where()}{result}"
 
     def _value(self, type: str) -> str:
         return "DEFAULT" if self.rng.random() < 0.1 else self.expression(type, 2)
@@ -341,7 +345,7 @@ class Generator:
         """Returns an expression without columns."""
         if self.rng.random() < 0.1:
             return "DEFAULT"
-        wanted = self._any() if self.rng.random() < 0.15 else type
+        wanted = self._any_type() if self.rng.random() < 0.15 else type
         leaves = {"INT": ["1", "'4'", "2147483647", "NULL", "1 + 1", "-3", "7 / 2", "3000000000"]}
         leaves["BIGINT"] = [*leaves["INT"], "9223372036854775807", "1::bigint - 3"]
         leaves["TEXT"] = ["'x'", "'a' || 1", "NULL", "upper('q')", "substr('abc', 2)"]

@@ -12,7 +12,7 @@ from typing import Any
 from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference, gathered
 from tests.sql.expressions import TABLE, rows
 
-LAST_DIGITS = 1e-12  # the relative difference allowed between sums in different orders
+SUM_TOLERANCE = 1e-12  # the relative difference allowed between sums in different orders
 DOCUMENTED = re.compile(
     "avg of a double precision beyond|outside the years 1 to 9999|a LIKE pattern that ends with its escape"
     "|several statements in one text|CREATE TABLE AS"
@@ -70,7 +70,7 @@ def mismatch(sql: str, theirs: QueryOutcome, ours: QueryOutcome, is_ordered: boo
 
 def _nearest(value: Any, sums: list[float]) -> Any:
     """The last digits of PostgreSQL's sum depend on the order of its rows, and an exact sum is never -0."""
-    near = (each for each in sums if isinstance(value, float) and math.isclose(each, value, rel_tol=LAST_DIGITS))
+    near = (each for each in sums if isinstance(value, float) and math.isclose(each, value, rel_tol=SUM_TOLERANCE))
     return next(near, value)
 
 

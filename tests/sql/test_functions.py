@@ -40,21 +40,21 @@ _LISTED = {*operators.COMPARISONS, *(key[0] for key in (*operators._TEMPLATES, *
 NAMES = sorted(_LISTED - {"text", "numeric", "varchar"})  # the shards run these only as casts
 _OPERATORS = """SELECT array_remove(ARRAY[oprleft, oprright], 0)::regtype[] FROM pg_operator WHERE oprname = $1"""
 _FUNCTIONS = """SELECT proargtypes::regtype[] FROM pg_proc WHERE proname = $1 AND prokind = 'f'"""
-_FITTED = ("varchar(2)", "numeric(3, 1)", "numeric(2, -1)", "numeric(2, 4)", "timestamp(0)", "time(0)")
+_TYPMOD_TYPES = ("varchar(2)", "numeric(3, 1)", "numeric(2, -1)", "numeric(2, 4)", "timestamp(0)", "time(0)")
 _INTERVALS = ("1 day", "-25 hours", "1 microsecond", "1 month")
 _UNITS = ("second", "minute", "hour", "day", "month", "DAY")
 
 
-def differences(databases, forms):
+def differences(databases, exprs):
     """Compares the forms that the shards run. Each is an expression over `{}`, and the types of its arguments."""
     found, pushdown = [], 0
-    for form, listed in forms:
-        sql = "SELECT " + form.format(*(f"${at}::{type}" for at, type in enumerate(listed, 1)))
-        nulls = [None] * len(listed)
+    for expr, arg_types in exprs:
+        sql = "SELECT " + expr.format(*(f"${at}::{type}" for at, type in enumerate(arg_types, 1)))
+        nulls = [None] * len(arg_types)
         if databases.theirs.query(sql, nulls).error or not databases.ours.is_pushed_down(sql, nulls):
             continue
         pushdown += 1
-        combinations = list(product(*([*VALUES[type], None] for type in listed)))
+        combinations = list(product(*([*VALUES[type], None] for type in arg_types)))
         for params in random.Random(sql).sample(combinations, min(SAMPLES, len(combinations))):
             diff = mismatch(sql, *databases.query(sql, params), is_ordered=True)
             found += [f"{sql} {params}{diff}"] if diff else []
@@ -69,20 +69,22 @@ def test_every_type_of_the_engine_has_values_here(databases):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_each_signature_gives_the_values_and_errors_of_postgresql(databases, name):
-    forms = []
-    for (listed,) in databases.theirs.query(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
-        placeholders = ["{}"] * len(listed)
-        form = (
-            f'"{name}"({", ".join(placeholders)})' if name[0].isalpha() else f"{'{}' * (len(listed) - 1)} {name} {{}}"
+    exprs = []
+    for (arg_types,) in databases.theirs.query(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:
+        placeholders = ["{}"] * len(arg_types)
+        expr = (
+            f'"{name}"({", ".join(placeholders)})'
+            if name[0].isalpha()
+            else f"{'{}' * (len(arg_types) - 1)} {name} {{}}"
         )
-        forms += [(form, listed)] if set(listed) <= set(VALUES) else []
-    diff = differences(databases, forms)
+        exprs += [(expr, arg_types)] if set(arg_types) <= set(VALUES) else []
+    diff = differences(databases, exprs)
     assert not diff, diff
 
 
 def test_casts_and_the_arithmetic_of_times_agree_with_postgresql(databases):
-    forms = [f"{{}}::{type}" for type in (*VALUES, *_FITTED)]
-    forms += [f"{{}} {sign} interval '{span}'" for sign, span in product("+-", _INTERVALS)]
-    forms += [f"date_trunc('{unit}', {{}})" for unit in _UNITS]
-    diff = differences(databases, [(form, [type]) for form, type in product(forms, VALUES)])
+    exprs = [f"{{}}::{type}" for type in (*VALUES, *_TYPMOD_TYPES)]
+    exprs += [f"{{}} {sign} interval '{span}'" for sign, span in product("+-", _INTERVALS)]
+    exprs += [f"date_trunc('{unit}', {{}})" for unit in _UNITS]
+    diff = differences(databases, [(expr, [type]) for expr, type in product(exprs, VALUES)])
     assert not diff, diff

@@ -10,7 +10,7 @@ import pytest
 from tests.sql.expressions import Generator
 from tests.sql.one_table import TRAPS, answers, mismatch
 
-_PIECES = re.compile(r"\s+|'(?:[^']|'')*'|\"[^\"]*\"|[\w.]+|<>|!=|<=|>=|::|\|\||.", re.DOTALL)
+_TOKENS = re.compile(r"\s+|'(?:[^']|'')*'|\"[^\"]*\"|[\w.]+|<>|!=|<=|>=|::|\|\||.", re.DOTALL)
 _INSERTED = (
     "''", "','", "'('", "'from'", "'", '"', '"a"', "(", ")", ",", ".", ";", "%", "||", "::", "=", "-", "*", ":", "$",
     "$1", "?", "²", "1", "5", "1.5", "id", "t", "a", "null", "not", "is", "as", "from", "where", "and", "in", "limit",
@@ -20,25 +20,25 @@ _INSERTED = (
 
 def mutated(rng: random.Random, sql: str) -> str:
     """Returns the statement with one or two random changes."""
-    pieces = _PIECES.findall(sql)
+    tokens = _TOKENS.findall(sql)
     for _ in range(rng.choice((1, 1, 2))):
-        place = rng.randrange(len(pieces))
+        index = rng.randrange(len(tokens))
         change = rng.randrange(7)
         if change == 0:
-            pieces.insert(place, rng.choice(_INSERTED))
+            tokens.insert(index, rng.choice(_INSERTED))
         elif change == 1:
-            pieces.insert(place, f" {rng.choice(_INSERTED)} ")
-        elif change == 2 and len(pieces) > 1:
-            del pieces[place]
+            tokens.insert(index, f" {rng.choice(_INSERTED)} ")
+        elif change == 2 and len(tokens) > 1:
+            del tokens[index]
         elif change == 3:
-            pieces[place] = rng.choice(_INSERTED)
+            tokens[index] = rng.choice(_INSERTED)
         elif change == 4:
-            pieces[place] = rng.choice(pieces)
+            tokens[index] = rng.choice(tokens)
         elif change == 5:
-            pieces[place] = "'" + pieces[place].replace("'", "''") + "'"
+            tokens[index] = "'" + tokens[index].replace("'", "''") + "'"
         else:
-            pieces = [piece for piece in pieces if not piece.isspace() or rng.random() < 0.5]
-    return "".join(pieces)
+            tokens = [token for token in tokens if not token.isspace() or rng.random() < 0.5]
+    return "".join(tokens)
 
 
 COMPARED = 2_000

@@ -72,8 +72,8 @@ def test_integers_may_come_as_decimal_text(store, value):
 
 
 def test_context_gives_a_parameter_its_type(bank):
-    made = bank.execute("SELECT $1 + balance, $2 || owner, $3 AND open, $4 FROM accounts", [None] * 4)
-    assert [column.type for column in made.columns] == ["BIGINT", "TEXT", "BOOLEAN", "TEXT"]
+    result = bank.execute("SELECT $1 + balance, $2 || owner, $3 AND open, $4 FROM accounts", [None] * 4)
+    assert [column.type for column in result.columns] == ["BIGINT", "TEXT", "BOOLEAN", "TEXT"]
 
 
 @pytest.mark.parametrize(("sql", "params"), [("SELECT $1::bytea", ["cGV0"]), ("SELECT :y::bytea", {"y": "cGV0"})])

@@ -63,9 +63,9 @@ def test_one_forbidden_statement_refuses_the_request(alice: Cluster) -> None:
 
 
 def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(alice: Cluster) -> None:
-    own = Statement("INSERT INTO txstore_kept VALUES (1, 1)", is_internal=True)
-    assert is_denied(alice, own, Statement("DELETE FROM txstore_kept"))
-    assert alice.submit(Request([own])).results[0].row_count == 1
+    internal = Statement("INSERT INTO txstore_kept VALUES (1, 1)", is_internal=True)
+    assert is_denied(alice, internal, Statement("DELETE FROM txstore_kept"))
+    assert alice.submit(Request([internal])).results[0].row_count == 1
 
 
 def test_a_user_cannot_skip_constraints_as_a_restore_does(alice: Cluster) -> None:

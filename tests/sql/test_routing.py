@@ -70,9 +70,9 @@ def test_skip_locked_locks_only_what_it_finds(ledger):
     where = "WHERE account = 5 AND number = 7"
     assert locks(ledger, f"SELECT * FROM ledger {where} FOR UPDATE SKIP LOCKED") == {shard(5): [("IX", b"")]}
     assert locks(ledger, "SELECT note FROM ledger FOR SHARE SKIP LOCKED") == {n: [("IS", b"")] for n in (1, 2, 3)}
-    made = bound(ledger, f"SELECT note FROM ledger {where} ORDER BY note LIMIT $1 FOR UPDATE SKIP LOCKED", [4])
-    assert {part.rows for part in made.fragments.values()} == {RowLocks("X", SKIP_LOCKED, 2, 4)}
-    assert [part.params[-2:] for part in made.fragments.values()] == [[4, 0]]
+    statement = bound(ledger, f"SELECT note FROM ledger {where} ORDER BY note LIMIT $1 FOR UPDATE SKIP LOCKED", [4])
+    assert {part.rows for part in statement.fragments.values()} == {RowLocks("X", SKIP_LOCKED, 2, 4)}
+    assert [part.params[-2:] for part in statement.fragments.values()] == [[4, 0]]
 
 
 def test_lists_of_full_keys_lock_every_key(ledger):
@@ -162,10 +162,10 @@ def test_an_insert_routes_each_row_to_its_shard_and_returns_rows_in_order(ledger
     for number, part in parts.items():
         accounts = part.params[0::3]
         assert [shard(account) for account in accounts] == [number] * len(accounts)
-        wanted = [("IX", b"")]
+        expected = [("IX", b"")]
         for account in accounts:
-            wanted += [("IX", key(account + 1)), ("X", key(account + 1, account))]
-        assert [(lock.mode, lock.key) for lock in part.locks] == wanted
+            expected += [("IX", key(account + 1)), ("X", key(account + 1, account))]
+        assert [(lock.mode, lock.key) for lock in part.locks] == expected
         assert part.point
 
 
@@ -220,15 +220,15 @@ def test_snapshot_look_ups_by_key_search_both_tables_by_their_keys(sql):
 def test_the_cache_keeps_a_few_plans_until_their_tables_change():
     schema, cache = Schema(LEDGER), PlanCache(size=2)
 
-    def kept(sql):
+    def cached(sql):
         catalog = SimpleNamespace(version=schema.engine.catalog_version, table=schema.engine.table_named)
         return cache.get((sql, 0, False), catalog)
 
     for sql in ("SELECT 1", "SELECT 2", "TABLE ledger"):
         cache.put((sql, 0, False), Binder(schema.plan(sql)), 1)
-    assert not kept("SELECT 1")
+    assert not cached("SELECT 1")
     schema.change("CREATE TABLE more (a INT PRIMARY KEY)")
-    assert kept("TABLE ledger")
+    assert cached("TABLE ledger")
     schema.change("CREATE INDEX ON ledger (note)")
-    assert not kept("TABLE ledger")
-    assert kept("SELECT 2")
+    assert not cached("TABLE ledger")
+    assert cached("SELECT 2")

@@ -16,10 +16,10 @@ def refusal(store, sql, params=()) -> tuple[str, str]:
 
 
 def test_a_transfer_moves_money(bank):
-    taken = bank.execute("UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1", [10, 1])
-    given = bank.execute("UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance", [10, 2])
-    assert (taken.row_count, taken.columns, taken.rows) == (1, [], [])
-    assert (given.row_count, given.columns, given.rows) == (1, [Column("balance", "BIGINT")], [[110]])
+    debit = bank.execute("UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1", [10, 1])
+    credit = bank.execute("UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance", [10, 2])
+    assert (debit.row_count, debit.columns, debit.rows) == (1, [], [])
+    assert (credit.row_count, credit.columns, credit.rows) == (1, [Column("balance", "BIGINT")], [[110]])
     assert bank.execute("SELECT sum(balance) FROM accounts").rows == [["900"]]
 
 

@@ -58,7 +58,7 @@ def commits(engine: SqliteEngine, commit_ts: int, *fragments: Fragment) -> list[
     return evaluation.images
 
 
-def opened(engine: SqliteEngine, *accounts: tuple[int, int], at: int = 10) -> SqliteEngine:
+def with_accounts(engine: SqliteEngine, *accounts: tuple[int, int], at: int = 10) -> SqliteEngine:
     """Creates the accounts table in slot 1, and fills it in slot 2."""
     engine.begin()
     engine.define(CreateTable(ACCOUNTS), 0)
@@ -101,7 +101,7 @@ def define(engine: SqliteEngine, ddl: Ddl, at: int) -> None:
     engine.commit()
 
 
-def is_sound(engine: SqliteEngine) -> bool:
+def is_intact(engine: SqliteEngine) -> bool:
     return list(engine._main.execute("PRAGMA integrity_check")) == [("ok",)]
 
 

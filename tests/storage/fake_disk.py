@@ -21,42 +21,42 @@ class FakeDisk(FileSystem):
     """
 
     def __init__(self) -> None:
-        self.now: dict[str, bytearray] = {}
+        self.cached: dict[str, bytearray] = {}
         self.synced: dict[str, bytearray] = {}
         self.entries: set[str] = set()
         self.unsynced: dict[str, list[tuple[int, bytes]]] = {}
         self.calls: list[tuple[str, str]] = []
-        self.names_of: list[str] = []
+        self.fd_names: list[str] = []
         self.gate = threading.Event()
         self.gate.set()
         self.in_sync = threading.Semaphore(0)
         self.fail: dict[str, OSError] = {}
 
-    def _note(self, call: str, fd: int) -> str:
-        name = self.names_of[fd]
+    def _record_call(self, call: str, fd: int) -> str:
+        name = self.fd_names[fd]
         self.calls.append((call, name))
         if call in self.fail:
             raise self.fail[call]
         return name
 
     def lock(self, directory: Path) -> int:
-        self.names_of.append("lock")
-        return len(self.names_of) - 1
+        self.fd_names.append("lock")
+        return len(self.fd_names) - 1
 
     def names(self, directory: Path) -> list[str]:
-        return list(self.now)
+        return list(self.cached)
 
     def read(self, path: Path) -> bytes:
-        return bytes(self.now[path.name])
+        return bytes(self.cached[path.name])
 
     def open(self, path: Path) -> int:
-        self.now.setdefault(path.name, bytearray())
-        self.names_of.append(path.name)
-        return len(self.names_of) - 1
+        self.cached.setdefault(path.name, bytearray())
+        self.fd_names.append(path.name)
+        return len(self.fd_names) - 1
 
     def write(self, fd: int, data: bytes, offset: int) -> None:
-        name = self._note("write", fd)
-        content = self.now[name]
+        name = self._record_call("write", fd)
+        content = self.cached[name]
         content.extend(bytes(max(0, offset - len(content))))
         content[offset : offset + len(data)] = data
         self.unsynced.setdefault(name, []).append((offset, data))
@@ -64,16 +64,16 @@ class FakeDisk(FileSystem):
     def remove(self, path: Path) -> None:
         """Removes a file. It reappears after a crash unless the directory was synced."""
         self.calls.append(("remove", path.name))
-        del self.now[path.name]
+        del self.cached[path.name]
 
     def truncate(self, fd: int, size: int) -> None:
-        del self.now[self._note("truncate", fd)][size:]
+        del self.cached[self._record_call("truncate", fd)][size:]
 
     def _sync(self, call: str, fd: int) -> None:
         self.in_sync.release()
         assert self.gate.wait(TIMEOUT_S)
-        name = self._note(call, fd)
-        self.synced[name] = bytearray(self.now[name])
+        name = self._record_call(call, fd)
+        self.synced[name] = bytearray(self.cached[name])
         self.unsynced.pop(name, None)
 
     def sync_data(self, fd: int) -> None:
@@ -84,7 +84,7 @@ class FakeDisk(FileSystem):
 
     def sync_directory(self, directory: Path) -> None:
         self.calls.append(("sync directory", ""))
-        self.entries = set(self.now)
+        self.entries = set(self.cached)
 
     def close(self, fd: int) -> None:
         pass
@@ -101,9 +101,9 @@ class FakeDisk(FileSystem):
                 kept = keep(len(data))
                 content.extend(bytes(max(0, offset + kept - len(content))))
                 content[offset : offset + kept] = data[:kept]
-            disk.now[name] = content
+            disk.cached[name] = content
             disk.synced[name] = bytearray(content)
-        disk.entries = set(disk.now)
+        disk.entries = set(disk.cached)
         return disk
 
 

@@ -10,30 +10,30 @@ import pytest
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
-from tests.storage.bank import apply, commits, opened, reads, rows_now, writes
+from tests.storage.bank import apply, commits, reads, rows_now, with_accounts, writes
 from txstore.errors import StoreDamaged
 
 HEADER_BYTES, PAGE_BYTES = 100, 4_096
-MARK = "a note that is easy to find"
+MARKER = "a note that is easy to find"
 READ = reads("SELECT note FROM t2_1 WHERE id = 5", snapshot_sql="SELECT note FROM t2_1 WHERE id = 5 AND _ts <= ?")
 
 
-def make(path: Path) -> None:
-    """Creates a bank with MARK in account 5."""
-    engine = opened(SqliteEngine(path), *((number, 100) for number in range(200)))
-    commits(engine, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARK))
+def create_store(path: Path) -> None:
+    """Creates a bank with MARKER in account 5."""
+    engine = with_accounts(SqliteEngine(path), *((number, 100) for number in range(200)))
+    commits(engine, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARKER))
     engine.close()
 
 
 def flip(path: Path, at: int = -1) -> None:
-    """Flips one bit at the offset `at`, or in MARK."""
+    """Flips one bit at the offset `at`, or in MARKER."""
     content = bytearray(path.read_bytes())
-    at = content.index(MARK.encode()) if at < 0 else at
+    at = content.index(MARKER.encode()) if at < 0 else at
     content[at] ^= 1
     path.write_bytes(content)
 
 
-def copied(path: Path) -> None:
+def copy_store(path: Path) -> None:
     engine = SqliteEngine(path)
     try:
         engine.copy()
@@ -41,12 +41,12 @@ def copied(path: Path) -> None:
         engine.close()
 
 
-def changes(engine: SqliteEngine) -> None:
+def apply_update(engine: SqliteEngine) -> None:
     """Applies images that another replica evaluated."""
-    sound = opened(SqliteEngine(None), *((number, 100) for number in range(200)))
-    commits(sound, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARK))
-    images = sound.evaluate([writes("UPDATE t2_1 SET balance = 1 WHERE id = 5")]).images
-    sound.close()
+    intact = with_accounts(SqliteEngine(None), *((number, 100) for number in range(200)))
+    commits(intact, 20, writes("UPDATE t2_1 SET note = ? WHERE id = 5", MARKER))
+    images = intact.evaluate([writes("UPDATE t2_1 SET balance = 1 WHERE id = 5")]).images
+    intact.close()
     apply(engine, images, 30)
 
 
@@ -64,7 +64,7 @@ def read_by_worker(engine: SqliteEngine) -> None:
     [
         lambda engine: engine.evaluate([writes("UPDATE t2_1 SET balance = 1 WHERE id = 5")]),
         lambda engine: engine.read(READ, 25),
-        changes,
+        apply_update,
         read_by_worker,
         lambda engine: engine.copy(),
     ],
@@ -72,7 +72,7 @@ def read_by_worker(engine: SqliteEngine) -> None:
 )
 def test_every_read_of_a_damaged_page_fails(tmp_path: Path, use: Callable[[SqliteEngine], object]) -> None:
     path = tmp_path / "s1.1.db"
-    make(path)
+    create_store(path)
     engine = SqliteEngine(path)
     flip(path)
     with pytest.raises(StoreDamaged, match="a page does not match its checksum"):
@@ -84,22 +84,22 @@ def test_every_read_of_a_damaged_page_fails(tmp_path: Path, use: Callable[[Sqlit
 def test_no_byte_of_a_file_can_change_unseen(tmp_path: Path) -> None:
     """Damages each header byte, and one byte of each page at varying offsets. A full copy must detect each."""
     path = tmp_path / "s1.1.db"
-    make(path)
-    sound = path.read_bytes()
-    assert len(sound) > 5 * PAGE_BYTES
-    places = [start + (start * 997 // PAGE_BYTES) % PAGE_BYTES for start in range(0, len(sound), PAGE_BYTES)]
-    for at in (*range(HEADER_BYTES), *places):
-        path.write_bytes(sound)
+    create_store(path)
+    intact = path.read_bytes()
+    assert len(intact) > 5 * PAGE_BYTES
+    offsets = [start + (start * 997 // PAGE_BYTES) % PAGE_BYTES for start in range(0, len(intact), PAGE_BYTES)]
+    for at in (*range(HEADER_BYTES), *offsets):
+        path.write_bytes(intact)
         flip(path, at)
         with pytest.raises(StoreDamaged):
-            copied(path)
+            copy_store(path)
 
 
 def test_a_coordinators_lookups_detect_damage_too(tmp_path: Path) -> None:
     path = tmp_path / "c1.1.db"
     store = SqliteDecisions(path)
     store.begin()
-    store.put([(b"%05d" % number, MARK.encode()) for number in range(500)], [], [], store.watermarks())
+    store.put([(b"%05d" % number, MARKER.encode()) for number in range(500)], [], [], store.watermarks())
     store.commit()
     store.close()
     store = SqliteDecisions(path)
@@ -110,7 +110,7 @@ def test_a_coordinators_lookups_detect_damage_too(tmp_path: Path) -> None:
 
 
 def test_a_copy_has_checksums_of_its_own_whatever_was_in_the_write_ahead_log(tmp_path: Path) -> None:
-    make(tmp_path / "s1.1.db")
+    create_store(tmp_path / "s1.1.db")
     engine = SqliteEngine(tmp_path / "s1.1.db")
     commits(engine, 30, writes("UPDATE t2_1 SET balance = 2"))
     copy = engine.copy()
@@ -120,7 +120,7 @@ def test_a_copy_has_checksums_of_its_own_whatever_was_in_the_write_ahead_log(tmp
     assert rows_now(other) == rows_now(engine)
     other.close()
     engine.close()
-    copied(tmp_path / "s1.2.db")
+    copy_store(tmp_path / "s1.2.db")
     flip(tmp_path / "s1.2.db")
     with pytest.raises(StoreDamaged):
-        copied(tmp_path / "s1.2.db")
+        copy_store(tmp_path / "s1.2.db")

@@ -266,7 +266,7 @@ def test_releasing_several_segments_starts_a_new_one_early(tmp_path: Path) -> No
     assert read_all(tmp_path) == [b"c" * 600, b"d", b"e", b"f", b"g"]
 
 
-def released(directory: Path) -> None:
+def write_and_release(directory: Path) -> None:
     """Writes a journal of which only the segments 3 and 4 remain."""
     with journal_in(directory, 1000) as (journal, _, waiter):
         for record in (b"a", b"b", b"c", b"d"):
@@ -277,14 +277,14 @@ def released(directory: Path) -> None:
 
 
 def test_the_loss_of_the_oldest_needed_segment_is_detected(tmp_path: Path) -> None:
-    released(tmp_path)
+    write_and_release(tmp_path)
     segment(tmp_path, 3).unlink()
     with pytest.raises(Corrupt, match="segment 3 is missing"):
         read_all(tmp_path)
 
 
 def test_an_interrupted_deletion_is_finished_at_startup(tmp_path: Path) -> None:
-    released(tmp_path)
+    write_and_release(tmp_path)
     segment(tmp_path, 2).write_bytes(b"half gone")
     assert read_all(tmp_path) == [b"c" * 600, b"d" * 600]
     assert not segment(tmp_path, 2).exists()

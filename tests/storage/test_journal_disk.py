@@ -16,7 +16,7 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.errors import Corrupt
 
 
-def hold_in_sync(run: JournalRunner, *records: bytes) -> int:
+def block_in_sync(run: JournalRunner, *records: bytes) -> int:
     """Submits a batch, and returns once its sync is blocked."""
     run.disk.gate.clear()
     while run.disk.in_sync.acquire(blocking=False):
@@ -29,7 +29,7 @@ def hold_in_sync(run: JournalRunner, *records: bytes) -> int:
 def test_records_submitted_during_a_sync_form_one_batch() -> None:
     run = JournalRunner(FakeDisk())
     run.disk.calls.clear()
-    first = hold_in_sync(run, b"a")
+    first = block_in_sync(run, b"a")
     later = [run.put(b"b"), run.put(b"c", b"d"), run.put(b"e")]
     assert run.journal.durable == 0
     assert run.tickets == []
@@ -75,7 +75,7 @@ def test_after_a_failed_write_or_sync_nothing_is_ever_written(call: str, number:
     """Covers case P03."""
     run = JournalRunner(FakeDisk())
     run.put_durably(b"kept")
-    run.disk.fail = {call: OSError(number, "planted")}
+    run.disk.fail = {call: OSError(number, "injected")}
     lost = run.put(b"lost")
     run.wait_until(lambda: bool(run.failures))
     run.disk.fail = {}
@@ -91,7 +91,7 @@ def test_after_a_failed_write_or_sync_nothing_is_ever_written(call: str, number:
 def test_a_failed_new_segment_ends_all_writing() -> None:
     run = JournalRunner(FakeDisk(), segment_bytes=1000)
     run.put_durably(b"a" * 900)
-    run.disk.fail = {"sync": OSError(errno.EIO, "planted")}
+    run.disk.fail = {"sync": OSError(errno.EIO, "injected")}
     run.put(b"b" * 900)
     run.wait_until(lambda: bool(run.failures))
     run.journal.close()
@@ -101,10 +101,10 @@ def test_a_failed_new_segment_ends_all_writing() -> None:
 def test_startup_syncs_a_batch_that_was_only_written() -> None:
     run = JournalRunner(FakeDisk())
     run.put_durably(b"a")
-    hold_in_sync(run, b"b")
+    block_in_sync(run, b"b")
     # The process is killed here: the kernel has the bytes, the disk does not.
     killed = FakeDisk()
-    killed.now = {name: bytearray(content) for name, content in run.disk.now.items()}
+    killed.cached = {name: bytearray(content) for name, content in run.disk.cached.items()}
     killed.synced = {name: bytearray(content) for name, content in run.disk.synced.items()}
     killed.entries = set(run.disk.entries)
     run.disk.gate.set()
@@ -129,7 +129,7 @@ def test_a_crash_keeps_all_durable_records_and_invents_none(
         for batch in durable_batches:
             run.put_durably(*batch)
             expected += batch
-        hold_in_sync(run, b"in the air")
+        block_in_sync(run, b"in the air")
         disk = run.disk.after_crash(lambda length, part=fraction: int(length * part))  # type: ignore[misc]
         run.disk.gate.set()
         run.journal.close()
@@ -195,7 +195,7 @@ def test_all_unreleased_records_survive_a_crash(steps: list[tuple[int, bool]], f
         if releases:
             needed = run.journal.segment
             run.journal.release(needed)
-    hold_in_sync(run, b"x" * 500)
+    block_in_sync(run, b"x" * 500)
     disk = run.disk.after_crash(lambda length: int(length * fraction))
     run.disk.gate.set()
     run.journal.close()
@@ -216,14 +216,14 @@ def test_damage_before_the_last_batch_never_goes_unnoticed(appended: list[list[b
         run.put_durably(*batch)
     # Only in the last batch is damage indistinguishable from a torn write.
     ends = len(run.disk.calls)
-    before = {name: bytes(content) for name, content in run.disk.now.items()}
+    before = {name: bytes(content) for name, content in run.disk.cached.items()}
     run.put_durably(b"the last")
     run.journal.close()
     assert ends < len(run.disk.calls)
     name = data.draw(st.sampled_from(sorted(name for name, content in before.items() if content)))
     written = len(before[name].rstrip(b"\0"))
     position = data.draw(st.integers(0, written - 1))
-    run.disk.now[name][position] ^= 1 << data.draw(st.integers(0, 7))
+    run.disk.cached[name][position] ^= 1 << data.draw(st.integers(0, 7))
     with pytest.raises(Corrupt):
         replay_of(run.disk)
 
@@ -236,7 +236,7 @@ def fill_disk(run: JournalRunner, number: int, part: int, *records: bytes) -> No
         write(fd, data[:part], offset)
         if run.journal.write_error:
             has_failed.set()
-        raise OSError(number, "planted")
+        raise OSError(number, "injected")
 
     run.disk.write = fail  # type: ignore[method-assign]
     run.put(*records)

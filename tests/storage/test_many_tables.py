@@ -15,7 +15,7 @@ from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Frag
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.tables import DROP_BATCH_TABLES, close_empty_tables
 from nodes.storage.sqlite.view import StoreView
-from tests.storage.bank import apply, collect_garbage, commits, define, is_sound
+from tests.storage.bank import apply, collect_garbage, commits, define, is_intact
 
 FIRST = 10
 
@@ -44,24 +44,24 @@ def materialized(engine: SqliteEngine) -> set[str]:
 @pytest.fixture(params=["file", "memory"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SqliteEngine]:
     """Yields an engine with a hundred tables."""
-    opened = SqliteEngine(tmp_path / "s1.db" if request.param == "file" else None)
+    engine = SqliteEngine(tmp_path / "s1.db" if request.param == "file" else None)
     for id in range(FIRST, FIRST + 100):
-        assert attempt_of(opened, id) == ("", "")
-        define(opened, CreateTable(notes(id)), id)
-    yield opened
-    opened.close()
+        assert try_create(engine, id) == ("", "")
+        define(engine, CreateTable(notes(id)), id)
+    yield engine
+    engine.close()
 
 
-def attempt_of(engine: SqliteEngine, id: int) -> tuple[str, str]:
+def try_create(engine: SqliteEngine, id: int) -> tuple[str, str]:
     evaluation = engine.evaluate([Fragment(0, "", [], [], [], True, ddl=CreateTable(notes(id)))])
     return ("", "") if evaluation.error is None else (evaluation.error.sqlstate, evaluation.error.message)
 
 
 def test_a_definition_takes_a_few_statements_however_many_tables_there_are(engine: SqliteEngine) -> None:
-    ran: list[str] = []
-    engine._main.db.trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: ran.append(event["sql"]))
+    executed: list[str] = []
+    engine._main.db.trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: executed.append(event["sql"]))
     define(engine, CreateTable(notes(500)), 500)
-    assert len(ran) == 6
+    assert len(executed) == 6
     assert materialized(engine) == set()
 
 
@@ -110,7 +110,7 @@ def test_a_column_can_be_added_to_a_table_without_rows(engine: SqliteEngine) -> 
     assert (materialized(engine), read(engine, FIRST, column="n")) == (set(), [])
     commits(engine, 700, add(FIRST, 1))
     assert read(engine, FIRST, column="n") == [[1, 5]]
-    assert is_sound(engine)
+    assert is_intact(engine)
 
 
 def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_path: Path) -> None:
@@ -118,14 +118,14 @@ def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_pat
     define(engine, CreateTable(notes(FIRST)), 10)
     seen: list[list[list[object]]] = []
 
-    def look() -> None:
+    def read_table() -> None:
         seen.append(read(engine, FIRST))
         close_empty_tables()
 
     for _ in range(2):
         engine.begin()
         engine.install([Image(FIRST, None, 0, [len(seen), "x"])], 20)
-        thread = threading.Thread(target=look)
+        thread = threading.Thread(target=read_table)
         thread.start()
         thread.join()
         engine.commit()
@@ -176,11 +176,11 @@ def test_layouts_survive_a_restart(tmp_path: Path) -> None:
         define(engine, CreateTable(notes(id)), id)
     commits(engine, 500, add(FIRST, 1))
     engine.close()
-    again = SqliteEngine(tmp_path / "s1.db")
-    assert (read(again, FIRST), read(again, FIRST + 1)) == ([[1, "x"]], [])
-    commits(again, 600, add(FIRST, 2), add(FIRST + 1, 3))
-    assert (len(read(again, FIRST)), read(again, FIRST + 1)) == (2, [[3, "x"]])
-    again.close()
+    reopened = SqliteEngine(tmp_path / "s1.db")
+    assert (read(reopened, FIRST), read(reopened, FIRST + 1)) == ([[1, "x"]], [])
+    commits(reopened, 600, add(FIRST, 2), add(FIRST + 1, 3))
+    assert (len(read(reopened, FIRST)), read(reopened, FIRST + 1)) == (2, [[3, "x"]])
+    reopened.close()
 
 
 @pytest.mark.long

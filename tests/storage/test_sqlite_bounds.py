@@ -14,21 +14,21 @@ from nodes.sql.schema import CheckDef, CreateTable, Fragment, Image
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import connection
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.storage.bank import ACCOUNTS, apply, commits, opened, reads, rows_now, writes
+from tests.storage.bank import ACCOUNTS, apply, commits, reads, rows_now, with_accounts, writes
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
 
 @pytest.fixture
 def engine() -> Iterator[SqliteEngine]:
-    engine = opened(SqliteEngine(None), (1, 100), (2, 200), (3, 300))
+    engine = with_accounts(SqliteEngine(None), (1, 100), (2, 200), (3, 300))
     yield engine
     engine.close()
 
 
 def test_an_evaluation_over_its_budget_is_interrupted_and_changes_nothing() -> None:
     seconds = itertools.count()
-    engine = opened(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
+    engine = with_accounts(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
     with pytest.raises(BudgetExceeded):
         engine.evaluate([writes("UPDATE t2_1 SET balance = 1"), reads(ENDLESS)], budget_ms=1_500)
     assert rows_now(engine) == [[1, 100, None, 10]]
@@ -38,7 +38,7 @@ def test_an_evaluation_over_its_budget_is_interrupted_and_changes_nothing() -> N
 
 def test_the_budget_is_for_all_fragments_together() -> None:
     seconds = itertools.count()
-    engine = opened(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
+    engine = with_accounts(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
     short = reads("SELECT id FROM t2_1")
     assert engine.evaluate([short], budget_ms=1_500).error is None
     with pytest.raises(BudgetExceeded):
@@ -56,7 +56,7 @@ def test_the_budget_is_for_all_fragments_together() -> None:
 )
 def test_a_long_value_is_left_to_a_worker_at_once(sql: str) -> None:
     """Neither a function call nor SQLite's copying of a value can be interrupted."""
-    engine = opened(SqliteEngine(None, clock=lambda: 1.0), (1, 100))
+    engine = with_accounts(SqliteEngine(None, clock=lambda: 1.0), (1, 100))
     commits(engine, 20, writes("UPDATE t2_1 SET note = ?1", "x" * 100_000))
     fragment = writes(sql) if sql.startswith("UPDATE") else reads(sql)
     with pytest.raises(BudgetExceeded):

@@ -11,12 +11,23 @@ import pytest
 
 from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.storage.bank import apply, commits, creates, history, opened, reads, rows_at, rows_now, stopped_clock, writes
+from tests.storage.bank import (
+    apply,
+    commits,
+    creates,
+    history,
+    reads,
+    rows_at,
+    rows_now,
+    stopped_clock,
+    with_accounts,
+    writes,
+)
 
 
 @pytest.fixture
 def engine() -> Iterator[SqliteEngine]:
-    engine = opened(SqliteEngine(None, clock=stopped_clock), (1, 100), (2, 200), (3, 300))
+    engine = with_accounts(SqliteEngine(None, clock=stopped_clock), (1, 100), (2, 200), (3, 300))
     yield engine
     engine.close()
 
@@ -262,8 +273,8 @@ def test_an_unknown_column_in_double_quotes_is_not_a_string(engine: SqliteEngine
 def test_repeated_texts_are_prepared_once_whatever_is_bound(engine: SqliteEngine) -> None:
     prepared = []
 
-    def count(*asked: object) -> int:
-        prepared.append(asked)
+    def count(*arguments: object) -> int:
+        prepared.append(arguments)
         return apsw.SQLITE_OK
 
     def one_round(account: int) -> None:
@@ -280,7 +291,7 @@ def test_repeated_texts_are_prepared_once_whatever_is_bound(engine: SqliteEngine
 
 
 def test_consecutive_evaluations_change_nothing_and_see_applies_between_them(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db", clock=stopped_clock), (1, 100), (2, 100))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db", clock=stopped_clock), (1, 100), (2, 100))
     spend = [writes("UPDATE t2_1 SET balance = balance - 40 WHERE id = 1 RETURNING balance")]
     for _ in range(2):
         found = engine.evaluate(spend, budget_ms=50)
@@ -296,7 +307,7 @@ def test_consecutive_evaluations_change_nothing_and_see_applies_between_them(tmp
 
 def test_evaluations_write_nothing_however_many_pages_they_change(tmp_path: Path) -> None:
     accounts, page = range(1, 1_501), "x" * 3_000  # more pages than the cache holds
-    engine = opened(SqliteEngine(tmp_path / "s1.db"))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"))
     apply(engine, [Image(2, None, 0, [account, 100, page]) for account in accounts], 20)
     assert engine.sync() == engine.applied
     written = (tmp_path / "s1.db-wal").stat().st_mtime_ns
@@ -309,8 +320,8 @@ def test_evaluations_write_nothing_however_many_pages_they_change(tmp_path: Path
 def test_trying_a_definition_invalidates_prepared_statements_only_once(engine: SqliteEngine) -> None:
     prepared = []
 
-    def count(*asked: object) -> int:
-        prepared.append(asked)
+    def count(*arguments: object) -> int:
+        prepared.append(arguments)
         return apsw.SQLITE_OK
 
     other = TableDef(9, "other", 1, 1, (ColumnDef("id", "INT"),), (0,), (0,))

@@ -22,10 +22,10 @@ from tests.storage.bank import (
     apply_slots,
     commits,
     history,
-    opened,
     reads,
     rows_at,
     rows_now,
+    with_accounts,
     writes,
 )
 from txstore.errors import Corrupt, ReplicaStopped, StoreDamaged, StoreError
@@ -35,12 +35,12 @@ NOTES = TableDef(3, "notes", 2, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,))
 
 @pytest.fixture
 def engine() -> Iterator[SqliteEngine]:
-    engine = opened(SqliteEngine(None), (1, 100), (2, 200))
+    engine = with_accounts(SqliteEngine(None), (1, 100), (2, 200))
     yield engine
     engine.close()
 
 
-def stops(engine: SqliteEngine, *images: Image, at: int = 20) -> str:
+def stop_reason(engine: SqliteEngine, *images: Image, at: int = 20) -> str:
     """Returns the message of ReplicaStopped, and checks that nothing can be committed and nothing has changed."""
     rows, past = rows_now(engine), history(engine)
     engine.begin()
@@ -83,16 +83,16 @@ def test_a_superseded_version_goes_to_history_with_the_interval_it_was_current_i
 def test_an_image_that_does_not_find_its_version_stops_the_replica(
     engine: SqliteEngine, image: Image, message: str
 ) -> None:
-    assert message in stops(engine, Image(2, [2], 10, [2, 1, None]), image)
+    assert message in stop_reason(engine, Image(2, [2], 10, [2, 1, None]), image)
 
 
 @pytest.mark.parametrize("at", [9, 10])
 def test_a_timestamp_that_does_not_rise_stops_the_replica(engine: SqliteEngine, at: int) -> None:
-    assert f"timestamp {at} is not above" in stops(engine, Image(2, [1], 10, [1, 0, None]), at=at)
+    assert f"timestamp {at} is not above" in stop_reason(engine, Image(2, [1], 10, [1, 0, None]), at=at)
 
 
 def test_a_row_does_not_come_back_before_its_last_version_ended() -> None:
-    engine = opened(SqliteEngine(None), (1, 100))
+    engine = with_accounts(SqliteEngine(None), (1, 100))
     apply(engine, [Image(2, [1], 10, None)], 20)
     engine.begin()
     with pytest.raises(ReplicaStopped, match="history reaches past 19"):
@@ -105,7 +105,7 @@ def test_a_row_does_not_come_back_before_its_last_version_ended() -> None:
 
 def test_the_same_images_twice_stop_the_replica(engine: SqliteEngine) -> None:
     image = Image(2, [1], 10, [1, 0, None])
-    assert "key [1]" in stops(engine, image, image)
+    assert "key [1]" in stop_reason(engine, image, image)
 
 
 def test_rows_may_exchange_their_keys(engine: SqliteEngine) -> None:
@@ -202,7 +202,7 @@ def test_a_read_of_no_table_takes_no_timestamp(engine: SqliteEngine) -> None:
 
 
 def test_reads_of_a_file_run_in_other_threads_and_see_only_what_is_committed(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     seen: list[object] = []
 
     def read() -> None:
@@ -224,7 +224,7 @@ def test_reads_of_a_file_run_in_other_threads_and_see_only_what_is_committed(tmp
 
 
 def test_a_file_opened_again_holds_everything(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     engine.begin()
     engine.put_prepared([(b"p", b"1")])
     engine.put_outcomes([(b"o", b"2")], False)
@@ -240,19 +240,19 @@ def test_a_file_that_is_not_the_engines_is_refused(tmp_path: Path) -> None:
     (tmp_path / "text").write_text("this is no database at all, whatever its name says" * 100)
     with pytest.raises(StoreDamaged, match="not a database"):
         SqliteEngine(tmp_path / "text")
-    opened(SqliteEngine(tmp_path / "s1.db")).close()
-    unknown = apsw.Connection(str(tmp_path / "s1.db"))
-    unknown.execute("UPDATE engine_state SET format = 99")
-    unknown.close()
+    with_accounts(SqliteEngine(tmp_path / "s1.db")).close()
+    connection = apsw.Connection(str(tmp_path / "s1.db"))
+    connection.execute("UPDATE engine_state SET format = 99")
+    connection.close()
     with pytest.raises(Corrupt, match="format"):
         SqliteEngine(tmp_path / "s1.db")
 
 
 def test_a_commit_fails_if_the_files_applied_slot_has_changed(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
-    unknown = apsw.Connection(str(tmp_path / "s1.db"))
-    unknown.execute("UPDATE engine_state SET applied = 1")
-    unknown.close()
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    connection = apsw.Connection(str(tmp_path / "s1.db"))
+    connection.execute("UPDATE engine_state SET applied = 1")
+    connection.close()
     engine.begin()
     engine.advance(3, 1)
     with pytest.raises(ReplicaStopped, match="not at the applied slot 2"):
@@ -264,9 +264,9 @@ def test_a_commit_fails_if_the_files_applied_slot_has_changed(tmp_path: Path) ->
 CHILD = """
 import os, pathlib, sys
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.storage.bank import opened
+from tests.storage.bank import with_accounts
 from tests.storage.bank import apply_slots
-engine = opened(SqliteEngine(pathlib.Path(sys.argv[1])), (1, 2))
+engine = with_accounts(SqliteEngine(pathlib.Path(sys.argv[1])), (1, 2))
 apply_slots(engine)
 engine.begin()
 engine.put_outcomes([(b"never", b"committed")], False)
@@ -279,7 +279,7 @@ def test_after_a_crash_that_lost_the_last_commits_a_prefix_is_left_and_is_replay
     root = Path(__file__).parents[2]
     assert subprocess.run([sys.executable, "-c", CHILD, str(crashed)], cwd=root, check=False).returncode == 9
     whole = crashed.with_name("crashed.db-wal").read_bytes()
-    whole_engine = opened(SqliteEngine(None), (1, 2))
+    whole_engine = with_accounts(SqliteEngine(None), (1, 2))
     apply_slots(whole_engine)
     prefixes = []
     for number, cut in enumerate((len(whole), len(whole) - 1, len(whole) // 2, len(whole) // 3, 0)):

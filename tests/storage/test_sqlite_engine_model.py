@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from nodes.sql.schema import Fragment, Image
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.storage.bank import apply, history, opened, reads, rows_at, rows_now, writes
+from tests.storage.bank import apply, history, reads, rows_at, rows_now, with_accounts, writes
 
 Accounts = dict[int, int]
 Step = tuple[Fragment, Callable[[Accounts], Accounts | None]]  # the model returns None for a violation
@@ -58,7 +58,7 @@ def rename(old: int, new: int) -> Step:
     return writes("UPDATE t2_1 SET id = ?2 WHERE id = ?1", old, new), model
 
 
-def overrun(old: int, new: int) -> Step:
+def rename_or_replace(old: int, new: int) -> Step:
     def model(accounts: Accounts) -> Accounts | None:
         if old not in accounts:
             return accounts
@@ -80,7 +80,7 @@ steps = st.one_of(
     st.builds(replace, ids, amounts),
     st.builds(move_money, ids, amounts),
     st.builds(rename, ids, ids),
-    st.builds(overrun, ids, ids),
+    st.builds(rename_or_replace, ids, ids),
     st.builds(delete, ids, ids),
 )
 transactions = st.lists(st.lists(steps, min_size=1, max_size=5), min_size=1, max_size=8)
@@ -88,12 +88,12 @@ transactions = st.lists(st.lists(steps, min_size=1, max_size=5), min_size=1, max
 
 def check_images(images: list[Image], before: dict[int, int], accounts: Accounts) -> None:
     """Checks that the images name existing versions, each only once, and write the model's rows."""
-    named = [(image.old_key[0], image.old_ts) for image in images if image.old_key is not None]
-    assert len(set(named)) == len(named)
-    assert all(before[key] == ts for key, ts in named)
+    replaced = [(image.old_key[0], image.old_ts) for image in images if image.old_key is not None]
+    assert len(set(replaced)) == len(replaced)
+    assert all(before[key] == ts for key, ts in replaced)
     written = {image.row[0]: image.row[1] for image in images if image.row is not None}
     assert written.items() <= accounts.items()
-    assert set(accounts) - set(written) <= set(before) - {key for key, _ in named}
+    assert set(accounts) - set(written) <= set(before) - {key for key, _ in replaced}
 
 
 def check_history(engine: SqliteEngine) -> None:
@@ -110,7 +110,7 @@ def check_history(engine: SqliteEngine) -> None:
 def test_every_snapshot_is_what_the_model_was_at_that_time(
     history_of_steps: list[list[Step]], data: st.DataObject
 ) -> None:
-    leader, follower = opened(SqliteEngine(None)), opened(SqliteEngine(None))
+    leader, follower = with_accounts(SqliteEngine(None)), with_accounts(SqliteEngine(None))
     versions: list[tuple[int, Accounts]] = [(0, {})]
     ts = 10
     for transaction in history_of_steps:

@@ -38,11 +38,11 @@ def test_slot_and_epoch_are_those_of_the_last_commit(tmp_path: Path) -> None:
     assert (store.applied, store.epoch) == (2, 20)
     store.rollback()
     store.close()
-    again = SqliteStore(tmp_path / "s1.db", TABLE)
-    assert (again.applied, again.epoch) == (2, 20)
-    fill(again, 3)
-    assert (again.applied, again.epoch) == (3, 30)
-    again.close()
+    reopened = SqliteStore(tmp_path / "s1.db", TABLE)
+    assert (reopened.applied, reopened.epoch) == (2, 20)
+    fill(reopened, 3)
+    assert (reopened.applied, reopened.epoch) == (3, 30)
+    reopened.close()
 
 
 def test_an_older_epoch_does_not_replace_the_newest_one() -> None:

@@ -22,26 +22,26 @@ from tests.storage.bank import (
     collect_garbage,
     commits,
     define,
-    is_sound,
-    opened,
+    is_intact,
     reads,
     rows_at,
     rows_now,
+    with_accounts,
     writes,
 )
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
-LIMIT = ColumnDef("credit", "INT", not_null=True, has_default=True, default=5)
+CREDIT = ColumnDef("credit", "INT", not_null=True, has_default=True, default=5)
 SCORE = ColumnDef("score", "DOUBLE PRECISION", has_default=True, default="NaN")
 
 
-def widened(*columns: ColumnDef, version: int = 3, checks: tuple[CheckDef, ...] = ()) -> AddColumns:
+def add_columns(*columns: ColumnDef, version: int = 3, checks: tuple[CheckDef, ...] = ()) -> AddColumns:
     every = (*ACCOUNTS.columns, *columns)
     table = msgspec.structs.replace(ACCOUNTS, version=version, columns=every, checks=(*ACCOUNTS.checks, *checks))
     return AddColumns(table, len(columns))
 
 
-def attempt(engine: SqliteEngine, ddl: Ddl) -> tuple[str, str]:
+def try_ddl(engine: SqliteEngine, ddl: Ddl) -> tuple[str, str]:
     """Returns the evaluation's (sqlstate, message), and checks that it changed nothing."""
     before = rows_now(engine)
     evaluation = engine.evaluate([Fragment(0, "", [], [], [], True, ddl=ddl)])
@@ -57,31 +57,31 @@ def all_rows(engine: SqliteEngine, table: str = "t2_1") -> list[list[Any]]:
 
 @pytest.fixture
 def engine() -> Iterator[SqliteEngine]:
-    engine = opened(SqliteEngine(None), (1, 100), (2, 200))
+    engine = with_accounts(SqliteEngine(None), (1, 100), (2, 200))
     yield engine
     engine.close()
 
 
 def test_existing_rows_get_the_default_of_an_added_column(engine: SqliteEngine) -> None:
-    define(engine, widened(LIMIT, SCORE), 20)
+    define(engine, add_columns(CREDIT, SCORE), 20)
     assert all_rows(engine) == [[10, 1, 100, None, 5, "NaN"], [10, 2, 200, None, 5, "NaN"]]
     images = commits(engine, 30, Fragment(0, "UPDATE t2_1 SET credit = 6 WHERE id = 1", [], [(2, 3)], [], True))
     assert images[0].row == [1, 100, None, 6, "NaN"]
     assert all_rows(engine)[0] == [30, 1, 100, None, 6, "NaN"]
     assert all_rows(engine, "t2_1__history") == [[10, 30, 1, 100, None, 5, "NaN"]]
-    assert is_sound(engine)
+    assert is_intact(engine)
 
 
 def test_rows_older_than_a_column_can_be_deleted_and_rekeyed(engine: SqliteEngine) -> None:
-    define(engine, widened(LIMIT), 20)
+    define(engine, add_columns(CREDIT), 20)
     commits(engine, 30, writes("DELETE FROM t2_1 WHERE id = 1"), writes("UPDATE t2_1 SET id = 7 WHERE id = 2"))
     assert all_rows(engine) == [[30, 7, 200, None, 5]]
-    assert is_sound(engine)
+    assert is_intact(engine)
 
 
 def test_an_older_snapshot_keeps_its_rows_after_columns_are_added(engine: SqliteEngine) -> None:
     commits(engine, 15, writes("UPDATE t2_1 SET balance = 0 WHERE id = 1"))
-    define(engine, widened(LIMIT), 20)
+    define(engine, add_columns(CREDIT), 20)
     commits(engine, 30, writes("DELETE FROM t2_1"))
     assert rows_at(engine, 12) == [[1, 100, None], [2, 200, None]]
     assert rows_at(engine, 16) == [[1, 0, None], [2, 200, None]]
@@ -91,16 +91,16 @@ def test_an_older_snapshot_keeps_its_rows_after_columns_are_added(engine: Sqlite
 
 
 def test_a_replaced_definition_is_kept_until_the_horizon_passes_its_end(engine: SqliteEngine) -> None:
-    define(engine, widened(LIMIT), 20)
+    define(engine, add_columns(CREDIT), 20)
     collect_garbage(engine, 19)
-    assert (engine.tables_at(19), engine.tables_at(20)) == ([ACCOUNTS], [widened(LIMIT).table])
+    assert (engine.tables_at(19), engine.tables_at(20)) == ([ACCOUNTS], [add_columns(CREDIT).table])
     collect_garbage(engine, 20)
     with pytest.raises(SnapshotTooOld):
         engine.tables_at(19)
 
 
 def test_a_version_can_read_any_time_before_the_next_version(engine: SqliteEngine) -> None:
-    define(engine, widened(LIMIT), 20)
+    define(engine, add_columns(CREDIT), 20)
     assert engine.check_version(2, ACCOUNTS.version, 19)
     assert not engine.check_version(2, ACCOUNTS.version, 20)
     assert engine.check_version(2, 3, 20)
@@ -118,44 +118,44 @@ def test_a_version_can_read_any_time_before_the_next_version(engine: SqliteEngin
 @pytest.mark.parametrize(
     "ddl",
     [
-        widened(LIMIT, SCORE),
-        widened(ColumnDef("b", "INT")),
-        widened(LIMIT, checks=(CheckDef("low", '"credit" < 6'),)),
-        widened(ColumnDef("b", "INT"), checks=(CheckDef("low", '"b" < 5'),)),
+        add_columns(CREDIT, SCORE),
+        add_columns(ColumnDef("b", "INT")),
+        add_columns(CREDIT, checks=(CheckDef("low", '"credit" < 6'),)),
+        add_columns(ColumnDef("b", "INT"), checks=(CheckDef("low", '"b" < 5'),)),
         DropTable(2, 3),
     ],
 )
 def test_evaluating_a_definition_changes_nothing(engine: SqliteEngine, ddl: Ddl) -> None:
-    assert attempt(engine, ddl) == ("", "")
+    assert try_ddl(engine, ddl) == ("", "")
     assert engine.catalog_version == ACCOUNTS.version
 
 
 def test_an_empty_table_accepts_a_not_null_column_without_a_default(engine: SqliteEngine) -> None:
     commits(engine, 15, writes("DELETE FROM t2_1"))
-    required = widened(ColumnDef("b", "INT", not_null=True))
-    assert attempt(engine, required) == ("", "")
+    required = add_columns(ColumnDef("b", "INT", not_null=True))
+    assert try_ddl(engine, required) == ("", "")
     define(engine, required, 20)
     assert rows_at(engine, 12) == [[1, 100, None], [2, 200, None]]
     fragment = writes("INSERT INTO t2_1 (id) VALUES (1)")
     assert engine.evaluate([fragment]).error.sqlstate == "23502"  # type: ignore[union-attr]
-    assert is_sound(engine)
+    assert is_intact(engine)
 
 
 def test_a_tried_definition_is_invisible_to_later_evaluations(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     spend = [writes("UPDATE t2_1 SET balance = 1 RETURNING *")]
     width = len(engine.evaluate(spend).rows[0].rows[0])
     for _ in range(2):
-        assert attempt(engine, widened(LIMIT)) == ("", "")
+        assert try_ddl(engine, add_columns(CREDIT)) == ("", "")
         assert len(engine.evaluate(spend).rows[0].rows[0]) == width
-    define(engine, widened(LIMIT), 20)
+    define(engine, add_columns(CREDIT), 20)
     assert len(engine.evaluate(spend).rows[0].rows[0]) == width + 1
-    assert is_sound(engine)
+    assert is_intact(engine)
     engine.close()
 
 
 def test_a_constraint_added_with_a_column_applies_to_later_writes(engine: SqliteEngine) -> None:
-    define(engine, widened(LIMIT, checks=(CheckDef("low", '"credit" < 6'),)), 20)
+    define(engine, add_columns(CREDIT, checks=(CheckDef("low", '"credit" < 6'),)), 20)
     error = engine.evaluate([writes("UPDATE t2_1 SET credit = 6 WHERE id = 1")]).error
     assert error is not None
     assert (error.sqlstate, error.detail["constraint"]) == ("23514", "low")
@@ -166,7 +166,7 @@ def test_a_constraint_added_with_a_column_applies_to_later_writes(engine: Sqlite
 
 def test_an_evaluation_builds_on_images_of_a_table_that_has_no_rows_here_yet() -> None:
     """A worker process has evaluated the transaction's first step."""
-    engine = opened(SqliteEngine(None))
+    engine = with_accounts(SqliteEngine(None))
     step = Fragment(0, "", [], [], [], writes=False, point=True)
     found = engine.evaluate([step], [Image(ACCOUNTS.id, None, 0, [1, 5, None])])
     assert (found.error, found.images) == (None, [Image(ACCOUNTS.id, None, 0, [1, 5, None])])
@@ -174,7 +174,11 @@ def test_an_evaluation_builds_on_images_of_a_table_that_has_no_rows_here_yet() -
 
 
 def test_a_rolled_back_definition_leaves_nothing(engine: SqliteEngine) -> None:
-    for ddl in (widened(LIMIT), DropTable(2, 3), CreateTable(TableDef(9, "x", 9, 1, ACCOUNTS.columns, (0,), (0,)))):
+    for ddl in (
+        add_columns(CREDIT),
+        DropTable(2, 3),
+        CreateTable(TableDef(9, "x", 9, 1, ACCOUNTS.columns, (0,), (0,))),
+    ):
         engine.begin()
         engine.define(ddl, 20)
         engine.rollback()
@@ -211,24 +215,24 @@ def test_a_dropped_table_ends_but_its_rows_stay_until_the_horizon_has_passed(eng
 
 
 def test_definitions_outlive_the_process(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
-    define(engine, widened(LIMIT), 20)
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    define(engine, add_columns(CREDIT), 20)
     define(engine, CreateTable(TableDef(4, "notes", 4, 1, (ColumnDef("id", "INT"),), (0,), (0,))), 30)
     define(engine, DropTable(4, 5), 40)
     engine.close()
-    again = SqliteEngine(tmp_path / "s1.db")
-    assert (again.catalog_version, [table.version for table in again.tables()]) == (5, [3])
-    assert all_rows(again) == [[10, 1, 100, None, 5]]
-    assert again.check_version(2, 1, 19)
-    assert again.check_version(4, 4, 39)
-    assert not again.check_version(4, 4, 40)
-    again.close()
+    reopened = SqliteEngine(tmp_path / "s1.db")
+    assert (reopened.catalog_version, [table.version for table in reopened.tables()]) == (5, [3])
+    assert all_rows(reopened) == [[10, 1, 100, None, 5]]
+    assert reopened.check_version(2, 1, 19)
+    assert reopened.check_version(4, 4, 39)
+    assert not reopened.check_version(4, 4, 40)
+    reopened.close()
 
 
 def test_the_read_connection_sees_a_column_added_meanwhile(tmp_path: Path) -> None:
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     assert rows_at(engine, 12) == [[1, 100, None]]
-    define(engine, widened(LIMIT), 20)
+    define(engine, add_columns(CREDIT), 20)
     assert rows_at(engine, 12) == [[1, 100, None]]
     fragment = Fragment(0, "", [], [(2, 3)], [], False, "SELECT id, credit FROM t2_1 WHERE _ts <= ?1")
     assert engine.read(fragment, 21).rows == [[1, 5]]
@@ -237,19 +241,19 @@ def test_the_read_connection_sees_a_column_added_meanwhile(tmp_path: Path) -> No
 
 def test_a_running_read_keeps_its_rows_despite_ddl_and_pruning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A read that begins afterwards gets SnapshotTooOld."""
-    engine = opened(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100), (2, 200))
     commits(engine, 20, writes("UPDATE t2_1 SET balance = 90 WHERE id = 1"))
     view = StoreView(tmp_path / "s1.db")
-    runs = SqliteConnection.run
+    real_run = SqliteConnection.run
 
-    def begun(*query: Any) -> Any:
-        define(engine, widened(LIMIT), 30)
+    def run_after_ddl(*query: Any) -> Any:
+        define(engine, add_columns(CREDIT), 30)
         define(engine, DropTable(2, 4), 40)
         collect_garbage(engine, 50)
         assert list(engine._main.execute("SELECT name FROM sqlite_master WHERE name LIKE 't2%'")) == []
-        return runs(*query)
+        return real_run(*query)
 
-    monkeypatch.setattr(SqliteConnection, "run", begun)
+    monkeypatch.setattr(SqliteConnection, "run", run_after_ddl)
     assert view.read(reads("", snapshot_sql=ROWS_AT), 15).rows == [[1, 100, None], [2, 200, None]]
     monkeypatch.undo()
     view.close()
@@ -269,7 +273,7 @@ def test_pruning_skips_a_table_whose_first_rows_were_rolled_back(engine: SqliteE
 
 
 def test_a_search_for_wide_rows_asks_for_pages_and_their_deletion_has_their_size(tmp_path: Path) -> None:
-    with closing(opened(SqliteEngine(tmp_path / "wide"), (1, 100))) as engine:
+    with closing(with_accounts(SqliteEngine(tmp_path / "wide"), (1, 100))) as engine:
         commits(engine, 20, writes("UPDATE t2_1 SET note = ?", "x" * (5 << 20)))
         delete = msgspec.structs.replace(writes("DELETE FROM t2_1 WHERE id = 1"), condition=(16, 29))
         with closing(StoreView(tmp_path / "wide")) as view:

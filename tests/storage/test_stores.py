@@ -17,7 +17,7 @@ from nodes.storage.stores import SqliteStores
 TABLE = "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;"
 
 
-def opened(directory: Path) -> SqliteStores:
+def open_stores(directory: Path) -> SqliteStores:
     return SqliteStores(directory, lambda group, path: SqliteStore(path, TABLE))
 
 
@@ -56,43 +56,43 @@ def content(tmp_path: Path) -> bytes:
 
 def test_a_copy_replaces_the_store_and_the_old_file_is_deleted(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
-    stores = opened(directory)
+    stores = open_stores(directory)
     assert stores.open("s1").applied == 0
     receive(stores, "s1", content)
     assert names(directory) == ["s1.2.db"]
     stores.close()
-    again = opened(directory)
-    assert again.open("s1").applied == 2
-    again.close()
+    reopened = open_stores(directory)
+    assert reopened.open("s1").applied == 2
+    reopened.close()
 
 
 def test_an_unfinished_copy_is_discarded(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
-    stores = opened(directory)
+    stores = open_stores(directory)
     store = stores.open("s1")
     fill(store, 1)  # type: ignore[arg-type]
     receive(stores, "s1", content, limit=5000)
     assert names(directory) == ["s1.1.db", "s1.incoming"]
     stores.close()
-    again = opened(directory)
+    reopened = open_stores(directory)
     assert names(directory) == ["s1.1.db"]
-    assert again.open("s1").applied == 1
-    again.close()
+    assert reopened.open("s1").applied == 1
+    reopened.close()
 
 
 def test_the_new_store_is_used_after_a_crash_right_after_the_rename(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
-    stores = opened(directory)
+    stores = open_stores(directory)
     fill(stores.open("s1"), 1)  # type: ignore[arg-type]
     incoming = stores.incoming("s1")
     incoming.write(0, content)
     incoming.seal()
     incoming.install()
     assert names(directory) == ["s1.1.db", "s1.2.db"]  # the process ends here
-    again = opened(directory)
+    reopened = open_stores(directory)
     assert names(directory) == ["s1.2.db"]
-    assert again.open("s1").applied == 2
-    again.close()
+    assert reopened.open("s1").applied == 2
+    reopened.close()
     stores.close()
 
 
@@ -101,24 +101,24 @@ def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
     directory.mkdir()
     for name in ("notes.txt", "s1.db", "s1.1.db.copy-3", "s2.incoming"):
         (directory / name).write_text("x")
-    opened(directory).close()
+    open_stores(directory).close()
     assert names(directory) == ["notes.txt", "s1.db"]
 
 
 def test_a_damaged_store_is_kept_until_a_sound_one_arrives(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
-    stores = opened(directory)
+    stores = open_stores(directory)
     fill(stores.open("s1"), 1)  # type: ignore[arg-type]
     stores.quarantine("s1")
     assert stores.open("s1").applied == 0
     assert names(directory) == ["s1.2.db", "s1.damaged"]
     stores.close()
-    again = opened(directory)
-    assert again.open("s1").applied == 0
+    reopened = open_stores(directory)
+    assert reopened.open("s1").applied == 0
     assert names(directory) == ["s1.2.db", "s1.damaged"]
-    receive(again, "s1", content)
+    receive(reopened, "s1", content)
     assert names(directory) == ["s1.3.db"]
-    again.close()
+    reopened.close()
 
 
 @contextmanager
@@ -160,7 +160,7 @@ def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path)
 
 
 def test_an_incoming_copy_fails_on_a_full_disk(tmp_path: Path) -> None:
-    incoming = opened(tmp_path).incoming("s1")
+    incoming = open_stores(tmp_path).incoming("s1")
     with no_file_grows_over(50_000), pytest.raises(OSError, match="File too large"):
         incoming.write(0, bytes(100_000))
     incoming.discard()
@@ -169,7 +169,7 @@ def test_an_incoming_copy_fails_on_a_full_disk(tmp_path: Path) -> None:
 
 def test_a_copy_that_cannot_be_opened_for_now_leaves_the_store_as_it_is(tmp_path: Path) -> None:
     """SQLite needs more than one descriptor, and there is just one."""
-    stores = opened(tmp_path)
+    stores = open_stores(tmp_path)
     fill(stores.open("s1"), 1)
     incoming = stores.incoming("s1")
     incoming.write(0, b"whatever it holds")
@@ -178,7 +178,7 @@ def test_a_copy_that_cannot_be_opened_for_now_leaves_the_store_as_it_is(tmp_path
         incoming.install()
     incoming.discard()
     stores.close()
-    stores = opened(tmp_path)
+    stores = open_stores(tmp_path)
     assert stores.open("s1").applied == 1
     assert {path.name for path in tmp_path.iterdir()} <= {"s1.1.db", "s1.1.db-wal", "s1.1.db-shm"}
     stores.close()

@@ -37,7 +37,7 @@ STEPS = (
     "before the decision", "after the decision",
     "before COMMIT in left", "after COMMIT in left", "before COMMIT in right", "after COMMIT in right",
 )  # fmt: skip
-VERBS = {"PREPARE": "PREPARE TRANSACTION", "COMMIT": "COMMIT PREPARED"}
+COMMANDS = {"PREPARE": "PREPARE TRANSACTION", "COMMIT": "COMMIT PREPARED"}
 DATABASES = ("left", "right")
 ACCOUNTS, BALANCE = 2000, 1000
 WITH_STORE = "store-"  # the id prefix of moves in which the store takes part
@@ -92,43 +92,43 @@ def report(*fields: str) -> None:
     os.write(sys.stdout.fileno(), f"{' '.join(fields)}\n".encode())
 
 
-def install_hooks(dies: Callable[[str], bool]) -> None:
+def install_hooks(should_crash: Callable[[str], bool]) -> None:
     """Installs the crash points from outside, so that the product's code needs no hooks."""
     from django.db import connections
 
     from txstore.atomic.coordinator import ClientBranch
 
     def step(name: str) -> None:
-        if dies(name):
+        if should_crash(name):
             report("died", name)
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def within(alias: str) -> Callable[..., Any]:
+    def wrapper_for(alias: str) -> Callable[..., Any]:
         def execute(execute: Any, sql: str, *args: Any) -> Any:
-            verb = next((verb for verb, text in VERBS.items() if text in str(sql)), "")
-            if verb:
-                step(f"before {verb} in {alias}")
+            command = next((command for command, text in COMMANDS.items() if text in str(sql)), "")
+            if command:
+                step(f"before {command} in {alias}")
             found = execute(sql, *args)
-            if verb:
-                step(f"after {verb} in {alias}")
+            if command:
+                step(f"after {command} in {alias}")
             return found
 
         return execute
 
     commit = ClientBranch.commit
 
-    def decided(*args: Any) -> str:
+    def hooked_commit(*args: Any) -> str:
         step("before the decision")
         found = commit(*args)
         step("after the decision")
         return found
 
-    ClientBranch.commit = decided
+    ClientBranch.commit = hooked_commit
     for alias in DATABASES:
-        connections[alias].execute_wrappers.append(within(alias))
+        connections[alias].execute_wrappers.append(wrapper_for(alias))
 
 
-def work(options: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> None:
+def work(options: dict[str, Any], seed: int, should_stop: Callable[[], bool]) -> None:
     """Runs one move after another, and at least one."""
     from django.db import Error, close_old_connections, transaction
 
@@ -137,13 +137,13 @@ def work(options: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> Non
 
     rng, faults = random.Random(seed), random.Random(seed + 1)
 
-    def dies(step: str) -> bool:
+    def should_crash(step: str) -> bool:
         if faults.random() < options.get("stall_rate", 0.0):
             time.sleep(STALL_S)
             report("slept", step)
         return step == options.get("die_at") or faults.random() < options.get("crash_rate", 0.0)
 
-    install_hooks(dies)
+    install_hooks(should_crash)
     while True:
         id = (WITH_STORE if options.get("store") else "") + str(uuid.UUID(int=rng.getrandbits(128)))
         try:
@@ -156,7 +156,7 @@ def work(options: dict[str, Any], seed: int, is_over: Callable[[], bool]) -> Non
             report("refused" if is_known else "unknown", id, f"{type(error).__name__}: {message}")
             close_old_connections()  # as at the end of a request
             time.sleep(PAUSE_S)
-        if is_over():
+        if should_stop():
             return
 
 
@@ -167,34 +167,34 @@ def supervise(processes: int, kills: int, options: dict[str, Any]) -> None:
 
     connections.all()  # imports the PostgreSQL backend
     context = multiprocessing.get_context("fork")
-    enough = context.RawValue("b", 0)  # it has no lock, because a dying process could keep one
-    leader, started, died = os.getpid(), 0, 0
+    stopping = context.RawValue("b", 0)  # it has no lock, because a dying process could keep one
+    supervisor_pid, started, died = os.getpid(), 0, 0
     running: list[Any] = []
 
-    def is_over() -> bool:
-        return bool(enough.value) or leader not in (os.getpid(), os.getppid())
+    def should_stop() -> bool:
+        return bool(stopping.value) or supervisor_pid not in (os.getpid(), os.getppid())
 
-    while running or not is_over():
-        while len(running) < processes and not is_over():
-            own = options | {"store": started % 2 == 1}
+    while running or not should_stop():
+        while len(running) < processes and not should_stop():
+            child_options = options | {"store": started % 2 == 1}
             seed = options["seed"] * 10_000 + 2 * started
-            running.append(context.Process(target=work, args=(own, seed, is_over)))
+            running.append(context.Process(target=work, args=(child_options, seed, should_stop)))
             running[-1].start()
             started += 1
         wait([process.sentinel for process in running], timeout=1.0)
         ended = [process for process in running if process.exitcode is not None]
         if any(process.exitcode not in (0, -signal.SIGKILL) for process in ended):
-            enough.value = True
+            stopping.value = True
             raise SystemExit("a process failed; see above")
         running = [process for process in running if process not in ended]
         died += sum(process.exitcode != 0 for process in ended)
-        enough.value = died >= kills
+        stopping.value = died >= kills
 
 
 def main(options: dict[str, Any]) -> None:
-    """Runs recovery forever (`settles`), leads a `processes`, or moves money for `seconds`. `account` 0 means any."""
+    """Runs `recovery` forever, supervises `processes`, or moves money for `seconds`. `account` 0 means any."""
     configure(options["databases"], options["nodes"], options["secret"])
-    if options.get("settles"):
+    if options.get("recovery"):
         call_command("settle_prepared", forever=True)
     elif options.get("processes"):
         supervise(options["processes"], options["kills"], options)

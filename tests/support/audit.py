@@ -22,7 +22,7 @@ COMMITTED, REFUSED, UNKNOWN, ABORTED, NO_TXN_ID = "committed", "refused", "unkno
 class Transfer(NamedTuple):
     """Records a transfer as its client saw it. Times are monotonic seconds.
 
-    `answer` is COMMITTED, REFUSED (it certainly did not happen) or UNKNOWN. For UNKNOWN, `final_status` is COMMITTED or
+    `outcome` is COMMITTED, REFUSED (it did not happen) or UNKNOWN. For UNKNOWN, `final_status` is COMMITTED or
     ABORTED, or NO_TXN_ID if the client got no id. `resolved_by` says whether "status" or "fence" revealed it.
     """
 
@@ -34,7 +34,7 @@ class Transfer(NamedTuple):
     shards: tuple[int, ...]
     begun: float
     ended: float
-    answer: str
+    outcome: str
     final_status: str
     transaction: str = ""
     commit_ts: int = 0
@@ -44,7 +44,7 @@ class Transfer(NamedTuple):
     @property
     def happened(self) -> bool | None:
         """Returns None if the outcome is unknown and there is no id."""
-        response = self.final_status if self.answer == UNKNOWN else self.answer
+        response = self.final_status if self.outcome == UNKNOWN else self.outcome
         return None if response == NO_TXN_ID else response == COMMITTED
 
 
@@ -85,5 +85,5 @@ def _missing_entries(numbers: set[int], transfers: dict[int, Transfer]) -> list[
 
 
 def _shared_timestamps(transfers: Iterable[Transfer]) -> list[str]:
-    counted = Counter(transfer.commit_ts for transfer in transfers if transfer.commit_ts)
-    return [f"commit timestamp {ts} was given {count} times" for ts, count in counted.items() if count > 1]
+    counts = Counter(transfer.commit_ts for transfer in transfers if transfer.commit_ts)
+    return [f"commit timestamp {ts} was given {count} times" for ts, count in counts.items() if count > 1]

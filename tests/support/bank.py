@@ -13,8 +13,8 @@ from nodes.sql.keys import shard_of_slot, shard_slot
 from txstore.client import Cluster
 from txstore.protocol.requests import Request, Statement
 
-ACCOUNTS, START_BALANCE, MAX_MOVED = 300, 1000, 5
-NUMBERS_PER_CLIENT = 1_000_000_000
+ACCOUNTS, START_BALANCE, MAX_AMOUNT = 300, 1000, 5
+IDS_PER_CLIENT = 1_000_000_000
 TABLES = (*tables(), "CREATE TABLE counters (id INT PRIMARY KEY, value BIGINT NOT NULL)")
 INCREMENT = "UPDATE counters SET value = value + 1 WHERE id = $1 RETURNING value"
 READ_ACCOUNTS = "SELECT id, balance FROM accounts"
@@ -58,11 +58,11 @@ def create(cluster: Cluster, shards: int) -> None:
 class TransferGenerator:
     """Generates one client's transfers, with accounts on two shards and a unique ledger number on a third.
 
-    A client's numbers increase within [client * NUMBERS_PER_CLIENT, (client + 1) * NUMBERS_PER_CLIENT).
+    A client's numbers increase within [client * IDS_PER_CLIENT, (client + 1) * IDS_PER_CLIENT).
     """
 
     def __init__(self, client: int, shards: int, rng: Random) -> None:
-        self.next_number, self.shards, self.rng = client * NUMBERS_PER_CLIENT, shards, rng
+        self.next_id, self.shards, self.rng = client * IDS_PER_CLIENT, shards, rng
 
     def draw(self) -> tuple[int, int, int, int, tuple[int, ...]]:
         """Returns (number, source, target, amount, the three shards)."""
@@ -71,19 +71,19 @@ class TransferGenerator:
             pair = account_shard(source, self.shards), account_shard(target, self.shards)
             if pair[0] != pair[1]:
                 break
-        while (third := shard(("BIGINT",), self.next_number, self.shards)) in pair:
-            self.next_number += 1
-        self.next_number += 1
-        return self.next_number - 1, source, target, self.rng.randint(1, MAX_MOVED), (*pair, third)
+        while (third := shard(("BIGINT",), self.next_id, self.shards)) in pair:
+            self.next_id += 1
+        self.next_id += 1
+        return self.next_id - 1, source, target, self.rng.randint(1, MAX_AMOUNT), (*pair, third)
 
 
-def transfer_statements(number: int, source: int, target: int, amount: int) -> list[tuple[str, list[int]]]:
+def transfer_statements(id: int, source: int, target: int, amount: int) -> list[tuple[str, list[int]]]:
     """Returns (sql, params) for each statement of a transfer. Each must change exactly one row."""
-    return [(each.sql, each.params) for each in Transfer(number, source, target, amount).statements()]
+    return [(each.sql, each.params) for each in Transfer(id, source, target, amount).statements()]
 
 
-def transfer_request(number: int, source: int, target: int, amount: int, timeout_ms: int) -> Request:
-    return Request(Transfer(number, source, target, amount).statements(), timeout_ms)
+def transfer_request(id: int, source: int, target: int, amount: int, timeout_ms: int) -> Request:
+    return Request(Transfer(id, source, target, amount).statements(), timeout_ms)
 
 
 def read_request(*queries: tuple[str, list[int]], timeout_ms: int = 10_000) -> Request:

@@ -20,11 +20,11 @@ ARGUMENTS = [
     "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync",
 ]  # fmt: skip
-SHOT_PIXELS = 6_000
+MAX_HEIGHT_PX = 6_000
 SCREENSHOTS = ROOT / "screenshots"
-OWN = ("data:", "blob:", "about:")
+LOCAL_SCHEMES = ("data:", "blob:", "about:")
 WIDTHS, THEMES = (1440, 390), ("light", "dark")
-OTHER_THEME = """() => {
+TOGGLE_THEME = """() => {
     document.documentElement.classList.toggle('dark');
     document.getAnimations().filter(each => each instanceof CSSTransition).forEach(each => each.finish());
 }"""
@@ -102,12 +102,12 @@ class Window:
         found: list[str] = self.page.evaluate(script)
         return found
 
-    def shoot(self, name: str) -> Path:
-        """Saves the page as `screenshots/NAME-WIDTH-THEME.png`; of one higher than SHOT_PIXELS, what is in view."""
+    def screenshot(self, name: str) -> Path:
+        """Saves the page as `screenshots/NAME-WIDTH-THEME.png`; of one higher than MAX_HEIGHT_PX, what is in view."""
         SCREENSHOTS.mkdir(exist_ok=True)
         path = SCREENSHOTS / f"{name}-{self.width}-{self.theme}.png"
         # Chromium would paint all of a page for a clipped picture, which takes 20 s for the longest guide.
-        is_short = self.page.evaluate("document.documentElement.scrollHeight") <= SHOT_PIXELS
+        is_short = self.page.evaluate("document.documentElement.scrollHeight") <= MAX_HEIGHT_PX
         self.page.screenshot(path=path, full_page=is_short)
         return path
 
@@ -117,10 +117,10 @@ class Window:
         assert self.page.evaluate(IS_DARK) == (before == "dark"), self.page.url
         yield before
         (self.theme,) = set(THEMES) - {before}
-        self.page.evaluate(OTHER_THEME)
+        self.page.evaluate(TOGGLE_THEME)
         yield self.theme
         self.theme = before
-        self.page.evaluate(OTHER_THEME)
+        self.page.evaluate(TOGGLE_THEME)
 
     def check_layout(self, name: str, widths: Sequence[int] = WIDTHS) -> None:
         """Checks the layout of the open page at each width and in each theme, and saves a picture of each."""
@@ -129,7 +129,7 @@ class Window:
             self.page.set_viewport_size({"width": self.width, "height": 900})
             for _ in self.themes():
                 assert (self.overflow(), self.empty_boxes(), self.detached_values()) == (0, [], []), name
-                self.shoot(name)
+                self.screenshot(name)
         self.width = before
         self.page.set_viewport_size({"width": before, "height": 900})
 
@@ -138,7 +138,7 @@ class Window:
             self.errors.append(f"{self.page.url}: {message.text}")
 
     def _on_request(self, request: Request) -> None:
-        if not request.url.startswith((f"{self._origin}/", *OWN)):
+        if not request.url.startswith((f"{self._origin}/", *LOCAL_SCHEMES)):
             self.external_urls.append(request.url)
 
 

@@ -9,11 +9,11 @@ from typing import Any
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import eventually
 
-CHANGED = "clock set"
+CLOCK_JUMP = "clock set"
 FAKETIME = "libfaketime.so.1"
 
 
-def library() -> str:
+def faketime_path() -> str:
     """Returns the path of Debian's libfaketime."""
     found = sorted(Path("/usr/lib").glob(f"*/faketime/{FAKETIME}"))
     assert found, f"{FAKETIME} is missing: the Debian package libfaketime has it"
@@ -25,14 +25,14 @@ def faketime_environment(file: Path) -> dict[str, str]:
     if not file.exists():
         file.write_text("+0\n")
     values = {"FAKETIME_TIMESTAMP_FILE": str(file), "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
-    return {**values, "LD_PRELOAD": library()}
+    return {**values, "LD_PRELOAD": faketime_path()}
 
 
 def set_clock(file: Path, hours: int) -> None:
     """Sets the offset. Programs that read the file follow within about a second."""
-    fresh = file.with_suffix(".new")
-    fresh.write_text(f"{hours:+d}h\n")
-    fresh.rename(file)
+    temporary = file.with_suffix(".new")
+    temporary.write_text(f"{hours:+d}h\n")
+    temporary.rename(file)
 
 
 class ClockedCluster(LocalCluster):
@@ -46,14 +46,14 @@ class ClockedCluster(LocalCluster):
 
     def set_clocks(self, hours: int, *nodes: int) -> None:
         """Sets the clocks of these nodes, or of all, and waits until each has noticed."""
-        before = {node: self._times_set(node) for node in nodes or self.numbers}
+        before = {node: self._jump_count(node) for node in nodes or self.node_ids}
         for node in before:
             set_clock(self.data_dir(node) / "clock", hours)
         eventually(
-            lambda: all(self._times_set(node) > times for node, times in before.items()), "a node has not noticed"
+            lambda: all(self._jump_count(node) > times for node, times in before.items()), "a node has not noticed"
         )
 
-    def _times_set(self, node: int) -> int:
+    def _jump_count(self, node: int) -> int:
         """Counts the clock jumps in the node's log."""
         return (self.data_dir(node) / "log").read_text().count(f"the clock of n{node} was set")
 
@@ -61,4 +61,4 @@ class ClockedCluster(LocalCluster):
         """Returns the clock jumps that the node reports in the status."""
         with self.client(node) as client:
             changes: list[dict[str, Any]] = client.status(wide=True)["changes"]
-        return [change["words"] for change in changes if (change["kind"], change["node"]) == (CHANGED, node)]
+        return [change["words"] for change in changes if (change["kind"], change["node"]) == (CLOCK_JUMP, node)]

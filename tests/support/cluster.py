@@ -1,7 +1,7 @@
 """Runs a cluster of real node processes, which tests can kill and stop.
 
 Each node is `python -m nodes serve --config FILE`. It dies with this process and logs to `DIRECTORY/nodes/nK/log`. Like
-`up`, a thread restarts dead nodes after `restart_s`. It records exits that no test caused in `unexpected`, which must
+`up`, a thread restarts dead nodes after `restart_s`. It records exits that no test caused in `crashes`, which must
 stay empty. After `mark_removed`, a node may exit with EXIT_NOT_A_MEMBER and stays down.
 
 *Invariant*: signals go only to processes that were started here, by pid.
@@ -35,7 +35,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
 REQUEST_S = 60.0
 STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
-_OWN_OBJECTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
+_DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
     CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
     FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key') AND word <> 'txstore_tables'
     ORDER BY kind = 'sequence'"""
@@ -57,10 +57,10 @@ def free_ports(count: int) -> list[int]:
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     first_outgoing = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    own = range(10_000 + 3 * worker, max(first_outgoing, 11_000) - 2, 3 * workers)
+    candidates = range(10_000 + 3 * worker, max(first_outgoing, 11_000) - 2, 3 * workers)
     ports: list[int] = []
     while len(ports) < count:
-        port = own[next(_port_numbers) % len(own)]
+        port = candidates[next(_port_numbers) % len(candidates)]
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind((HOST, port))
             if port not in ports:
@@ -90,8 +90,8 @@ class LocalCluster:
     ) -> None:
         self.directory, self.shards, self.replicas = directory, shards, replicas
         self.restart_s, self.code, self.wrapper = restart_s, code, tuple(wrapper)
-        self.numbers = list(range(1, nodes + 1))
-        self.addresses = dict(zip(self.numbers, (f"{HOST}:{port}" for port in free_ports(nodes)), strict=True))
+        self.node_ids = list(range(1, nodes + 1))
+        self.addresses = dict(zip(self.node_ids, (f"{HOST}:{port}" for port in free_ports(nodes)), strict=True))
         data_dir = DataDir(directory)
         if constants:
             directory.mkdir(parents=True, exist_ok=True)
@@ -101,14 +101,14 @@ class LocalCluster:
         self.secret = data_dir.cluster_secret().encode()
         self.operator_secret = data_dir.operator_secret_file
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
-        self.unexpected: list[str] = []
-        self.is_disturbed = False  # a test has sent a signal, or has changed the members or the credentials
-        self._expected: set[int] = set()
+        self.crashes: list[str] = []
+        self.is_dirty = False  # a test has sent a signal, or has changed the members or the credentials
+        self._signalled: set[int] = set()
         self._removed: set[int] = set()
         self._lock = threading.RLock()
-        self._ending, self._ended = threading.Event(), threading.Event()
+        self._stopping, self._stopped = threading.Event(), threading.Event()
         self._watcher = threading.Thread(target=self._watch, name="restarts", daemon=True)
-        logs.show_on_failure(directory, lambda: not self._ended.is_set())
+        logs.show_on_failure(directory, lambda: not self._stopped.is_set())
 
     def data_dir(self, node: int) -> Path:
         return self.directory / "nodes" / f"n{node}"
@@ -131,26 +131,26 @@ class LocalCluster:
             (self.data_dir(node) / "pid").write_text(f"{self.processes[node].pid}\n")
 
     def start_all(self) -> None:
-        for node in self.numbers:
+        for node in self.node_ids:
             self.start(node)
         self._watcher.start()
 
     def join(self, node: int) -> None:
         """Starts a new node, which asks to join."""
-        self.is_disturbed = True
+        self.is_dirty = True
         address = f"{HOST}:{free_ports(1)[0]}"
         DataDir(self.directory).create_joining(node, address)
         self.addresses[node] = address
-        self.numbers.append(node)
+        self.node_ids.append(node)
         self.start(node)
 
     def mark_removed(self, node: int) -> None:
         """Marks a node that is being removed, so that it may exit or stay down."""
         self._removed.add(node)
-        self.numbers.remove(node)
+        self.node_ids.remove(node)
         self.addresses.pop(node)
 
-    def wait_ended(self, node: int, timeout: float = TIMEOUT_S) -> int:
+    def wait_exit(self, node: int, timeout: float = TIMEOUT_S) -> int:
         """Returns the node's exit status. Raises NotReady if it is still running after `timeout`."""
         try:
             return self.processes[node].wait(timeout)
@@ -167,10 +167,10 @@ class LocalCluster:
         return self._signal(node, signal.SIGTERM).wait(TIMEOUT_S)
 
     def _signal(self, node: int, number: signal.Signals) -> subprocess.Popen[bytes]:
-        self.is_disturbed = True
+        self.is_dirty = True
         with self._lock:
             process = self.processes[node]
-            self._expected.add(process.pid)
+            self._signalled.add(process.pid)
             process.send_signal(number)
         return process
 
@@ -178,13 +178,13 @@ class LocalCluster:
         """Sends SIGSTOP and waits until the kernel has stopped the process."""
         process = self.processes[node]
         process.send_signal(signal.SIGSTOP)
-        self.is_disturbed = True
+        self.is_dirty = True
         eventually(lambda: is_stopped(process.pid) or not is_alive(process.pid))
 
     def resume(self, node: int) -> None:
         self.processes[node].send_signal(signal.SIGCONT)
 
-    def stop_continue(self, node: int, seconds: float) -> None:
+    def pause_for(self, node: int, seconds: float) -> None:
         """Stops the node for `seconds`, and blocks until then."""
         self.pause(node)
         time.sleep(seconds)
@@ -192,7 +192,7 @@ class LocalCluster:
 
     def rotate(self, role: str, overlap_s: int) -> subprocess.Popen[bytes]:
         """Starts the command that rotates a role's credential, without waiting for it."""
-        self.is_disturbed = True
+        self.is_dirty = True
         command = [
             sys.executable,
             str(ROOT / "manage.py"),
@@ -212,7 +212,7 @@ class LocalCluster:
         """Sends SIGTERM to all nodes, and SIGKILL after TIMEOUT_S. Each must exit with 0, or by the signal if it has
         only just started."""
         with self._lock:
-            self._ending.set()
+            self._stopping.set()
         running = {node for node in self.processes if self.alive(node)}
         for process in self.processes.values():
             process.send_signal(signal.SIGCONT)
@@ -222,25 +222,25 @@ class LocalCluster:
             try:
                 process.wait(max(0.1, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
-                self.unexpected.append(f"n{node} did not end after SIGTERM")
+                self.crashes.append(f"n{node} did not end after SIGTERM")
                 process.kill()
                 process.wait()
-            if node in running and process.returncode not in self._allowed(node):
-                self.unexpected.append(
+            if node in running and process.returncode not in self._allowed_exits(node):
+                self.crashes.append(
                     f"n{node} ended with {process.returncode} after SIGTERM; see {self.data_dir(node)}/log"
                 )
-        self._ended.set()
+        self._stopped.set()
 
-    def _allowed(self, node: int) -> tuple[int, ...]:
+    def _allowed_exits(self, node: int) -> tuple[int, ...]:
         """Returns the acceptable exit statuses after SIGTERM."""
-        orderly = (0, -signal.SIGTERM, -signal.SIGKILL)
-        return (*orderly, EXIT_NOT_A_MEMBER) if node in self._removed else orderly
+        clean = (0, -signal.SIGTERM, -signal.SIGKILL)
+        return (*clean, EXIT_NOT_A_MEMBER) if node in self._removed else clean
 
     def _watch(self) -> None:
         """Restarts dead nodes and records unexpected exits. It ends last, because a node dies with the thread that
         started it."""
         died: dict[int, float] = {}  # process id -> when it was found dead
-        while not self._ending.wait(0.02):
+        while not self._stopping.wait(0.02):
             for node, process in list(self.processes.items()):
                 if process.poll() is None:
                     continue
@@ -251,24 +251,24 @@ class LocalCluster:
                     continue
                 elif time.monotonic() - died[process.pid] >= self.restart_s:
                     del died[process.pid]
-                    self._start_again(node)
-        self._ended.wait()
+                    self._restart(node)
+        self._stopped.wait()
 
-    def _start_again(self, node: int) -> None:
+    def _restart(self, node: int) -> None:
         with self._lock:
-            if not self._ending.is_set():
+            if not self._stopping.is_set():
                 self.start(node)
 
     def _check_exit(self, node: int, process: subprocess.Popen[bytes]) -> None:
-        may_end = node in self._removed and process.returncode == EXIT_NOT_A_MEMBER
-        if process.pid not in self._expected and not may_end:
-            self.unexpected.append(f"n{node} ended by itself with {process.returncode}; see {self.data_dir(node)}/log")
+        may_exit = node in self._removed and process.returncode == EXIT_NOT_A_MEMBER
+        if process.pid not in self._signalled and not may_exit:
+            self.crashes.append(f"n{node} ended by itself with {process.returncode}; see {self.data_dir(node)}/log")
 
-    def forget_refused_starts(self, node: int) -> None:
+    def ignore_failed_starts(self, node: int) -> None:
         """Forgets the node's exits with status 74. Call it once the node runs again, because the last exit may be
         recorded after its cause is gone."""
         refused = f"n{node} ended by itself with 74"
-        self.unexpected = [message for message in self.unexpected if not message.startswith(refused)]
+        self.crashes = [message for message in self.crashes if not message.startswith(refused)]
 
     # -- clients and status
     def endpoints(self) -> str:
@@ -284,7 +284,7 @@ class LocalCluster:
         chosen = [self.addresses[node] for node in nodes or self.addresses]
         return Cluster.connect(",".join(chosen), secret=self.operator_secret, is_operator=True, timeout=REQUEST_S)
 
-    def statistics(self, node: int) -> dict[str, Any]:
+    def node_status(self, node: int) -> dict[str, Any]:
         """Returns one node's own status."""
         with self.client(node, timeout=STATUS_S) as client:
             return client.status(wide=False)
@@ -298,7 +298,7 @@ class LocalCluster:
         leader = next((entry["leader"] for entry in self.status()["groups"] if entry["group"] == group), None)
         if not leader:
             raise NotReady(f"{group} has no leader")
-        return number_of(leader)
+        return node_id_of(leader)
 
     def wait_ready(self, timeout: float = TIMEOUT_S, *, caught_up: bool = False) -> None:
         """Waits until every node answers and every group has a leader. Raises NotReady after `timeout` seconds.
@@ -308,12 +308,12 @@ class LocalCluster:
         """
         deadline = time.monotonic() + timeout
         targets: dict[str, int] = {}
-        while reason := self._unready(caught_up, targets):
+        while reason := self._not_ready_reason(caught_up, targets):
             if time.monotonic() > deadline:
                 raise NotReady(f"not ready after {timeout} s: {reason}; logs are below {self.directory}/nodes")
             time.sleep(0.05)
 
-    def settle(self) -> None:
+    def stabilize(self) -> None:
         """Waits until all replicas have caught up, and gives each group to its preferred leader. Otherwise that node
         would take the group seconds later, which aborts the open transactions of a test."""
         self.wait_ready(caught_up=True)
@@ -333,33 +333,33 @@ class LocalCluster:
             for file in self.directory.glob(pattern):
                 file.unlink()
 
-    def _unready(self, caught_up: bool, targets: dict[str, int]) -> str:
+    def _not_ready_reason(self, caught_up: bool, targets: dict[str, int]) -> str:
         """Returns why the cluster is not ready, or ""."""
-        dead = [f"n{node}" for node in self.numbers if node not in self.processes or not self.alive(node)]
+        dead = [f"n{node}" for node in self.node_ids if node not in self.processes or not self.alive(node)]
         if dead:
             return f"{', '.join(dead)} not running"
         try:
             status = self.status()
         except (StoreError, OSError) as error:
             return str(error)
-        if silent := set(self.numbers) - {node["node"] for node in status["nodes"] if node["up"]}:
-            return f"no answer from the nodes {sorted(silent)}"
-        return unready(status, self.shards, self.replicas if caught_up else 0, targets)
+        if down := set(self.node_ids) - {node["node"] for node in status["nodes"] if node["up"]}:
+            return f"no answer from the nodes {sorted(down)}"
+        return not_ready_reason(status, self.shards, self.replicas if caught_up else 0, targets)
 
 
-Kind = TypeVar("Kind", bound=LocalCluster)
+ClusterT = TypeVar("ClusterT", bound=LocalCluster)
 
 
 @contextlib.contextmanager
-def serving(cluster: Kind) -> Iterator[Kind]:
+def serving(cluster: ClusterT) -> Iterator[ClusterT]:
     """Starts the cluster and waits until it is ready. At the end, it asserts that no node exited unexpectedly."""
     try:
         cluster.start_all()
-        cluster.settle()
+        cluster.stabilize()
         yield cluster
     finally:
         cluster.terminate()
-    assert not cluster.unexpected, cluster.unexpected
+    assert not cluster.crashes, cluster.crashes
     shutil.rmtree(cluster.directory, ignore_errors=True)
 
 
@@ -370,11 +370,11 @@ def running_cluster(directory: Path, **options: Any) -> contextlib.AbstractConte
 
 def drop_everything(client: Cluster) -> None:
     """Drops all tables, views, types, sequences and schemas."""
-    if drops := [(sql, []) for (sql,) in client.execute(_OWN_OBJECTS).rows]:
+    if drops := [(sql, []) for (sql,) in client.execute(_DROP_STATEMENTS).rows]:
         client.execute_many(drops)
 
 
-def kept_if_failed(directory: Path, run: Callable[[], int]) -> int:
+def keep_on_failure(directory: Path, run: Callable[[], int]) -> int:
     """Returns the exit status of `run`, and deletes the directory if it is 0."""
     failed = 1
     try:
@@ -387,7 +387,7 @@ def kept_if_failed(directory: Path, run: Callable[[], int]) -> int:
     return failed
 
 
-def unready(status: dict[str, Any], shards: int, replicas: int, targets: dict[str, int]) -> str:
+def not_ready_reason(status: dict[str, Any], shards: int, replicas: int, targets: dict[str, int]) -> str:
     """Describes a missing leader, or a group with fewer than `replicas` replicas at its target slot. Returns "" if
     there is neither. Groups that are missing from `targets` get their current chosen slot."""
     groups = {entry["group"]: entry for entry in status["groups"]}
@@ -403,6 +403,6 @@ def unready(status: dict[str, Any], shards: int, replicas: int, targets: dict[st
     return ""
 
 
-def number_of(node: int | str) -> int:
+def node_id_of(node: int | str) -> int:
     """Converts `n2` or 2 to 2."""
     return int(str(node).removeprefix("n"))

@@ -28,19 +28,19 @@ def django_database(directory: Path, compose: compose_file.Compose, address: str
         with psycopg.connect(admin, autocommit=True) as connection:
             connection.execute(f"CREATE ROLE {settings['POSTGRES_USER']} LOGIN PASSWORD '{password}'")
             connection.execute(f"CREATE DATABASE {settings['POSTGRES_DB']} OWNER {settings['POSTGRES_USER']}")
-            access = Path(connection.execute("SHOW hba_file").fetchone()[0])
-            access.write_text("host all postgres 127.0.0.0/8 trust\nhost all all 127.0.0.0/8 scram-sha-256\n")
+            hba_file = Path(connection.execute("SHOW hba_file").fetchone()[0])
+            hba_file.write_text("host all postgres 127.0.0.0/8 trust\nhost all all 127.0.0.0/8 scram-sha-256\n")
             connection.execute("SELECT pg_reload_conf()")
         yield
 
 
 @contextmanager
-def composed(directory: Path, compose: compose_file.Compose, *left_out: str) -> Iterator[containers.Containers]:
+def compose_up(directory: Path, compose: compose_file.Compose, *excluded: str) -> Iterator[containers.Containers]:
     """Starts the services in order. At the end, each must stop on its own signal, with 0 and in its time."""
     containers.make_secrets(directory)
     built = os.environ.get("TXSTORE_IMAGE")
     root = containers.Image(directory / "image", Path(built) if built else None)
-    started = containers.Containers(directory, compose, root, ["postgres", *left_out])
+    started = containers.Containers(directory, compose, root, ["postgres", *excluded])
     codes: dict[str, int] = {}
     with django_database(directory, compose, started.address("postgres")):
         try:
@@ -52,11 +52,11 @@ def composed(directory: Path, compose: compose_file.Compose, *left_out: str) -> 
     assert not failed, failed
 
 
-def ask(running: containers.Containers, method: str, path: str, body: Any = None) -> tuple[int, str]:
+def api_request(services: containers.Containers, method: str, path: str, body: Any = None) -> tuple[int, str]:
     """Sends a request with the API token, and returns (status, text)."""
-    token = (running.directory / "secrets" / "api-token").read_text().strip()
+    token = (services.directory / "secrets" / "api-token").read_text().strip()
     try:
-        with http_client(f"{running.address('web')}:8000", token) as client:
+        with http_client(f"{services.address('web')}:8000", token) as client:
             headers = {"Host": "localhost:8000", "Content-Type": "application/json"}
             response = client.request(method, path, json=body or None, headers=headers)
     except httpx.TransportError as error:
@@ -64,14 +64,14 @@ def ask(running: containers.Containers, method: str, path: str, body: Any = None
     return response.status_code, response.text
 
 
-def wait_ready(running: containers.Containers) -> None:
+def wait_ready(services: containers.Containers) -> None:
     def reason() -> str:
-        status, text = ask(running, "GET", "/readyz")
+        status, text = api_request(services, "GET", "/readyz")
         return "" if status == 200 else text
 
     containers.wait_until("the cluster is ready", reason)
 
 
-def cluster_of(running: containers.Containers, *names: str) -> Cluster:
-    secret = (running.directory / "secrets" / "cluster-secret").read_text().strip()
-    return Cluster.connect(",".join(f"{running.address(name)}:7101" for name in names), secret=secret)
+def cluster_of(services: containers.Containers, *names: str) -> Cluster:
+    secret = (services.directory / "secrets" / "cluster-secret").read_text().strip()
+    return Cluster.connect(",".join(f"{services.address(name)}:7101" for name in names), secret=secret)

@@ -35,14 +35,14 @@ Compose = dict[str, Any]
 
 def read(path: Path = COMPOSE, environment: Mapping[str, str] | None = None) -> Compose:
     """Substitutes the variables from `environment`. Raises ValueError for an unsupported form."""
-    return dict(_filled(yaml.safe_load(path.read_text()), environment or {}))
+    return dict(_interpolate(yaml.safe_load(path.read_text()), environment or {}))
 
 
-def _filled(value: Any, environment: Mapping[str, str]) -> Any:
+def _interpolate(value: Any, environment: Mapping[str, str]) -> Any:
     if isinstance(value, dict):
-        return {key: _filled(each, environment) for key, each in value.items()}
+        return {key: _interpolate(each, environment) for key, each in value.items()}
     if isinstance(value, list):
-        return [_filled(each, environment) for each in value]
+        return [_interpolate(each, environment) for each in value]
     return VARIABLE.sub(lambda match: _variable(match, environment), value) if isinstance(value, str) else value
 
 
@@ -62,13 +62,13 @@ def services_in_order(compose: Compose) -> list[str]:
     """Sorts each service after its dependencies."""
     ordered: list[str] = []
 
-    def add(name: str, above: tuple[str, ...]) -> None:
-        if name in above:
-            raise ValueError(f"{' -> '.join((*above, name))} depend on each other")
+    def add(name: str, ancestors: tuple[str, ...]) -> None:
+        if name in ancestors:
+            raise ValueError(f"{' -> '.join((*ancestors, name))} depend on each other")
         for other, condition in compose["services"][name].get("depends_on", {}).items():
             if condition["condition"] not in (HEALTHY, COMPLETED):
                 raise ValueError(f"{name}: {condition['condition']} is not known here")
-            add(other, (*above, name))
+            add(other, (*ancestors, name))
         if name not in ordered:
             ordered.append(name)
 
@@ -93,7 +93,7 @@ def problems(compose: Compose) -> list[str]:
     return [arguments for check in CHECKS for arguments in check(compose)]
 
 
-def _declared(compose: Compose) -> Iterator[str]:
+def _check_declared(compose: Compose) -> Iterator[str]:
     """Checks that the declared volumes, networks and secrets are exactly those in use."""
     used: dict[str, set[str]] = {"volumes": set(), "networks": set(), "secrets": set()}
     for name, service in compose["services"].items():
@@ -106,43 +106,46 @@ def _declared(compose: Compose) -> Iterator[str]:
         yield from (f"{kind}: {each} is not used" for each in sorted(compose[kind].keys() - names))
 
 
-def _secrets(compose: Compose) -> Iterator[str]:
+def _check_secrets(compose: Compose) -> Iterator[str]:
     """Checks that secrets.sh creates every secret, and that each service gets those that it mentions."""
-    made = set(re.findall(r"[a-z][a-z.-]+", " ".join(re.findall(r"^(?:for name in|make) ([^\"]+)", _script(), re.M))))
+    generated = set(
+        re.findall(r"[a-z][a-z.-]+", " ".join(re.findall(r"^(?:for name in|make) ([^\"]+)", _script(), re.M)))
+    )
     for name, secret in compose["secrets"].items():
-        if secret["file"] != f"secrets/{name}" or name not in made:
+        if secret["file"] != f"secrets/{name}" or name not in generated:
             yield f"secrets: {secret['file']} is not made by secrets.sh"
     for name, service in compose["services"].items():
-        named = set(re.findall(r"/run/secrets/([a-z.-]+)", str(service)))
+        referenced = set(re.findall(r"/run/secrets/([a-z.-]+)", str(service)))
         yield from (
-            f"{name}: names the secret {each}, and is not given it" for each in named - set(service.get("secrets", []))
+            f"{name}: names the secret {each}, and is not given it"
+            for each in referenced - set(service.get("secrets", []))
         )
 
 
-def _credentials(compose: Compose) -> Iterator[str]:
+def _check_credentials(compose: Compose) -> Iterator[str]:
     """Checks that each service has exactly the credentials of its role."""
     for name, service in our_services(compose).items():
         wanted = set(FILES.values()) if "nodes" in service["command"] else CREDENTIALS.get(name, set())
-        has = wanted.symmetric_difference(service["secrets"]) & set(FILES.values())
-        yield from (f"{name}: {each} is missing, or not for it" for each in sorted(has))
+        mismatched = wanted.symmetric_difference(service["secrets"]) & set(FILES.values())
+        yield from (f"{name}: {each} is missing, or not for it" for each in sorted(mismatched))
 
 
 def _script() -> str:
     return (FOLDER / "secrets.sh").read_text()
 
 
-def _ports(compose: Compose) -> Iterator[str]:
+def _check_ports(compose: Compose) -> Iterator[str]:
     """Only the web, SQL and monitoring servers are reached from the host, and only on 127.0.0.1."""
     for name, service in compose["services"].items():
         for port in service.get("ports", []):
             host, _, rest = port.partition(":")
-            inner = rest.rpartition(":")[2]
+            container_port = rest.rpartition(":")[2]
             wanted = MONITORING.get(name) or service.get("environment", {}).get(f"TXSTORE_{name.upper()}_PORT")
-            if host != "127.0.0.1" or inner != wanted:
+            if host != "127.0.0.1" or container_port != wanted:
                 yield f"{name}: publishes {port}"
 
 
-def _variables(compose: Compose) -> Iterator[str]:
+def _check_variables(compose: Compose) -> Iterator[str]:
     """Checks that nodes have exactly their variables, and that other programs have no unused ones."""
     for name, service in our_services(compose).items():
         variables = service["environment"].keys()
@@ -160,7 +163,7 @@ def server_variables() -> set[str]:
     return {name for file in files for name in re.findall(r'"((?:TXSTORE|DATABASE)_[A-Z_]+)"', file.read_text())}
 
 
-def _addresses(compose: Compose) -> Iterator[str]:
+def _check_addresses(compose: Compose) -> Iterator[str]:
     """Checks that each node address names the right service and port, on a shared network."""
     for name, service in our_services(compose).items():
         for number, address in enumerate(service["environment"]["TXSTORE_NODES_AT"].split(","), start=1):
@@ -171,12 +174,12 @@ def _addresses(compose: Compose) -> Iterator[str]:
                 yield f"{name}: n{number} cannot be reached at {address}"
 
 
-def _lifecycle(compose: Compose) -> Iterator[str]:
+def _check_lifecycle(compose: Compose) -> Iterator[str]:
     """Checks that our programs are read-only and unprivileged, get time to stop after SIGTERM, and are restarted."""
     wanted = {"read_only": True, "cap_drop": ["ALL"], "security_opt": ["no-new-privileges:true"],
               "stop_signal": "SIGTERM", "pull_policy": "never"}  # fmt: skip
     for name, service in our_services(compose).items():
-        is_job = name in {other for each in compose["services"].values() for other in _completed(each)}
+        is_job = name in {other for each in compose["services"].values() for other in _awaited_jobs(each)}
         expected = wanted | {"restart": "no" if is_job else "unless-stopped"}
         expected |= {"pull_policy": "build"} if "build" in service else {}
         wrong = [key for key, value in expected.items() if service.get(key) != value]
@@ -187,18 +190,27 @@ def _lifecycle(compose: Compose) -> Iterator[str]:
         yield "one service builds the image, and the others take it"
 
 
-def _completed(service: Mapping[str, Any]) -> list[str]:
-    return [name for name, how in service.get("depends_on", {}).items() if how["condition"] == COMPLETED]
+def _awaited_jobs(service: Mapping[str, Any]) -> list[str]:
+    return [name for name, spec in service.get("depends_on", {}).items() if spec["condition"] == COMPLETED]
 
 
-def _health(compose: Compose) -> Iterator[str]:
+def _check_health(compose: Compose) -> Iterator[str]:
     """Checks that long-running services, and those that others wait for, have a health check."""
     for name, service in compose["services"].items():
-        needs = [other for other, how in service.get("depends_on", {}).items() if how["condition"] == HEALTHY]
-        yield from (f"{name}: waits for {other}, which has no health check" for other in needs
+        dependencies = [other for other, spec in service.get("depends_on", {}).items() if spec["condition"] == HEALTHY]
+        yield from (f"{name}: waits for {other}, which has no health check" for other in dependencies
                     if not health_command(compose["services"][other]))  # fmt: skip
         if service.get("restart") != "no" and name != WITHOUT_HEALTH_CHECK and not health_command(service):
             yield f"{name}: has no health check"
 
 
-CHECKS = (_declared, _secrets, _credentials, _ports, _variables, _addresses, _lifecycle, _health)
+CHECKS = (
+    _check_declared,
+    _check_secrets,
+    _check_credentials,
+    _check_ports,
+    _check_variables,
+    _check_addresses,
+    _check_lifecycle,
+    _check_health,
+)

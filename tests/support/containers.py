@@ -29,7 +29,7 @@ from tests.support.cluster import ROOT
 from tests.support.processes import die_with_parent
 from tests.support.waiting import TIMEOUT_S, eventually
 
-SYSTEM, FRESH = ("usr", "bin", "lib", "lib64", "sbin", "etc"), {"proc", "dev", "tmp", "run"}
+SYSTEM_DIRS, VIRTUAL_DIRS = ("usr", "bin", "lib", "lib64", "sbin", "etc"), {"proc", "dev", "tmp", "run"}
 NAMESPACES = ("--unshare-pid", "--unshare-uts", "--unshare-ipc", "--new-session", "--die-with-parent")
 ENTRY_POINTS = {"prometheus": ["prometheus"], "alertmanager": ["prometheus-alertmanager"]}  # as Debian names them
 USER = "10001"
@@ -49,26 +49,26 @@ class Image:
             if name == "COPY" and not arguments.startswith("--from="):
                 image.copy_from_context(arguments, self.settings.workdir, directory)
         compileall.compile_dir(directory, quiet=1)
-        place, venv = self.settings.workdir, f"{self.settings.workdir}/.venv"
+        path, venv = self.settings.workdir, f"{self.settings.workdir}/.venv"
         (directory / venv.lstrip("/")).mkdir(parents=True, exist_ok=True)
         python = [] if sys.base_prefix == "/usr" else ["--ro-bind", sys.base_prefix, sys.base_prefix]
-        mine = ["--ro-bind", str(directory / place.lstrip("/")), place, "--ro-bind", sys.prefix, venv]
+        mounts = ["--ro-bind", str(directory / path.lstrip("/")), path, "--ro-bind", sys.prefix, venv]
         if Path(sys.prefix, "postgres").is_dir():  # the image has no such build, which only runs where it was installed
-            mine += ["--tmpfs", f"{venv}/postgres"]
-        return [*python, *mine]
+            mounts += ["--tmpfs", f"{venv}/postgres"]
+        return [*python, *mounts]
 
-    def initial(self, volume: str) -> tuple[int, int, int]:
+    def volume_ownership(self, volume: str) -> tuple[int, int, int]:
         """Returns the (owner, group, mode) that a new volume inherits from the image."""
         if self.built is None:
             return os.geteuid(), os.getegid(), 0o700
-        there = (self.built / volume.lstrip("/")).stat()
-        return there.st_uid, there.st_gid, there.st_mode & 0o7777
+        stat = (self.built / volume.lstrip("/")).stat()
+        return stat.st_uid, stat.st_gid, stat.st_mode & 0o7777
 
 
 def _binds(root: Path) -> list[str]:
     """Returns options that mount the system folders of `root` read-only, and keep symlinks."""
     found: list[str] = []
-    for name in SYSTEM if root == Path("/") else sorted({each.name for each in root.iterdir()} - FRESH):
+    for name in SYSTEM_DIRS if root == Path("/") else sorted({each.name for each in root.iterdir()} - VIRTUAL_DIRS):
         if (root / name).is_symlink():
             found += ["--symlink", os.readlink(root / name), f"/{name}"]
         elif (root / name).exists():
@@ -79,26 +79,26 @@ def _binds(root: Path) -> list[str]:
 class Container:
     """Runs one service, which can be restarted any number of times on the same volumes."""
 
-    def __init__(self, name: str, sandbox: list[str], become: list[str], command: list[str], log: Path) -> None:
+    def __init__(self, name: str, sandbox: list[str], setpriv: list[str], command: list[str], log: Path) -> None:
         self.name, self.log = name, log
-        self._sandbox, self._become, self._command = sandbox, become, command
+        self._sandbox, self._setpriv, self._command = sandbox, setpriv, command
         self._process: subprocess.Popen[bytes] | None = None
         self._pid = 0
 
     def start(self) -> None:
-        reading, writing = os.pipe()
-        options = ["--as-pid-1", "--info-fd", str(writing), "--"]
-        command = [*die_with_parent(), *self._sandbox, *options, *self._become, *self._command]
+        read_fd, write_fd = os.pipe()
+        options = ["--as-pid-1", "--info-fd", str(write_fd), "--"]
+        command = [*die_with_parent(), *self._sandbox, *options, *self._setpriv, *self._command]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[writing]
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=[write_fd]
             )
-        os.close(writing)
-        with os.fdopen(reading) as pipe:
-            reported = pipe.read()
-        if not reported:
+        os.close(write_fd)
+        with os.fdopen(read_fd) as pipe:
+            info = pipe.read()
+        if not info:
             raise AssertionError(f"{self.name}: no sandbox: {self.log_tail()}")
-        self._pid = json.loads(reported)["child-pid"]
+        self._pid = json.loads(info)["child-pid"]
 
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
@@ -115,7 +115,7 @@ class Container:
 
     def run(self, command: list[str]) -> subprocess.CompletedProcess[str]:
         """Runs another command, such as a health check, with this service's mounts and environment."""
-        full = [*self._sandbox, "--", *self._become, *command]
+        full = [*self._sandbox, "--", *self._setpriv, *command]
         return subprocess.run(full, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
     def log_tail(self) -> str:
@@ -124,14 +124,14 @@ class Container:
 
 
 class Containers:
-    """Runs all services except those in `elsewhere`, which the caller starts on `address(name)`."""
+    """Runs all services except those in `external`, which the caller starts on `address(name)`."""
 
-    def __init__(self, directory: Path, compose: compose_file.Compose, root: Image, elsewhere: Iterable[str]) -> None:
+    def __init__(self, directory: Path, compose: compose_file.Compose, root: Image, external: Iterable[str]) -> None:
         self.directory, self.compose, self.root = directory, compose, root
-        self.elsewhere = set(elsewhere)
+        self.external = set(external)
         net = f"127.{secrets.randbelow(200) + 20}.{secrets.randbelow(250) + 1}"
         self._addresses = {name: f"{net}.{number + 10}" for number, name in enumerate(compose["services"])}
-        self.all = {name: self._container(name) for name in compose["services"] if name not in self.elsewhere}
+        self.all = {name: self._container(name) for name in compose["services"] if name not in self.external}
         logs.show_on_failure(directory, lambda: any(each.is_running() for each in self.all.values()))
 
     def __getitem__(self, name: str) -> Container:
@@ -143,10 +143,10 @@ class Containers:
     def start(self) -> None:
         """Starts the services in dependency order, as Compose does."""
         for name in compose_file.services_in_order(self.compose):
-            for other, how in self.compose["services"][name].get("depends_on", {}).items():
-                if other not in self.elsewhere:
-                    self._wait_for(other, how["condition"])
-            if name not in self.elsewhere:
+            for other, spec in self.compose["services"][name].get("depends_on", {}).items():
+                if other not in self.external:
+                    self._wait_for(other, spec["condition"])
+            if name not in self.external:
                 self.all[name].start()
 
     def _wait_for(self, name: str, condition: str) -> None:
@@ -192,23 +192,23 @@ class Containers:
         environment = dict(settings.environment) if ours else {"PATH": "/usr/bin:/bin"}
         environment |= {"HOSTNAME": name} | {key: str(value) for key, value in service.get("environment", {}).items()}
         environment[KEEP_PRIORITY] = os.environ.get(KEEP_PRIORITY, "")
-        given = [
+        env_args = [
             argument for pair in environment.items() for argument in ("--setenv", *self._command(name, list(pair)))
         ]
         command = ENTRY_POINTS.get(name, []) + self._command(name, service.get("command") or settings.command)
-        user, become = _as_user(ours and self.root.built is not None)
+        user, setpriv = _as_user(ours and self.root.built is not None)
         sandbox = [
             "bwrap", *NAMESPACES, *user, "--proc", "/proc", "--dev", "/dev",
             *(self.root.binds if ours else _binds(Path("/"))), *self._mounts(name, service), *self._users(ours),
-            "--chdir", settings.workdir if ours else "/", "--clearenv", *given,
+            "--chdir", settings.workdir if ours else "/", "--clearenv", *env_args,
         ]  # fmt: skip
-        return Container(name, sandbox, become, command, self.directory / f"{name}.log")
+        return Container(name, sandbox, setpriv, command, self.directory / f"{name}.log")
 
     def _mounts(self, name: str, service: dict[str, Any]) -> list[str]:
         found = ["--hostname", name, "--ro-bind", str(self._hosts(name, service)), "/etc/hosts"]
         found += [argument for folder in ("/run", "/run/secrets") for argument in ("--perms", "0755", "--dir", folder)]
-        for place in service.get("tmpfs", []):
-            found += ["--perms", "1777", "--tmpfs", place]
+        for path in service.get("tmpfs", []):
+            found += ["--perms", "1777", "--tmpfs", path]
         for volume in service.get("volumes", []):
             source, target, *options = volume.split(":")
             folder = compose_file.FOLDER / source if source.startswith("./") else self._volume(source, target)
@@ -221,7 +221,7 @@ class Containers:
     def _volume(self, source: str, target: str) -> Path:
         folder = self.directory / "volumes" / source
         if not folder.exists():
-            owner, group, mode = self.root.initial(target)
+            owner, group, mode = self.root.volume_ownership(target)
             folder.mkdir(parents=True)
             os.chown(folder, owner, group)
             folder.chmod(mode)
@@ -237,9 +237,9 @@ class Containers:
 
     def _hosts(self, name: str, service: dict[str, Any]) -> Path:
         services = self.compose["services"]
-        seen = [other for other in services if set(services[other]["networks"]) & set(service["networks"])]
+        peers = [other for other in services if set(services[other]["networks"]) & set(service["networks"])]
         file = self.directory / f"{name}.hosts"
-        file.write_text("127.0.0.1 localhost\n" + "".join(f"{self.address(other)} {other}\n" for other in seen))
+        file.write_text("127.0.0.1 localhost\n" + "".join(f"{self.address(other)} {other}\n" for other in peers))
         return file
 
 
@@ -248,9 +248,9 @@ def _as_user(is_real: bool) -> tuple[list[str], list[str]]:
     imitates that user, because the files belong to whoever runs the tests."""
     if not is_real:
         return ["--unshare-user", "--uid", USER, "--gid", USER, "--cap-drop", "ALL"], []
-    become = [f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--bounding-set=-all", "--pdeathsig=KILL"]
+    setpriv = [f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--bounding-set=-all", "--pdeathsig=KILL"]
     caps = [argument for name in ("SETUID", "SETGID", "SETPCAP") for argument in ("--cap-add", f"CAP_{name}")]
-    return caps, ["setpriv", *become, "--"]
+    return caps, ["setpriv", *setpriv, "--"]
 
 
 def wait_until(what: str, pending_reason: Callable[[], str]) -> None:

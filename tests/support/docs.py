@@ -17,14 +17,14 @@ EXAMPLE = re.compile(r"^```(\w+)\n(.*?)^```\n(?:\n```\n(.*?)^```$)?", re.MULTILI
 
 def examples(page: Path, language: str) -> list[tuple[str, str]]:
     """Returns (code, expected output) for each block in that language."""
-    return [(code, shown or "") for name, code, shown in EXAMPLE.findall(page.read_text()) if name == language]
+    return [(code, expected or "") for name, code, expected in EXAMPLE.findall(page.read_text()) if name == language]
 
 
 def run_python_examples(page: Path) -> dict[str, Any]:
     """Runs the blocks in order, checks what each prints, and returns the names that they have defined."""
     names: dict[str, Any] = {"__name__": "__main__"}
-    for code, shown in examples(page, "python"):
+    for code, expected in examples(page, "python"):
         with contextlib.redirect_stdout(io.StringIO()) as output:
             exec(compile(code, page.name, "exec"), names)
-        assert output.getvalue() == shown, code
+        assert output.getvalue() == expected, code
     return names

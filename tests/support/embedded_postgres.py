@@ -76,10 +76,10 @@ class Schema:
     def change(self, *ddl: str) -> None:
         """Applies a schema change as if all tables were empty."""
         planned = self.plan_change(*ddl)
-        if (everywhere := planned.commit.everywhere) is not None and everywhere.ddl is not None:
-            self.changes.append(everywhere.ddl)
+        if (broadcast := planned.commit.broadcast) is not None and broadcast.ddl is not None:
+            self.changes.append(broadcast.ddl)
             _define(self.engine, self.changes[-1:], 0)
-        if planned.stages:
+        if planned.needs_staging:
             self.change(*ddl)
 
     def define_in(self, engine: SqliteEngine, ts: int = 1) -> SqliteEngine:

@@ -25,7 +25,7 @@ TABLES = """
     INSERT INTO accounts SELECT id, 100 FROM generate_series(1, 50) id;
     GRANT SELECT, INSERT, UPDATE, DELETE ON accounts TO app;
     GRANT CREATE ON SCHEMA public TO app"""
-MAKE_USERS = """
+CREATE_USERS = """
 import json
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
@@ -63,7 +63,7 @@ class DatabaseTestbed:
         self.web = web
         self.admin = AdminClient(web.address)
         self.admin.log_in(web.password)
-        users = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
+        users = json.loads(web.manage("shell", "--verbosity", "0", "-c", CREATE_USERS).splitlines()[-1])
         self.ids = {name: id for name, (id, _) in users.items()}
         self.apis = {name: ApiClient(web.address, token) for name, (_, token) in users.items()}
         self.apis["admin"] = ApiClient(web.address, web.token)

@@ -15,31 +15,31 @@ NOW_MS = 1_700_000_000_000
 
 
 class FakeCluster:
-    """Returns or raises the values in `answers`."""
+    """Returns or raises the values in `responses`."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, Any]] = []
-        self.answers: dict[str, Any] = {
+        self.responses: dict[str, Any] = {
             "status": status(),
             "transactions": TxnSummaryPage([], "", {1: 1_700_000_000_000_000}),
             "trace": Trace(TXN, TxnStatus(TXN, "undecided", "unknown"), None, [], {1: 1_700_000_000_000_000}),
         }
 
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
-        return self._answer("status", wide)
+        return self._respond("status", wide)
 
     def transactions(self, filter: str, limit: int, after: str, search: Any = None) -> Any:
-        return self._answer("transactions", (filter, limit, after))
+        return self._respond("transactions", (filter, limit, after))
 
     def metrics(self, timeout: float) -> list[Any]:
         return []
 
     def trace(self, id: str) -> Any:
-        return self._answer("trace", id)
+        return self._respond("trace", id)
 
-    def _answer(self, method: str, request: Any) -> Any:
+    def _respond(self, method: str, request: Any) -> Any:
         self.calls.append((method, request))
-        response = self.answers[method]
+        response = self.responses[method]
         if isinstance(response, Exception):
             raise response
         return response
@@ -66,8 +66,8 @@ def status(**changes: Any) -> dict[str, Any]:
 def node(number: int, up: bool = True, since_ms: int = NOW_MS - 14_000) -> dict[str, Any]:
     address = f"127.0.0.1:{7100 + number}"
     error = "" if up else "did not answer"
-    seen = {"up": up, "ready": up, "error": error, "since_ms": since_ms, "boot": 1}
-    return {"node": number, "name": f"n{number}", "address": address, **seen}
+    liveness = {"up": up, "ready": up, "error": error, "since_ms": since_ms, "boot": 1}
+    return {"node": number, "name": f"n{number}", "address": address, **liveness}
 
 
 def group(name: str, leader: int | None, epoch: int, **replicas: dict[str, Any]) -> dict[str, Any]:
@@ -76,8 +76,8 @@ def group(name: str, leader: int | None, epoch: int, **replicas: dict[str, Any])
     for number in (1, 2, 3):
         changes = replicas.get(f"n{number}", {"lag": 0})
         if changes:
-            whole = {"node": number, "role": "follower", "applied_slot": 10, "lag": 0, "stopped": "", **changes}
-            found.append(whole)
+            replica = {"node": number, "role": "follower", "applied_slot": 10, "lag": 0, "stopped": "", **changes}
+            found.append(replica)
     kind = "coordinator" if name[0] == "c" else "shard"
     members: dict[str, Any] = {"members": [1, 2, 3], "learners": []}
     return {"group": name, "kind": kind, "leader": leader, "epoch": epoch, **members, "replicas": found}

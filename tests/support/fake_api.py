@@ -31,7 +31,7 @@ TABLE = TableInfo("accounts", 2, [TableColumn("id", "BIGINT", False, True, 2**60
 
 
 class FakeCluster:
-    """Returns or raises the values in `answers`, and records each call in `calls`.
+    """Returns or raises the values in `responses`, and records each call in `calls`.
 
     A list of statuses is returned one by one, and the last one repeats.
     """
@@ -39,7 +39,7 @@ class FakeCluster:
     def __init__(self) -> None:
         self.calls: list[tuple[str, Any]] = []
         self.users: list[int] = []
-        self.answers: dict[str, Any] = {
+        self.responses: dict[str, Any] = {
             "submit": Reply(TXN, COMMITTED, 5 << 16, 1, ["s1"], []),
             "begin": OpenTxnInfo(TXN, 30_000, 300_000),
             "run": [Result([], [], 1)],
@@ -69,7 +69,7 @@ class FakeCluster:
         return self
 
     def submit(self, request: Request) -> Any:
-        return self._answer("submit", request)
+        return self._respond("submit", request)
 
     def transaction(self, timeout: float | None = None, priority: str = "") -> FakeTransaction:
         return FakeTransaction(self, (timeout, priority))
@@ -80,56 +80,56 @@ class FakeCluster:
         return FakeTransaction(self, (id, timeout))
 
     def query(self, sql: str, params: list[Any], timeout: float) -> Any:
-        return self._answer("query", params)
+        return self._respond("query", params)
 
     def txn_status(self, id: str) -> Any:
-        return self._answer("txn_status", id)
+        return self._respond("txn_status", id)
 
     def fence(self, id: str, timeout: float | None = None) -> Any:
-        return self._answer("fence", id)
+        return self._respond("fence", id)
 
     def tables(self, after: str = "", limit: int | None = None) -> Any:
-        return self._answer("tables", (after, limit))
+        return self._respond("tables", (after, limit))
 
     def table(self, name: str) -> Any:
-        return self._answer("table", name)
+        return self._respond("table", name)
 
     def shards(self) -> Any:
-        return self._answer("shards", None)
+        return self._respond("shards", None)
 
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
-        return self._answer("status", wide)
+        return self._respond("status", wide)
 
     def metrics(self, timeout: float | None = None) -> list[Any]:
         return []
 
     def running(self) -> Any:
-        return self._answer("running", None)
+        return self._respond("running", None)
 
     def table_sizes(self) -> Workload:
         return Workload()
 
     def transactions(self, filter: str, limit: int, after: str, search: Any = None) -> Any:
-        return self._answer("transactions", (filter, limit, after))
+        return self._respond("transactions", (filter, limit, after))
 
     def trace(self, id: str) -> Any:
-        return self._answer("trace", id)
+        return self._respond("trace", id)
 
     def transfer_leader(self, group: str, node: int, timeout: float | None = None) -> Any:
-        return self._answer("transfer_leader", (group, node))
+        return self._respond("transfer_leader", (group, node))
 
     def add_node(self, node: int, timeout: float | None = None) -> Any:
-        return self._answer("add_node", node)
+        return self._respond("add_node", node)
 
     def remove_node(self, node: int, fewer: bool = False, timeout: float | None = None) -> Any:
-        return self._answer("remove_node", (node, fewer))
+        return self._respond("remove_node", (node, fewer))
 
     def replace_node(self, node: int, successor: int, timeout: float | None = None) -> Any:
-        return self._answer("replace_node", (node, successor))
+        return self._respond("replace_node", (node, successor))
 
-    def _answer(self, method: str, request: Any) -> Any:
+    def _respond(self, method: str, request: Any) -> Any:
         self.calls.append((method, request))
-        response = self.answers[method]
+        response = self.responses[method]
         if method == "status" and isinstance(response, list):
             response = response.pop(0) if len(response) > 1 else response[0]
         if isinstance(response, Exception):
@@ -140,27 +140,27 @@ class FakeCluster:
 class FakeTransaction:
     """Records each call with the arguments that created the transaction: (timeout, priority) or (id, timeout)."""
 
-    def __init__(self, cluster: FakeCluster, how: tuple[Any, Any]) -> None:
+    def __init__(self, cluster: FakeCluster, args: tuple[Any, Any]) -> None:
         self._cluster = cluster
-        self._how = how
+        self._args = args
 
     def begin(self) -> Any:
-        return self._cluster._answer("begin", self._how)
+        return self._cluster._respond("begin", self._args)
 
     def submit(self, statements: list[Statement]) -> Any:
-        return self._cluster._answer("run", (*self._how, statements))
+        return self._cluster._respond("run", (*self._args, statements))
 
     def commit(self) -> Any:
-        return self._cluster._answer("commit", self._how)
+        return self._cluster._respond("commit", self._args)
 
     def rollback(self) -> Any:
-        return self._cluster._answer("rollback", self._how)
+        return self._cluster._respond("rollback", self._args)
 
     def savepoint(self, name: str) -> Any:
-        return self._cluster._answer("savepoint", (*self._how, name))
+        return self._cluster._respond("savepoint", (*self._args, name))
 
     def rollback_to(self, name: str) -> Any:
-        return self._cluster._answer("rollback_to", (*self._how, name))
+        return self._cluster._respond("rollback_to", (*self._args, name))
 
 
 def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
@@ -197,7 +197,7 @@ def status(leader: int | None = 1, second_up: bool = True) -> dict[str, Any]:
     }
 
 
-def changing(**membership: Any) -> dict[str, Any]:
+def replacing_status(**membership: Any) -> dict[str, Any]:
     """Returns a status in which n4 is replacing n2, n5 asks to join, and n3 has been removed."""
     values = status(second_up=False)
     values |= {"waiting": [[5, "127.0.0.1:7105", "aa"]], "leaving": [[2, 4]], "gone": [3], **membership}

@@ -24,10 +24,10 @@ def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
         folder.stash[_SHARED] = stack.enter_context(running_cluster(tmp_path_factory.mktemp("cluster"))), stack
         folder.addfinalizer(stack.close)
     cluster, stack = folder.stash[_SHARED]
-    cluster.settle()
+    cluster.stabilize()
     cluster.clear()
     yield cluster
-    if cluster.is_disturbed or cluster.unexpected or request.session.testsfailed > failures:
+    if cluster.is_dirty or cluster.crashes or request.session.testsfailed > failures:
         del folder.stash[_SHARED]
         stack.close()
 
@@ -35,5 +35,5 @@ def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
 @pytest.fixture(autouse=True)
 def _recovered(request: pytest.FixtureRequest) -> None:
     """Lets `local_cluster` recover from the faults of an earlier test, so that no leader changes during this one."""
-    if "local_cluster" in request.fixturenames and (cluster := request.getfixturevalue("local_cluster")).is_disturbed:
-        cluster.settle()
+    if "local_cluster" in request.fixturenames and (cluster := request.getfixturevalue("local_cluster")).is_dirty:
+        cluster.stabilize()

@@ -46,14 +46,14 @@ class HealthObserver:
         """Runs manage.py like a shell that knows the data directory and the broker, but not the webhook."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
         environment = {"PATH": "/usr/bin:/bin", "TXSTORE_HOME": str(self.data_dir.path), **self.broker}
-        ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
-        assert ended.returncode == 0, ended
-        assert "The broker does not answer" not in ended.stderr
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+        assert result.returncode == 0, result
+        assert "The broker does not answer" not in result.stderr
 
     def notified(self, subject: str, after: datetime, check: str = "node_answers") -> list[tuple[str, str]]:
         """Returns the state changes of a subject that the webhook received after a time."""
-        got = [event for event in self.receiver.got if (event["check"], event["subject"]) == (check, subject)]
-        return [(event["before"], event["after"]) for event in got if time_of(event["at"]) > after]
+        received = [event for event in self.receiver.received if (event["check"], event["subject"]) == (check, subject)]
+        return [(event["before"], event["after"]) for event in received if time_of(event["at"]) > after]
 
     def results(self, check: str, after: datetime) -> list[datetime]:
         """Returns the times of a check's runs after a given time."""
@@ -94,7 +94,7 @@ def time_of(text: str) -> datetime:
     return found if found.tzinfo else found.replace(tzinfo=UTC)
 
 
-def stopped_without_a_lock(pid: int, data_dir: DataDir) -> bool:
+def try_pause(pid: int, data_dir: DataDir) -> bool:
     """Sends SIGSTOP, but undoes it if the process holds SQLite's write lock and would block all others."""
     os.kill(pid, signal.SIGSTOP)
     # The signal takes a moment, in which a thread could still take the lock.

@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCKERFILE = ROOT / "docker" / "Dockerfile"
 DEBIAN = "debian:bookworm-slim"
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
-PLAIN = ("RUN", "COPY", "WORKDIR", "ENV", "USER", "STOPSIGNAL", "CMD")
+INSTRUCTIONS = ("RUN", "COPY", "WORKDIR", "ENV", "USER", "STOPSIGNAL", "CMD")
 
 
 @dataclass
@@ -44,7 +44,7 @@ class Settings:
     stop_signal: str = "SIGTERM"
     command: list[str] = field(default_factory=list)
 
-    def take(self, name: str, arguments: str) -> None:
+    def apply(self, name: str, arguments: str) -> None:
         if name == "ENV":
             self.environment |= dict(pair.split("=", 1) for pair in shlex.split(arguments))
         elif name == "WORKDIR":
@@ -66,7 +66,7 @@ def parse(text: str) -> list[Stage]:
         if name == "FROM":
             base, *rest = arguments.split()
             stages.append(Stage(base, rest[1] if rest else ""))
-        elif name in PLAIN and stages:
+        elif name in INSTRUCTIONS and stages:
             stages[-1].steps.append((name, " ".join(arguments.split()) if name != "RUN" else arguments.strip()))
         elif name:
             raise ValueError(f"not known here: {line}")
@@ -78,7 +78,7 @@ def settings_of(stages: list[Stage], stage: Stage) -> Settings:
     base = next((each for each in stages if each.name == stage.base), None)
     settings = settings_of(stages, base) if base else Settings()
     for name, arguments in stage.steps:
-        settings.take(name, arguments)
+        settings.apply(name, arguments)
     return settings
 
 
@@ -86,12 +86,12 @@ def is_ignored(path: str, patterns: list[str]) -> bool:
     """Returns whether .dockerignore excludes this relative path. The last matching pattern decides."""
     ignored, parts = False, path.split("/")
     for pattern in patterns:
-        bare = pattern.removeprefix("!")
-        if bare.startswith("**/"):
-            fits = any(fnmatch(part, bare.removeprefix("**/")) for part in parts)
+        glob = pattern.removeprefix("!")
+        if glob.startswith("**/"):
+            matches = any(fnmatch(part, glob.removeprefix("**/")) for part in parts)
         else:
-            fits = fnmatch("/".join(parts[: bare.count("/") + 1]), bare)
-        ignored = not pattern.startswith("!") if fits else ignored
+            matches = fnmatch("/".join(parts[: glob.count("/") + 1]), glob)
+        ignored = not pattern.startswith("!") if matches else ignored
     return ignored
 
 
@@ -116,8 +116,8 @@ def copy_from_context(arguments: str, workdir: str, root: Path) -> None:
         if not names:
             raise ValueError(f"COPY {arguments}: {source} is not in the context")
         for name in names:
-            below = Path(name).name if name == source else name.removeprefix(f"{source}/")
-            to = root / os.path.join(workdir, target, below).lstrip("/")
+            relative = Path(name).name if name == source else name.removeprefix(f"{source}/")
+            to = root / os.path.join(workdir, target, relative).lstrip("/")
             to.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, to)
 
@@ -133,16 +133,16 @@ class Builder:
         for number, stage in enumerate(self.stages):
             root = self.roots / (stage.name or str(number))
             print(f"== FROM {stage.base}{f' AS {stage.name}' if stage.name else ''}", flush=True)
-            self._begin(stage, root)
+            self._create_root(stage, root)
             settings = settings_of(self.stages, Stage(stage.base, ""))
             (root / "etc/hosts").touch()  # Docker creates this file as a mount point
             for name, arguments in stage.steps:
                 print(f"-- {name} {' '.join(arguments.split())}", flush=True)
-                settings.take(name, arguments)
-                self._do(name, arguments, root, settings)
+                settings.apply(name, arguments)
+                self._run_step(name, arguments, root, settings)
         return root
 
-    def _begin(self, stage: Stage, root: Path) -> None:
+    def _create_root(self, stage: Stage, root: Path) -> None:
         if stage.base == DEBIAN:
             subprocess.run(["sh", str(ROOT / "tests/e2e/debian_root.sh"), str(root)], check=True)
         elif stage.base in {each.name for each in self.stages}:
@@ -150,11 +150,11 @@ class Builder:
         else:
             raise ValueError(f"not known here: FROM {stage.base}")
 
-    def _do(self, name: str, arguments: str, root: Path, settings: Settings) -> None:
+    def _run_step(self, name: str, arguments: str, root: Path, settings: Settings) -> None:
         if name == "WORKDIR":
             (root / settings.workdir.lstrip("/")).mkdir(parents=True, exist_ok=True)
         elif name == "RUN":
-            subprocess.run([*inside(root, settings), "sh", "-euc", arguments], check=True)
+            subprocess.run([*sandbox_prefix(root, settings), "sh", "-euc", arguments], check=True)
         elif name == "COPY" and arguments.startswith("--from="):
             stage, source, target = arguments.removeprefix("--from=").split()
             to = root / os.path.join(settings.workdir, target).lstrip("/")
@@ -163,14 +163,14 @@ class Builder:
             copy_from_context(arguments, settings.workdir, root)
 
 
-def inside(root: Path, settings: Settings) -> list[str]:
+def sandbox_prefix(root: Path, settings: Settings) -> list[str]:
     """Returns the command prefix for RUN, which sees nothing of this machine except its certificates."""
-    trusted = "/dev/certificates"  # this path does not end up in the image
-    variables = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "PIP_CERT": trusted}
-    given = [part for pair in (variables | settings.environment).items() for part in ("--setenv", *pair)]
-    places = ["--bind", str(root), "/", "--proc", "/proc", "--dev", "/dev", "--chdir", settings.workdir]
-    places += ["--ro-bind", CERTIFICATES, trusted]
-    return ["bwrap", *places, "--clearenv", *given, "--cap-add", "ALL", "--die-with-parent", "--"]
+    ca_bundle = "/dev/certificates"  # this path does not end up in the image
+    variables = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "PIP_CERT": ca_bundle}
+    env_args = [part for pair in (variables | settings.environment).items() for part in ("--setenv", *pair)]
+    mounts = ["--bind", str(root), "/", "--proc", "/proc", "--dev", "/dev", "--chdir", settings.workdir]
+    mounts += ["--ro-bind", CERTIFICATES, ca_bundle]
+    return ["bwrap", *mounts, "--clearenv", *env_args, "--cap-add", "ALL", "--die-with-parent", "--"]
 
 
 if __name__ == "__main__":

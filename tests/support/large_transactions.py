@@ -17,5 +17,5 @@ _INSERT = "INSERT INTO events SELECT id, 1, $3 FROM generate_series($1::bigint, 
 def load(txn: Transaction, keys: range) -> None:
     """Inserts rows with the amount 1, in calls of STEP_ROWS."""
     for first in range(0, len(keys), STEP_ROWS):
-        some = keys[first : first + STEP_ROWS]
-        txn.execute(_INSERT, [some[0], some[-1], NOTE], expect_rows=len(some))
+        batch = keys[first : first + STEP_ROWS]
+        txn.execute(_INSERT, [batch[0], batch[-1], NOTE], expect_rows=len(batch))

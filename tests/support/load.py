@@ -33,7 +33,7 @@ class Load:
 
     def __init__(self, cluster: LocalCluster, threads: int = 3) -> None:
         self._cluster = cluster
-        self._is_over = threading.Event()
+        self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=(number,)) for number in range(threads)]
 
     def start(self) -> None:
@@ -41,17 +41,17 @@ class Load:
             thread.start()
 
     def stop(self) -> None:
-        self._is_over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
     def _work(self, number: int) -> None:
         rng = random.Random(number)
         with self._cluster.client() as client:
-            while not self._is_over.is_set():
+            while not self._stopping.is_set():
                 with contextlib.suppress(StoreError):
                     self._step(client, rng)
-                self._is_over.wait(rng.random() * 0.5)
+                self._stopping.wait(rng.random() * 0.5)
 
     def _step(self, client: Cluster, rng: random.Random) -> None:
         source, target = rng.sample(range(1, ACCOUNTS + 1), 2)

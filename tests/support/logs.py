@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-SIGNS = ("Traceback (most recent call last)", "Internal Server Error", "CRITICAL")
+ERROR_MARKERS = ("Traceback (most recent call last)", "Internal Server Error", "CRITICAL")
 SHOWN_LINES = 25
 
 _watched: dict[Path, Callable[[], bool]] = {}
@@ -25,7 +25,7 @@ def log_errors(directory: Path) -> list[str]:
         f"{log.relative_to(directory)}: {line}"
         for log in logs
         for line in log.read_text(errors="replace").splitlines()
-        if any(sign in line for sign in SIGNS)
+        if any(marker in line for marker in ERROR_MARKERS)
     ]
 
 

@@ -26,14 +26,14 @@ class Redis:
     def start(self) -> None:
         options = ["--port", str(self._port), "--bind", HOST, "--dir", self._folder, "--save", "", "--appendonly", "no"]
         self._process = subprocess.Popen([*die_with_parent(), "redis-server", *options], stdout=subprocess.DEVNULL)
-        eventually(self._answers, "redis-server does not answer")
+        eventually(self._is_up, "redis-server does not answer")
 
     def kill(self) -> None:
         assert self._process is not None, "it was started"
         self._process.kill()
         self._process.wait(TIMEOUT_S)
 
-    def _answers(self) -> bool:
+    def _is_up(self) -> bool:
         with suppress(OSError), socket.create_connection((HOST, self._port), 1) as connection:
             connection.sendall(b"PING\r\n")
             return connection.recv(16) == b"+PONG\r\n"

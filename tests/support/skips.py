@@ -27,7 +27,7 @@ def is_listed(node_id: str, listed: dict[str, str]) -> bool:
     return any(listed.get(name, "").strip() for name in (node_id, node_id.partition("[")[0]))
 
 
-def _refuse(report: pytest.TestReport | pytest.CollectReport, config: pytest.Config) -> None:
+def _fail_if_unlisted(report: pytest.TestReport | pytest.CollectReport, config: pytest.Config) -> None:
     if report.skipped and not is_listed(report.nodeid, listed_skips(config)):
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else getattr(report, "wasxfail", "")
         report.outcome = "failed"
@@ -39,7 +39,7 @@ def _refuse(report: pytest.TestReport | pytest.CollectReport, config: pytest.Con
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    _refuse(report, item.config)
+    _fail_if_unlisted(report, item.config)
     return report
 
 
@@ -48,5 +48,5 @@ def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     report = yield
-    _refuse(report, collector.config)
+    _fail_if_unlisted(report, collector.config)
     return report

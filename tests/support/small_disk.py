@@ -10,37 +10,37 @@ from pathlib import Path
 
 
 @contextmanager
-def mounted(place: Path, size: str = "300m") -> Iterator[Path]:
-    place.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "small-disk", place], check=True)
+def mounted(mount_point: Path, size: str = "300m") -> Iterator[Path]:
+    mount_point.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "small-disk", mount_point], check=True)
     try:
-        yield place
+        yield mount_point
     finally:
-        subprocess.run(["umount", "--lazy", place], check=True)
+        subprocess.run(["umount", "--lazy", mount_point], check=True)
 
 
 @contextmanager
 def filled(disk: Path, is_greedy: bool = False) -> Iterator[None]:
     """Fills the disk to the last byte. With `is_greedy`, it also takes any space that others free."""
-    filler, over = disk / "filler", threading.Event()
+    filler, stopping = disk / "filler", threading.Event()
 
     def fill() -> None:
         with filler.open("ab", buffering=0) as file, suppress(OSError):
-            while not over.is_set():
+            while not stopping.is_set():
                 file.write(bytes(1 << 16))
 
-    def resume() -> None:
-        while not over.wait(0.05):
+    def refill() -> None:
+        while not stopping.wait(0.05):
             fill()
 
     fill()
-    thread = threading.Thread(target=resume)
+    thread = threading.Thread(target=refill)
     if is_greedy:
         thread.start()
     try:
         yield
     finally:
-        over.set()
+        stopping.set()
         if is_greedy:
             thread.join()
         filler.unlink()

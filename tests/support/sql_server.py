@@ -19,7 +19,7 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
 PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
-_MAKE_USERS = f"""
+_CREATE_USERS = f"""
 from django.contrib.auth.models import Group, User
 for name, groups in {{"reader": ["readers"], "writer": ["writers"], "guessed": ["readers"], "nobody": []}}.items():
     User.objects.create_user(name, password={PASSWORD!a}).groups.set(Group.objects.filter(name__in=groups))
@@ -43,7 +43,7 @@ class SqlServer:
                 os.environ | self._variables,
             )
             self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
-        eventually(lambda: self._answers() or self.process.poll() is not None)
+        eventually(lambda: self._is_up() or self.process.poll() is not None)
         assert self.process.poll() is None, self.log.read_text()
         return self
 
@@ -52,7 +52,7 @@ class SqlServer:
         self.process.wait(TIMEOUT_S)
         assert self.log.read_text() == "", "the server logs only its bugs"
 
-    def _answers(self) -> bool:
+    def _is_up(self) -> bool:
         with contextlib.suppress(psycopg.OperationalError), self.connect():
             return True
         return False
@@ -79,10 +79,10 @@ class SqlServer:
         self.web.manage("shell", "--verbosity", "0", "-c", code)
 
     def add_users(self) -> None:
-        self.shell(_MAKE_USERS)
+        self.shell(_CREATE_USERS)
 
 
 @contextlib.contextmanager
-def serve_sql(directory: Path, **shape: Any) -> Iterator[SqlServer]:
-    with running_cluster(directory, **shape) as cluster, SqlServer(cluster) as server:
+def serve_sql(directory: Path, **topology: Any) -> Iterator[SqlServer]:
+    with running_cluster(directory, **topology) as cluster, SqlServer(cluster) as server:
         yield server

@@ -22,7 +22,7 @@ def reset_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overall, "ages", AgeTracker())
 
 
-def node(number: int, *, up: bool = True, **facts: Any) -> dict[str, Any]:
+def node(number: int, *, up: bool = True, **fields: Any) -> dict[str, Any]:
     """Returns one node. A node that is down reports no facts."""
     reported = {"boot": 1, "free_bytes": 50 * GIB, "clock_ahead_ms": 0}
     since_ms = CLOCK_MS - 14_000
@@ -38,7 +38,7 @@ def node(number: int, *, up: bool = True, **facts: Any) -> dict[str, Any]:
         "error": error,
         "since_ms": since_ms,
         **reported,
-        **facts,
+        **fields,
     }
 
 

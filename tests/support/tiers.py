@@ -49,8 +49,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Gives Hypothesis the seed, and keeps it from using the clock or the examples of earlier runs."""
     config.option.hypothesis_seed = str(config.getoption("seed"))
-    unhurried = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}
-    hypothesis.settings.register_profile("seeded", database=None, derandomize=False, print_blob=True, **unhurried)
+    no_deadline = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}
+    hypothesis.settings.register_profile("seeded", database=None, derandomize=False, print_blob=True, **no_deadline)
     hypothesis.settings.load_profile("seeded")
 
 

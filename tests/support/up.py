@@ -36,8 +36,8 @@ class Up:
         eventually(lambda: "txstore is ready" in self.output() or self.process.poll() is not None)
         assert self.process.poll() is None, self.output()
 
-    def end(self, number: signal.Signals) -> int:
-        self.process.send_signal(number)
+    def end(self, signum: signal.Signals) -> int:
+        self.process.send_signal(signum)
         return self.process.wait(TIMEOUT_S)
 
     def pids(self) -> list[int]:
@@ -67,7 +67,7 @@ def node_pid(data_dir: DataDir, node: int) -> int:
         return 0
 
 
-def end(up: Up) -> None:
+def terminate(up: Up) -> None:
     up.process.send_signal(signal.SIGTERM)
     try:
         up.process.wait(TIMEOUT_S)

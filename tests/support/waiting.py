@@ -24,9 +24,9 @@ def eventually(condition: Callable[[], Any], describe: Description = "") -> Any:
     return result
 
 
-def from_all_nodes(ask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Returns the first result of `ask` that lists no node as `silent`. A report does not wait for a slow node."""
-    return eventually(lambda: not (response := ask(*args, **kwargs)).silent and response)
+def from_all_nodes(fetch: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Returns the first result of `fetch` that lists no node as `unreachable`. Reports skip slow nodes."""
+    return eventually(lambda: not (response := fetch(*args, **kwargs)).unreachable and response)
 
 
 async def eventually_async(condition: Callable[[], Any], describe: Description = "") -> Any:

@@ -61,9 +61,9 @@ class WebServer:
     def manage(self, *arguments: str, timeout: float = TIMEOUT_S) -> str:
         """Runs `manage.py` on this server's data directory and returns its output."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
-        ended = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=timeout)
-        assert ended.returncode == 0, ended
-        return ended.stdout
+        result = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=timeout)
+        assert result.returncode == 0, result
+        return result.stdout
 
     def prepare(self) -> None:
         """Prepares Django's database. A new data directory gets a copy of a prepared one, which saves seconds in each
@@ -80,7 +80,7 @@ class WebServer:
         with self.log.open("ab") as log:
             command = [*die_with_parent(), sys.executable, "-m", "txstore.server.web"]
             self._process = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
-        eventually(lambda: self._answers() or self._process.poll() is not None)
+        eventually(lambda: self._is_up() or self._process.poll() is not None)
         assert self._process.poll() is None, self.log.read_text()
 
     def start_worker(self) -> subprocess.Popen[bytes]:
@@ -112,7 +112,7 @@ class WebServer:
             return []
         return [self._process.pid, *(child.pid for child in psutil.Process(self._process.pid).children())]
 
-    def _answers(self) -> bool:
+    def _is_up(self) -> bool:
         with contextlib.suppress(httpx.TransportError), http_client(self.address) as client:
             return client.get("/healthz", timeout=1).status_code == 200
         return False

@@ -11,21 +11,21 @@ from typing import Any
 
 
 class WebhookReceiver:
-    """Answers with each of `statuses` in turn, then with 204. Only the bodies that have the fields of `about` use up
-    `statuses`. `got` holds each body with its content type."""
+    """Answers with each of `statuses` in turn, then with 204. Only the bodies that have the fields of `match` use up
+    `statuses`. `received` holds each body with its content type."""
 
     def __init__(self) -> None:
         self.statuses: list[int] = []
-        self.about: dict[str, str] = {}
-        self.got: list[dict[str, Any]] = []
+        self.match: dict[str, str] = {}
+        self.received: list[dict[str, Any]] = []
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                receiver.got.append(body | {"type": self.headers["Content-Type"]})
-                is_meant = receiver.statuses and receiver.about.items() <= body.items()
-                self.send_response(receiver.statuses.pop(0) if is_meant else 204)
+                receiver.received.append(body | {"type": self.headers["Content-Type"]})
+                matches = receiver.statuses and receiver.match.items() <= body.items()
+                self.send_response(receiver.statuses.pop(0) if matches else 204)
                 self.send_header("Location", "/elsewhere")
                 self.send_header("Content-Length", "0")
                 self.end_headers()
@@ -38,7 +38,7 @@ class WebhookReceiver:
 
 
 @contextmanager
-def receiving() -> Iterator[WebhookReceiver]:
+def webhook_server() -> Iterator[WebhookReceiver]:
     """Runs a receiver on a free port of 127.0.0.1."""
     found = WebhookReceiver()
     thread = threading.Thread(target=found.server.serve_forever)

@@ -74,7 +74,7 @@ def test_the_owner_with_the_most_connections_loses_the_longest_idle_one(limiter:
     light = FakeConnection(limiter, "anna")
     greedy = [FakeConnection(limiter, "ben") for _ in range(15)]
     greedy[0].is_waiting = True
-    limiter.served(greedy[1], "ben", True)
+    limiter.touch(greedy[1], "ben", True)
     FakeConnection(limiter, "cleo")
     assert [connection.is_ended for connection in greedy] == [False, False, True] + [False] * 12
     assert not light.is_ended
@@ -86,26 +86,26 @@ def test_an_address_that_starts_too_many_requests_is_paused_until_the_next_secon
         FakeConnection(limiter, "192.0.2.1", is_authenticated=False),
         FakeConnection(limiter, "192.0.2.2", is_authenticated=False),
     )
-    known = FakeConnection(limiter, "anna")
+    logged_in = FakeConnection(limiter, "anna")
     limiter.on_request(quiet)
     for _ in range(ANONYMOUS_PER_SECOND // 2 + 1):
         limiter.on_request(busy)
-        limiter.on_request(known)
-    assert (busy.is_paused, quiet.is_paused, known.is_paused) == (True, False, False)
+        limiter.on_request(logged_in)
+    assert (busy.is_paused, quiet.is_paused, logged_in.is_paused) == (True, False, False)
     pass_a_second(limiter)
     assert not busy.is_paused
 
 
 def test_anonymous_callers_only_push_each_other_out(limiter: ConnectionLimiter) -> None:
-    known = [FakeConnection(limiter, "anna") for _ in range(5)]
+    logged_in = [FakeConnection(limiter, "anna") for _ in range(5)]
     anonymous = [FakeConnection(limiter, "192.0.2.1", is_authenticated=False) for _ in range(30)]
-    assert not any(connection.is_ended for connection in known)
+    assert not any(connection.is_ended for connection in logged_in)
     assert [connection.is_ended for connection in anonymous] == [True] * 28 + [False] * 2
 
 
 def test_a_valid_token_authenticates_a_connection(limiter: ConnectionLimiter) -> None:
     connection = FakeConnection(limiter, "192.0.2.1", is_authenticated=False)
-    limiter.served(connection, "anna", True)
+    limiter.touch(connection, "anna", True)
     for _ in range(30):
         FakeConnection(limiter, "192.0.2.1", is_authenticated=False)
     assert not connection.is_ended

@@ -29,7 +29,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("in_place", [False, True], ids=["another file", "the same file"])
 def test_a_new_secret_takes_effect_at_once(file: Path, in_place: bool) -> None:
-    credential = Credential.given(CLIENT, file)
+    credential = Credential.load(CLIENT, file)
     assert credential.read() == FIRST.encode()
     fresh = file if in_place else file.with_name("new")
     fresh.write_text(f"{SECOND}\n{FIRST}\n")

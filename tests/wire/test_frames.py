@@ -1,4 +1,4 @@
-"""The splitter yields whole bodies in order, however the stream is cut. It refuses an oversized frame early."""
+"""The decoder yields whole bodies in order, however the stream is cut. It refuses an oversized frame early."""
 
 from __future__ import annotations
 

@@ -35,8 +35,8 @@ def hello(node: int, nonce: int, **changes: Any) -> PeerInfo:
 
 
 def dialler(role: str = NODE, secret: bytes = b"", **changes: Any) -> Handshake:
-    mine = hello(1, 1, **changes) if role == NODE else PeerInfo(WIRE_VERSION, role, 0, b"", b"", b"\1" * 32)
-    return Handshake(secret or SECRETS[role], mine, is_dialler=True)
+    info = hello(1, 1, **changes) if role == NODE else PeerInfo(WIRE_VERSION, role, 0, b"", b"", b"\1" * 32)
+    return Handshake(secret or SECRETS[role], info, is_dialler=True)
 
 
 def acceptor(secrets: Secrets = SECRETS, nonce: int = 2, **changes: Any) -> Handshake:
@@ -146,17 +146,17 @@ def test_the_identity_of_a_node_cannot_be_changed_in_transit() -> None:
     one, other = dialler(), acceptor()
     (answer,) = other.receive(one.begin()[0])
     (introduction,) = other.receive(one.receive(answer)[0])
-    (own,) = one.receive(introduction)
+    (message,) = one.receive(introduction)
     with pytest.raises(AuthenticationFailed):
-        other.receive(own.replace(b"i1", b"i3"))
+        other.receive(message.replace(b"i1", b"i3"))
 
 
 def test_a_reflected_greeting_is_refused() -> None:
     other = acceptor()
-    (own,) = other.receive(dialler().begin()[0])
+    (message,) = other.receive(dialler().begin()[0])
     reflector = acceptor()
     with pytest.raises(FrameError, match="nonce"):
-        reflector.receive(own)
+        reflector.receive(message)
 
 
 def test_a_reflected_proof_or_introduction_is_refused() -> None:

@@ -63,13 +63,13 @@ class distributed_atomic(_MultiDatabaseDecorator):  # noqa: N801 (it is used as 
         if is_open():
             with self._begin():
                 return function()
-        retry, until, pause = RetryState(), time.monotonic() + RETRY_TIMEOUT_S, PAUSE_S
+        retry, deadline, pause = RetryState(), time.monotonic() + RETRY_TIMEOUT_S, PAUSE_S
         while True:
             try:
                 with block(self._using, retry):
                     return function()
             except (Error, StoreError) as error:
-                if retry.is_committed or not _is_retryable(error) or time.monotonic() > until:
+                if retry.is_committed or not _is_retryable(error) or time.monotonic() > deadline:
                     raise
             time.sleep(random.uniform(0, pause))
             pause = min(2 * pause, MAX_PAUSE_S)

@@ -19,7 +19,7 @@ from txstore.atomic.snapshot import LOCK_SHARED
 
 # Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not abort
 # a transaction that waits for them.
-WRITTEN = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
+CURRENT_XID = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
 UNDEFINED_OBJECT, OBJECT_BUSY = "42704", "55000"
 
 _identities = WeakKeyDictionary[Connection[Any], str]()
@@ -28,7 +28,7 @@ _identities = WeakKeyDictionary[Connection[Any], str]()
 def has_written(connection: Any) -> bool:
     """Returns whether the transaction has changed anything. psycopg begins it only with its first statement."""
     is_unused = connection.connection.info.transaction_status == TransactionStatus.IDLE
-    return not is_unused and bool(_run(connection, WRITTEN))
+    return not is_unused and bool(_run(connection, CURRENT_XID))
 
 
 def identity(connection: Any) -> str:

@@ -206,9 +206,9 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
     branches = list[Branch]()
     try:
         with ExitStack() as transactions:
-            each = {alias: transactions.enter_context(ExitStack()) for alias in aliases}
+            stacks = {alias: transactions.enter_context(ExitStack()) for alias in aliases}
             for alias in aliases:
-                each[alias].enter_context(transaction.atomic(alias))
+                stacks[alias].enter_context(transaction.atomic(alias))
             with track_statements(aliases, retry.label):
                 with activate(scope):
                     yield
@@ -223,12 +223,12 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
                 scope.commit_hooks.clear()
                 return
             hooks = _take_hooks(aliases)
-            for alias in each.keys() - written:
-                each[alias].close()  # readers commit first, so their failure still aborts all writes
+            for alias in stacks.keys() - written:
+                stacks[alias].close()  # readers commit first, so their failure still aborts all writes
             if len(written) + store.participates > 1:
                 _prepare(written, store, branches)
     except BaseException:
-        _finish(branches, decided=None)
+        _finish(branches, decision=None)
         store.rollback()
         raise
     if branches or store.participates:
@@ -274,22 +274,22 @@ def _take_hooks(aliases: Sequence[str]) -> list[Any]:
 def _decide(branches: Sequence[Branch], store: StoreBranch) -> None:
     """Records the decision and finishes the branches (steps 3 and 4)."""
     try:
-        decided = store.commit(branches)
+        decision = store.commit(branches)
     except (StoreError, DatabaseError) as error:
         if (
             error.info.outcome == DID_NOT_HAPPEN
             if isinstance(error, StoreError)
             else sqlstate(error)[:2] in DEFINITE_FAILURES
         ):
-            _finish(branches, decided=None)
+            _finish(branches, decision=None)
             store.rollback()
         raise
-    _finish(branches, decided)
+    _finish(branches, decision)
 
 
-def _finish(branches: Sequence[Branch], decided: DecisionRef | None) -> None:
+def _finish(branches: Sequence[Branch], decision: DecisionRef | None) -> None:
     """Commits the branches if they are decided, or else rolls them back. Recovery takes over where that fails."""
-    command = "COMMIT" if decided else "ROLLBACK"
+    command = "COMMIT" if decision else "ROLLBACK"
     for branch in branches:
         try:
             is_done = commands.finish(connections[branch.alias], command, branch.name)
@@ -297,5 +297,5 @@ def _finish(branches: Sequence[Branch], decided: DecisionRef | None) -> None:
             logger.warning("recovery will do the %s of %s in %s: %s", command, branch.name, branch.alias, error)
             connections[branch.alias].close()
             continue
-        if is_done and decided:
-            cleanup_queue.append(CommittedBranch(branch.row, decided, branch.alias, branch.prepared, decisions.now()))
+        if is_done and decision:
+            cleanup_queue.append(CommittedBranch(branch.row, decision, branch.alias, branch.prepared, decisions.now()))

@@ -67,19 +67,19 @@ def resolve(aliases: Sequence[str], slow: Iterable[StatementTracker]) -> None:
         found = [(each, cycle) for each in slow if (cycle := find_cycle(each.label, waits))]
         if not found:
             return
-        again = set(_waits(aliases))
+        rechecked = set(_waits(aliases))
         for tracker, cycle in found:
-            if again.issuperset(cycle):
+            if rechecked.issuperset(cycle):
                 _cancel_victim(tracker, cycle[0])
     finally:
         for alias in aliases:
             connections[alias].close()
 
 
-def _cancel_victim(tracker: StatementTracker, own: LockWait) -> None:
+def _cancel_victim(tracker: StatementTracker, wait: LockWait) -> None:
     tracker.is_victim = True  # the flag must be set before the cancelled statement raises
-    with connections[own.alias].cursor() as cursor:
-        cursor.execute(CANCEL, [own.pid, own.since])
+    with connections[wait.alias].cursor() as cursor:
+        cursor.execute(CANCEL, [wait.pid, wait.since])
         tracker.is_victim = cursor.fetchone() is not None
 
 

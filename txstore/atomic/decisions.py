@@ -97,17 +97,17 @@ def prefix(cluster: Cluster) -> str:
 
 def new_row() -> DecisionKey:
     """Returns an unused key. The rows of a process share their id, and thus a shard, which can commit them alone."""
-    id, numbers = _series(os.getpid())
+    id, numbers = _key_sequence(os.getpid())
     overflows, number = divmod(next(numbers), 1 << 31)
     return f"{id}-{overflows}", number
 
 
 @lru_cache(maxsize=1)
-def _series(pid: int) -> tuple[str, Iterator[int]]:
+def _key_sequence(pid: int) -> tuple[str, Iterator[int]]:
     return uuid4().hex, itertools.count()
 
 
-os.register_at_fork(after_in_child=_series.cache_clear)  # a descendant may get the same process id
+os.register_at_fork(after_in_child=_key_sequence.cache_clear)  # a descendant may get the same process id
 
 
 def insert(branches: Sequence[Branch]) -> Insert:
@@ -158,12 +158,12 @@ def older_than(cluster: Cluster, age: timedelta, database: str) -> set[DecisionK
 
 def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:
     """Deletes in small transactions, which lock single rows and never wait for a worker process."""
-    for id, of_id in itertools.groupby(sorted(rows), key=lambda row: row[0]):
-        numbers = [number for _, number in of_id]
+    for id, group in itertools.groupby(sorted(rows), key=lambda row: row[0]):
+        numbers = [number for _, number in group]
         for start in range(0, len(numbers), DELETE_BATCH_SIZE):
-            some = numbers[start : start + DELETE_BATCH_SIZE]
-            some += some[:1] * (-len(some) % 16)  # few lengths mean few texts to plan
-            cluster.execute_many([(DELETE.format(_parameters(2, len(some))), [id, *some])])
+            batch = numbers[start : start + DELETE_BATCH_SIZE]
+            batch += batch[:1] * (-len(batch) % 16)  # few lengths mean few texts to plan
+            cluster.execute_many([(DELETE.format(_parameters(2, len(batch))), [id, *batch])])
 
 
 def now() -> datetime:

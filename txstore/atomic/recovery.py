@@ -45,7 +45,7 @@ CLEANUP_BATCH_SIZE = MAX_ANNOTATIONS // 2  # each branch has two annotations
 GRACE_S = 2.5
 FOREIGN_S = 60.0  # older prepared transactions of other programs are reported, because they block writers and vacuum
 ROUND_S = 1.0
-ROUNDS_OF_DELETION = 15  # old decisions are deleted once in this many rounds, on average
+ROUNDS_PER_GC = 15  # old decisions are deleted once in this many rounds, on average
 PRIMARY_IDENTITY = f"{IDENTITY} AND NOT pg_is_in_recovery()"
 # PostgreSQL lets only the owner or a superuser finish a prepared transaction; `is_ours` checks that.
 PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepared)::float8,
@@ -85,17 +85,17 @@ def clean_up() -> None:
     """Deletes the decisions of the branches committed so far, and adds their times to the traces."""
     waiting = [cleanup_queue.popleft() for _ in range(len(cleanup_queue))]
     for start in range(0, len(waiting), CLEANUP_BATCH_SIZE):
-        branches, notes = waiting[start : start + CLEANUP_BATCH_SIZE], []
+        branches, annotations = waiting[start : start + CLEANUP_BATCH_SIZE], []
         decisions.delete(get_cluster(), [branch.row for branch in branches])
         for branch in branches:
             id, position = branch.decided
             name = f"{name_of(branch.alias)} ({position + 1})" if position else name_of(branch.alias)
             if id:
-                notes += [
+                annotations += [
                     (id, _us(branch.prepared), "prepared", name, ""),
                     (id, _us(branch.at), "committed", name, branch.by),
                 ]
-        get_cluster().annotate(notes)
+        get_cluster().annotate(annotations)
 
 
 def _us(at: datetime) -> int:
@@ -177,8 +177,8 @@ def delete_decisions(alias: str) -> None:
             prefix = decisions.prefix(store)
             decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
             cursor.execute(PREPARED)
-            held = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_branch(name, prefix)}
-            decisions.delete(store, decided - held)
+            prepared = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_branch(name, prefix)}
+            decisions.delete(store, decided - prepared)
 
 
 def watch(**_: Any) -> None:
@@ -221,7 +221,7 @@ def _recover_forever(alias: str) -> None:
         try:
             warnings = foreign_warnings(alias, settle(alias))
             schedule.done()
-            if random.random() < 1 / ROUNDS_OF_DELETION:
+            if random.random() < 1 / ROUNDS_PER_GC:
                 delete_decisions(alias)
         except (Error, StoreError) as error:
             warnings = [f"prepared transactions in {alias} cannot be settled now: {error}"]
@@ -237,9 +237,9 @@ def _recover_forever(alias: str) -> None:
 
 def _schedule(alias: str) -> SharedSchedule:
     """Returns the schedule shared by all processes that use this database and the same cluster."""
-    of_database = [connections[alias].settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER")]
-    of_cluster = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "STORE_CLIENT")]
-    return SharedSchedule(repr([*of_database, *of_cluster]), ROUND_S / 2)
+    database_key = [connections[alias].settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER")]
+    cluster_key = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "STORE_CLIENT")]
+    return SharedSchedule(repr([*database_key, *cluster_key]), ROUND_S / 2)
 
 
 def foreign_warnings(alias: str, settled: RecoveryResult) -> list[str]:

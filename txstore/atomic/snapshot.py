@@ -28,7 +28,7 @@ LOCK_EXCLUSIVE = (
 BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
 UNLOCK = f"SELECT pg_advisory_unlock({LOCK})"
 LOCK_TIMEOUT = "55P03"
-HOLD_MS, MAX_HOLD_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
+LOCK_WAIT_MS, MAX_LOCK_WAIT_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
 TIMEOUT_S = 10.0
 
 
@@ -66,26 +66,26 @@ def _distinct_databases(aliases: Sequence[str]) -> list[str]:
 
 def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
     """Locks all databases in the same order as writers do. Raises OperationalError after TIMEOUT_S."""
-    until, hold_ms = time.monotonic() + TIMEOUT_S, HOLD_MS
-    while blocked := next((alias for alias in aliases if not _try_lock(alias, hold_ms, locks)), ""):
+    deadline, timeout_ms = time.monotonic() + TIMEOUT_S, LOCK_WAIT_MS
+    while blocked := next((alias for alias in aliases if not _try_lock(alias, timeout_ms, locks)), ""):
         locks.close()
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             message = f"no snapshot of {', '.join(aliases)} could be taken within {TIMEOUT_S:.0f} s"
             raise OperationalError(
                 f"{message}: a distributed transaction is prepared in {blocked} and not settled"
                 " (see `manage.py settle_prepared`)"
             )
-        time.sleep(random.uniform(0.1, 0.5) * hold_ms / 1000)
-        hold_ms = min(2 * hold_ms, MAX_HOLD_MS)
+        time.sleep(random.uniform(0.1, 0.5) * timeout_ms / 1000)
+        timeout_ms = min(2 * timeout_ms, MAX_LOCK_WAIT_MS)
 
 
-def _try_lock(alias: str, hold_ms: int, locks: ExitStack) -> bool:
-    """Takes the lock, or returns False if a commit holds it for longer than `hold_ms`."""
+def _try_lock(alias: str, timeout_ms: int, locks: ExitStack) -> bool:
+    """Takes the lock, or returns False if a commit holds it for longer than `timeout_ms`."""
     # The release is registered first, because a timeout or a signal may raise just as the lock is granted.
     locks.callback(_unlock, alias)
     try:
         with connections[alias].cursor() as cursor:
-            cursor.execute(LOCK_EXCLUSIVE.format(hold_ms))
+            cursor.execute(LOCK_EXCLUSIVE.format(timeout_ms))
     except OperationalError as error:
         if sqlstate(error) != LOCK_TIMEOUT:
             raise

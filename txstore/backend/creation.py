@@ -29,11 +29,11 @@ class DatabaseCreation(creation.DatabaseCreation):
         return str(self.connection.settings_dict["NAME"])
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
-        given = self.connection.settings_dict
+        config = self.connection.settings_dict
         atexit.register(self._cleanup.close)  # Django does not destroy the database if migrating it fails
         self.data_dir, port = self._cleanup.enter_context(temporary_cluster())
-        self._cleanup.callback(self._connect_to, {name: given[name] for name in _CONNECTION})
-        options = {name: value for name, value in given["OPTIONS"].items() if name in _DJANGO_OPTIONS}
+        self._cleanup.callback(self._connect_to, {name: config[name] for name in _CONNECTION})
+        options = {name: value for name, value in config["OPTIONS"].items() if name in _DJANGO_OPTIONS}
         values = ("127.0.0.1", port, "admin", (self.data_dir / "admin-password").read_text().strip(), options)
         self._connect_to(dict(zip(_CONNECTION, values, strict=True)))
         return self._get_test_db_name()

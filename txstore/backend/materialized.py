@@ -31,27 +31,27 @@ class Cursor(utils.CursorWrapper):
             return super()._execute(sql, params, *context)
         script = sql if params is None else self.db.ops.compose_sql(sql, params)
         parts = [sqlparse.format(each, strip_comments=True).strip("; \t\r\n") for each in sqlparse.split(script)]
-        if not any(map(_parsed, parts)):
+        if not any(map(_parse, parts)):
             return super()._execute(sql, params, *context)
         for part in parts:
-            found = _parsed(part)
+            found = _parse(part)
             for each in [part] if found is None else self._replacements(*found):
                 super()._execute(each, None)
         return self.cursor
 
-    def _replacements(self, verb: str, found: re.Match[str]) -> list[str]:
+    def _replacements(self, command: str, found: re.Match[str]) -> list[str]:
         schema, word = found["schema"] or "", found["word"]
         plain = word.strip('"') if word.startswith('"') else word.lower()
         table, view = schema + word, f'{schema}"query of {plain}"'
-        if verb == "drop":  # without its view, the table is an ordinary one and must stay
-            drops = f"DROP VIEW {found['if'] or ''}{view}"
-            return [f"{drops}; DROP TABLE {table}{found['how'] or ''}" if self._exists(view) else drops]
-        fills = f"INSERT INTO {table} SELECT * FROM {view}{' WHERE false' if found['is_empty'] else ''}"
-        if verb == "refresh":
-            return [f"DELETE FROM {table}; {fills}"]
+        if command == "drop":  # without its view, the table is an ordinary one and must stay
+            drop = f"DROP VIEW {found['if'] or ''}{view}"
+            return [f"{drop}; DROP TABLE {table}{found['how'] or ''}" if self._exists(view) else drop]
+        insert = f"INSERT INTO {table} SELECT * FROM {view}{' WHERE false' if found['is_empty'] else ''}"
+        if command == "refresh":
+            return [f"DELETE FROM {table}; {insert}"]
         if found["if"] and self._exists(table):
             return []
-        return [f"CREATE VIEW {view}{found['query']}; CREATE TABLE {table} (LIKE {view})", fills]
+        return [f"CREATE VIEW {view}{found['query']}; CREATE TABLE {table} (LIKE {view})", insert]
 
     def _exists(self, name: str) -> bool:
         super()._execute("SELECT to_regclass(%s) IS NOT NULL", [name])
@@ -62,8 +62,8 @@ class DebugCursor(base.CursorDebugWrapper, Cursor):
     """Also logs the queries."""
 
 
-def _parsed(sql: str) -> tuple[str, re.Match[str]] | None:
-    for verb, pattern in _STATEMENTS.items():
+def _parse(sql: str) -> tuple[str, re.Match[str]] | None:
+    for command, pattern in _STATEMENTS.items():
         if found := re.fullmatch(pattern, sql, re.I | re.S):
-            return verb, found
+            return command, found
     return None

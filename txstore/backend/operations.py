@@ -10,7 +10,7 @@ from django.db import DatabaseError
 from django.db.backends.postgresql import operations
 
 UNICODE = "COLLATE pg_c_utf8"  # under the store's own collation, UPPER changes only ASCII letters
-IGNORING_CASE = ("iexact", "icontains", "istartswith", "iendswith")
+CASE_INSENSITIVE = ("iexact", "icontains", "istartswith", "iendswith")
 
 _DELETE = "DELETE FROM"
 _FOREIGN_KEYS = """SELECT parent.relname, child.relname FROM pg_constraint
@@ -22,7 +22,7 @@ class DatabaseOperations(operations.DatabaseOperations):
     def lookup_cast(self, lookup_type: str, internal_type: str | None = None) -> str:
         if internal_type in ("IPAddressField", "GenericIPAddressField"):
             return super().lookup_cast(lookup_type, internal_type)
-        if lookup_type in IGNORING_CASE:
+        if lookup_type in CASE_INSENSITIVE:
             return f"UPPER(%s::text {UNICODE})"
         return f"%s::text {UNICODE}" if lookup_type == "iregex" else super().lookup_cast(lookup_type, internal_type)
 
@@ -36,8 +36,8 @@ class DatabaseOperations(operations.DatabaseOperations):
         after which the nodes must analyse every statement again."""
         if reset_sequences or not tables:
             return super().sql_flush(style, tables, reset_sequences=reset_sequences, allow_cascade=allow_cascade)
-        emptied = [each for each in self._children_first(tables) if allow_cascade or each in tables]
-        return [f"{style.SQL_KEYWORD(_DELETE)} {style.SQL_FIELD(self.quote_name(each))};" for each in emptied]
+        targets = [each for each in self._children_first(tables) if allow_cascade or each in tables]
+        return [f"{style.SQL_KEYWORD(_DELETE)} {style.SQL_FIELD(self.quote_name(each))};" for each in targets]
 
     def _children_first(self, tables: Sequence[str]) -> list[str]:
         """Returns the tables and all that refer to them. Except in cycles, each comes after those that refer to it."""

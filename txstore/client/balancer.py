@@ -51,14 +51,14 @@ class LoadBalancer:
         """Returns the candidates, with the recommended gateway first."""
         return self.candidates(self._preferred)
 
-    def on_gateway_hint(self, by: int, node: int) -> None:
-        """Records that the node `by` recommends `node` as the gateway."""
+    def on_gateway_hint(self, sender: int, node: int) -> None:
+        """Records that the node `sender` recommends `node` as the gateway."""
         if node == self._preferred:
             return
         if node != ANY:
             if self._now() >= self._spread_until:
                 self._preferred = node
-        elif by == self._preferred:
+        elif sender == self._preferred:
             self._preferred, self._spread_until = ANY, self._now() + SPREAD_S
 
     def candidates(self, first: int = ANY) -> Candidates:

@@ -73,7 +73,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
         node that does not answer within `connect_timeout` is skipped. All times are in seconds.
         """
-        credential = Credential.given(OPERATOR if is_operator else CLIENT, secret)
+        credential = Credential.load(OPERATOR if is_operator else CLIENT, secret)
         nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
         limits = PoolLimits(max_connections, idle_timeout, connect_timeout)
         return cls(ConnectionPool(nodes, credential, env or cls._env(), limits), timeout)
@@ -216,8 +216,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         newest = found.running[0].id if found.running else id  # it may have been listed before its first attempt
         if is_transaction(newest):
             return (await self.fence(newest, timeout)).state == requests.ABORTED
-        if found.silent and not found.running:
-            raise Unavailable(f"n{found.silent[0]} did not answer, so the read may still run there; ask again")
+        if found.unreachable and not found.running:
+            raise Unavailable(f"n{found.unreachable[0]} did not answer, so the read may still run there; ask again")
         return bool(found.running)
 
     async def statistics(self, after: Mapping[int, int] | None = None, timeout: float | None = None) -> Workload:
@@ -239,22 +239,22 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Returns a page of the `newest`, `slow`, `aborted` or `in_doubt` transactions that the nodes remember.
         `after` is the `next` of the previous page. Raises BadRequest for a wrong filter, limit, cursor or search."""
 
-        def make_request(number: int, ms: int) -> messages.TransactionsRequest:
+        def make_request(request_id: int, ms: int) -> messages.TransactionsRequest:
             if search is None or search == TxnSearch():
-                return messages.TransactionsRequest(number, filter, limit, after)
-            return messages.TransactionSearchRequest(number, filter, limit, after, search=search)
+                return messages.TransactionsRequest(request_id, filter, limit, after)
+            return messages.TransactionSearchRequest(request_id, filter, limit, after, search=search)
 
         return (await self._call(make_request, messages.TransactionsResponse, timeout)).page
 
     async def trace(self, id: str, timeout: float | None = None) -> requests.Trace:
         """Returns the remembered steps and the status of a transaction, by id or key. Raises NotFound for an id that is
         not from this cluster, or a key under which nothing was committed."""
-        known = arguments.checked_id(id)
-        if ids.is_key(known):
-            known = (await self.txn_status(known, timeout)).transaction
-            if not known:
+        txn_id = arguments.checked_id(id)
+        if ids.is_key(txn_id):
+            txn_id = (await self.txn_status(txn_id, timeout)).transaction
+            if not txn_id:
                 raise NotFound("nothing was committed under this key", transaction=id)
-        return (await self._call(lambda n, ms: messages.TraceRequest(n, known), messages.TraceResponse, timeout)).trace
+        return (await self._call(lambda n, ms: messages.TraceRequest(n, txn_id), messages.TraceResponse, timeout)).trace
 
     async def commits(
         self, commit_group: str, first_ts: int, last_ts: int, after: str = "", timeout: float | None = None
@@ -305,8 +305,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Returns all objects of the schema, by their ids. A schema change between two pages may show in part."""
         found: list[requests.SchemaObject] = []
 
-        def make_request(number: int, ms: int) -> messages.DefinitionsRequest:
-            return messages.DefinitionsRequest(number, found[-1].id if found else 0, ms)
+        def make_request(request_id: int, ms: int) -> messages.DefinitionsRequest:
+            return messages.DefinitionsRequest(request_id, found[-1].id if found else 0, ms)
 
         while page := (await self._call(make_request, messages.DefinitionsResponse, timeout)).definitions:
             found.extend(page)
@@ -321,36 +321,38 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         has no replica there, and Unavailable while the node is down or far behind. The group's preferred leader takes
         over again the next time that it returns from an outage."""
 
-        def make_request(number: int, ms: int) -> messages.TransferLeaderRequest:
-            return messages.TransferLeaderRequest(number, group, node, ms)
+        def make_request(request_id: int, ms: int) -> messages.TransferLeaderRequest:
+            return messages.TransferLeaderRequest(request_id, group, node, ms)
 
         return (await self._call(make_request, messages.TransferLeaderResponse, timeout)).leadership
 
     async def add_node(self, node: int, timeout: float | None = None) -> requests.NodeRemovals:
         """Admits a node, and returns once that is recorded. Raises NotFound if the node has not asked to join."""
-        return await self._change_nodes("add", node, successor=0, fewer=False, timeout=timeout)
+        return await self._change_nodes("add", node, successor=0, fewer_replicas=False, timeout=timeout)
 
-    async def remove_node(self, node: int, fewer: bool = False, timeout: float | None = None) -> requests.NodeRemovals:
+    async def remove_node(
+        self, node: int, fewer_replicas: bool = False, timeout: float | None = None
+    ) -> requests.NodeRemovals:
         """Removes a node, and returns once that is recorded; its replicas then move in the background. Raises
-        BadRequest if too few nodes would remain for all replicas, unless `fewer` is set."""
-        return await self._change_nodes("remove", node, successor=0, fewer=fewer, timeout=timeout)
+        BadRequest if too few nodes would remain for all replicas, unless `fewer_replicas` is set."""
+        return await self._change_nodes("remove", node, successor=0, fewer_replicas=fewer_replicas, timeout=timeout)
 
     async def replace_node(self, node: int, successor: int, timeout: float | None = None) -> requests.NodeRemovals:
         """Replaces a live or dead node with `successor`, which must have been added. Returns once that is recorded; the
         replicas then move in the background."""
-        return await self._change_nodes("replace", node, successor, fewer=False, timeout=timeout)
+        return await self._change_nodes("replace", node, successor, fewer_replicas=False, timeout=timeout)
 
     async def _change_nodes(
-        self, action: str, node: int, successor: int, fewer: bool, timeout: float | None
+        self, action: str, node: int, successor: int, fewer_replicas: bool, timeout: float | None
     ) -> requests.NodeRemovals:
-        def make_request(number: int, ms: int) -> messages.ChangeNodesRequest:
-            return messages.ChangeNodesRequest(number, action, node, successor, fewer, ms)
+        def make_request(request_id: int, ms: int) -> messages.ChangeNodesRequest:
+            return messages.ChangeNodesRequest(request_id, action, node, successor, fewer_replicas, ms)
 
         return (await self._call(make_request, messages.ChangeNodesResponse, timeout)).nodes
 
     async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[requests.TableInfo]:
-        def make_request(number: int, ms: int) -> messages.TablesRequest:
-            return messages.TablesRequest(number, name, after, page_size, ms)
+        def make_request(request_id: int, ms: int) -> messages.TablesRequest:
+            return messages.TablesRequest(request_id, name, after, page_size, ms)
 
         return (await self._call(make_request, messages.TablesResponse, timeout)).tables
 

@@ -219,10 +219,10 @@ class Cluster:
 
     def watch_leader(self, name: str, timeout: float | None = None) -> Iterator[Claim | None]:
         """See `LockMixin.watch_leader`."""
-        known = self.leader(name, timeout)
+        current = self.leader(name, timeout)
         while True:
-            yield known
-            known = run(self._base._next_leader(name, known, timeout))
+            yield current
+            current = run(self._base._next_leader(name, current, timeout))
 
     lock = _blocking_lock(BaseCluster.lock)
     campaign = _blocking_lock(BaseCluster.campaign)

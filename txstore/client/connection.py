@@ -37,7 +37,7 @@ class EndOfStream(ConnectionError):
 
 
 class Connection:
-    """Create it with `open`. `bytes_received` lets a caller see that a long message is still arriving. `number` is the
+    """Create it with `open`. `bytes_received` lets a caller see that a long message is still arriving. `node_id` is the
     node number from the handshake, and `secrets` are the secrets that the handshake used."""
 
     __slots__ = (
@@ -48,14 +48,14 @@ class Connection:
         "_decoder",
         "_env",
         "bytes_received",
-        "number",
+        "node_id",
         "secrets",
         "capabilities",
     )
 
     def __init__(self, env: ClientEnvironment, name: str, connected: Socket) -> None:
         self.bytes_received = 0
-        self.number = 0
+        self.node_id = 0
         self.secrets = b""
         self.capabilities: Capabilities | None = None
         self._env = env
@@ -128,7 +128,7 @@ class Connection:
             except AuthenticationFailed as error:
                 raise AuthenticationFailed(f"{self._name}: {error}") from error
         self._decoder.limit = MAX_NODE_BYTES
-        self.number = handshake.peer.node if handshake.peer else 0
+        self.node_id = handshake.peer.node if handshake.peer else 0
         self.capabilities = handshake.peer.capabilities if handshake.peer else None
         self.secrets = secrets
 

@@ -88,7 +88,7 @@ class Deadline:
         """Returns the remaining seconds, which are negative after the deadline."""
         return self._at - self._env.now()
 
-    def earlier(self, seconds: float) -> Deadline:
+    def minus(self, seconds: float) -> Deadline:
         return Deadline(self._env, self.left() - seconds)
 
 

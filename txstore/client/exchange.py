@@ -10,7 +10,7 @@ node answers at once, which distinguishes a slow request from a stopped node. Af
 caller may give up. To save a wake-up for `AttemptStarted`, the first COALESCE_S wait for more bytes than it has
 (txstore/protocol/messages.py).
 
-*Invariants*: an answer must carry its request's number. A connection that failed or owes an answer is never reused.
+*Invariants*: an answer must carry its request's id. A connection that failed or owes an answer is never reused.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PROBE_INTERVAL_S = 1.0
 BYTES_PER_PROBE_INTERVAL = 5 << 20
 COALESCE_S = 0.1
 MAX_VALUES = 4 << 20  # in one request, because a node decodes each of them on its event loop
-PROBE_NUMBER = 0  # the number of a probe; calls are numbered from 1
+PROBE_ID = 0  # the request id of a probe; calls are numbered from 1
 
 Response = TypeVar("Response")
 GiveUpPolicy = Callable[[str], bool]
@@ -97,7 +97,7 @@ class Exchange:
     async def run(
         self, response_type: type[Response], until: Deadline, should_give_up: GiveUpPolicy
     ) -> Response | ErrorResponse:
-        """Sends the request and returns an `response_type` or ErrorResponse. After BadRequest or TooLarge, nothing was
+        """Sends the request and returns a `response_type` or ErrorResponse. After BadRequest or TooLarge, nothing was
         sent and the connection is intact. After NotSent or ResponseLost, the caller must close the connection."""
         payload = _encode(self._request)
         self._probe_interval_s *= 1 + len(payload) // BYTES_PER_PROBE_INTERVAL
@@ -107,8 +107,8 @@ class Exchange:
             raise NotSent(str(error)) from error
         while True:
             message = await self._next(until, should_give_up)
-            if message.number != self._request.number:
-                self._pending_probes -= message.number == PROBE_NUMBER
+            if message.request_id != self._request.request_id:
+                self._pending_probes -= message.request_id == PROBE_ID
             elif isinstance(message, AttemptStarted):
                 self.attempt_id = message.id
                 if (collected := attempt_ids.get()) is not None:
@@ -153,7 +153,7 @@ class Exchange:
         self._is_probing = True
         self._pending_probes += 1
         try:
-            await self._connection.send(_codec.encode(StatusRequest(PROBE_NUMBER)), min(PROBE_INTERVAL_S, until.left()))
+            await self._connection.send(_codec.encode(StatusRequest(PROBE_ID)), min(PROBE_INTERVAL_S, until.left()))
         except OSError as error:
             raise ResponseLost(self.attempt_id, str(error)) from error
 

@@ -46,9 +46,9 @@ class FeedMixin(ABC):
             raise BadRequest(f"the wait for a change is 0 to {MAX_WAIT_S:.0f} seconds, not {wait}; nothing was asked")
         first, last, seconds = arguments.as_of_text(after), arguments.as_of_text(until), self._seconds(timeout)
 
-        def make_request(number: int, ms: int) -> ChangesRequest:
+        def make_request(request_id: int, ms: int) -> ChangesRequest:
             wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))  # the rest is for the read
-            return ChangesRequest(number, table, first, last, limit, wait_ms, ms)
+            return ChangesRequest(request_id, table, first, last, limit, wait_ms, ms)
 
         return (await call_any_node(self._channel, make_request, ChangesResponse, seconds + 2 * wait)).page
 

@@ -81,15 +81,15 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
 def _check_columns(layout: TableLayout, first: Record, others: Iterable[Record]) -> Iterator[Record]:
     """Raises BadRequest for a value that the INSERT would ignore."""
     loaded = {column.name for column in layout.loaded(first.names)}
-    known: Collection[str] = ()
+    checked: Collection[str] = ()
     for record in chain([first], others):
-        if record.names != known and not loaded.issuperset(record.names):
+        if record.names != checked and not loaded.issuperset(record.names):
             name = next(name for name in record.names if name not in loaded)
             message = f"the table {layout.name} has no column {name!r:.80}"
             if any(column.name == name for column in layout.columns):
                 message = f"the first row leaves the column {name!r} to its default, so all other rows must do that too"
             raise BadRequest(message, sqlstate="42703", detail={"line": record.line})
-        known = record.names
+        checked = record.names
         yield record
 
 
@@ -137,11 +137,11 @@ async def _try_batch(batch: LoadBatch, txn: AsyncTransaction) -> StoreError | No
 def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError:
     """Returns the error with the line at fault, and with what a caller needs to continue."""
     info, line = error.info, error.info.detail.get("line")
-    place, doubt = f"line {line}: " if line else "", ", and the next batch may be" if info.outcome == UNKNOWN else ""
+    prefix, suffix = f"line {line}: " if line else "", ", and the next batch may be" if info.outcome == UNKNOWN else ""
     rows = f"the first {committed} rows are committed" if committed else "no row is committed"
     detail = {**info.detail, "committed_rows": committed, "key": str(key)}
     detail.pop("position", None)
-    return StoreError.of(replace(info, message=f"{place}{info.message}; {rows}{doubt}", statement=-1, detail=detail))
+    return StoreError.of(replace(info, message=f"{prefix}{info.message}; {rows}{suffix}", statement=-1, detail=detail))
 
 
 class UnloadResult(NamedTuple):

@@ -121,10 +121,10 @@ def name_of(lease: str) -> str:
 
 def conditions_of(fence: Fence) -> list[Statement]:
     """Returns the conditions of a request or a commit that check the fence."""
-    given = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
+    leases = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
     return [
         _with_timestamp(_FENCE, _parse_lease(each if isinstance(each, str) else each.lease), expect_rows=1)
-        for each in given
+        for each in leases
     ]
 
 

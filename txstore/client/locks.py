@@ -255,7 +255,7 @@ class AsyncLock:
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Returns False if the lock is not free in time. Without arguments, it waits as `lock` was told to."""
         try:
-            await self._take(waiting_time(blocking, self._options.wait if timeout is None else timeout))
+            await self._take(wait_timeout(blocking, self._options.wait if timeout is None else timeout))
         except errors.LockNotAvailable:
             return False
         return True
@@ -311,7 +311,7 @@ class AsyncLock:
         return self._held
 
 
-def waiting_time(blocking: bool, timeout: float | None) -> float:
+def wait_timeout(blocking: bool, timeout: float | None) -> float:
     return 0.0 if not blocking else math.inf if timeout is None else timeout
 
 
@@ -341,7 +341,7 @@ class LockMixin(ABC):
         default this machine and process. The renewing thread or task calls `on_lost` when it notices a loss.
         """
         holder = holder or f"{socket.gethostname()}:{os.getpid()}"
-        return AsyncLock(self._leases, LockOptions(name, ttl, shared, holder, waiting_time(blocking, timeout), on_lost))
+        return AsyncLock(self._leases, LockOptions(name, ttl, shared, holder, wait_timeout(blocking, timeout), on_lost))
 
     def campaign(
         self, name: str, ttl: float = 10.0, *, holder: str = "", on_lost: Callable[[], object] | None = None
@@ -355,18 +355,18 @@ class LockMixin(ABC):
         found = await self.locks(name, limit=1, timeout=timeout)
         return found[0] if found and found[0].is_held and not found[0].is_shared else None
 
-    async def _next_leader(self, name: str, known: Claim | None, timeout: float | None = None) -> Claim | None:
+    async def _next_leader(self, name: str, current: Claim | None, timeout: float | None = None) -> Claim | None:
         """Waits until the leader is not the known one, and returns it. `timeout` applies to each poll."""
-        while ((found := await self.leader(name, timeout)) and found.id) == (known and known.id):
+        while ((found := await self.leader(name, timeout)) and found.id) == (current and current.id):
             await self._channel.env.sleep(MAX_POLL_S)
         return found
 
     async def watch_leader(self, name: str, timeout: float | None = None) -> AsyncIterator[Claim | None]:
         """Yields the leader, and then each change. It polls four times a second, so it may miss a shorter term."""
-        known = await self.leader(name, timeout)
+        current = await self.leader(name, timeout)
         while True:
-            yield known
-            known = await self._next_leader(name, known, timeout)
+            yield current
+            current = await self._next_leader(name, current, timeout)
 
     async def locks(self, name: str = "", limit: int = 1_000, timeout: float | None = None) -> list[Claim]:
         """Returns the claims to one lock, or to all in the order of their names. Holders come before their queue."""

@@ -147,7 +147,7 @@ class ConnectionPool:
         self._addresses = list(addresses)
         self._credential = credential
         self._limits = limits
-        self._numbers = itertools.count(1)
+        self._request_ids = itertools.count(1)
         self._node_of: dict[int, int] = {}  # node number from the handshake -> index of its address
         self._reset()
         _pools.add(self)
@@ -165,9 +165,9 @@ class ConnectionPool:
     def signer(self) -> PrioritySigner:
         return PrioritySigner(self._credential.read())
 
-    def candidates(self, number: int = 0) -> Candidates:
-        """Returns the nodes for one call to try, beginning with node `number` if its address is known."""
-        return self._balancer.candidates(self._node_of.get(number, ANY))
+    def candidates(self, node_id: int = 0) -> Candidates:
+        """Returns the nodes for one call to try, beginning with node `node_id` if its address is known."""
+        return self._balancer.candidates(self._node_of.get(node_id, ANY))
 
     def gateways(self) -> Candidates:
         """Returns the nodes for a transaction or read to try, beginning with the recommended gateway."""
@@ -187,7 +187,7 @@ class ConnectionPool:
     ) -> tuple[Response | ErrorResponse, str]:
         """Pops the next candidate and sends it a request. Returns the answer, and the attempt's id or "".
 
-        `make_request(number)` builds the message once a connection is ready. Raises NodeDown if there is none by
+        `make_request(request_id)` builds the message once a connection is ready. Raises NodeDown if there is none by
         `begin`, and the errors of `Exchange.run`.
         """
         if self.env.owner_changed():
@@ -233,9 +233,9 @@ class ConnectionPool:
 
         is_reusable = False
         try:
-            message = make_request(next(self._numbers))
+            message = make_request(next(self._request_ids))
             if connection.capabilities is not None and not is_supported(connection.capabilities.from_clients, message):
-                raise NodeDown(f"n{connection.number} runs a version of txstore that lacks this call; upgrade it")
+                raise NodeDown(f"n{connection.node_id} runs a version of txstore that lacks this call; upgrade it")
             exchange = Exchange(connection, message)
             reply = await exchange.run(response_type, until, timed_out)
             self._balancer.clear(node)
@@ -279,7 +279,7 @@ class ConnectionPool:
             self._balancer.suspect(node)
             raise
         self._open.add(connection)
-        self._node_of[connection.number] = node
+        self._node_of[connection.node_id] = node
         self._balancer.clear(node)
         return connection
 
@@ -288,7 +288,7 @@ class ConnectionPool:
 
     async def _is_alive(self, node: int, connection: Connection, deadline: Deadline) -> bool:
         """Probes the node. Returns False if the connection is broken, and raises NodeDown if the node is silent."""
-        probe, is_alive = Exchange(connection, StatusRequest(next(self._numbers))), False
+        probe, is_alive = Exchange(connection, StatusRequest(next(self._request_ids))), False
         until = Deadline(self.env, self._seconds(deadline))
         try:
             await probe.run(StatusResponse, until, lambda attempt_id: True)
@@ -365,8 +365,8 @@ class UserChannel:
         except ValueError:
             return ""
 
-    def candidates(self, number: int = 0) -> Candidates:
-        return self._pool.candidates(number)
+    def candidates(self, node_id: int = 0) -> Candidates:
+        return self._pool.candidates(node_id)
 
     def gateways(self) -> Candidates:
         return self._pool.gateways()
@@ -384,8 +384,8 @@ class UserChannel:
         should_give_up: GiveUpPolicy,
     ) -> Coroutine[Any, Any, tuple[Response | ErrorResponse, str]]:
 
-        def with_user(number: int) -> FromClient:
-            message = make_request(number)
+        def with_user(request_id: int) -> FromClient:
+            message = make_request(request_id)
             message.user = self.user
             return message
 

@@ -17,7 +17,7 @@ from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
 RESPONSE_MARGIN_S = 0.1
 
 RequestFactory = Callable[[int, int], FromClient]
-"""Builds the message from its number and the milliseconds that are left for its answer."""
+"""Builds the message from its request id and the milliseconds that are left for its answer."""
 
 
 async def call_any_node(
@@ -40,12 +40,12 @@ async def _try_each_node(
     that its own timeout error can still arrive."""
     reasons, candidates = [], channel.candidates()
     while candidates:
-        until = deadline.earlier(deadline.left() / 2)
+        until = deadline.minus(deadline.left() / 2)
         margin = min(RESPONSE_MARGIN_S, until.left() / 5)
         try:
             reply, _ = await channel.call(
                 candidates,
-                lambda number: make_request(number, milliseconds(until.left() - margin)),  # noqa: B023 (used at once)
+                lambda request_id: make_request(request_id, milliseconds(until.left() - margin)),  # noqa: B023 (used at once)
                 response_type,
                 begin=until,
                 until=until,
@@ -66,7 +66,10 @@ async def look_up_status(channel: UserChannel, id: str, fence: bool, seconds: fl
     try:
         return (
             await call_any_node(
-                channel, lambda number, ms: TxnLookupRequest(number, id, fence, ms, since), TxnLookupResponse, seconds
+                channel,
+                lambda request_id, ms: TxnLookupRequest(request_id, id, fence, ms, since),
+                TxnLookupResponse,
+                seconds,
             )
         ).status
     except Unavailable as error:

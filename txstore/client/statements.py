@@ -70,18 +70,18 @@ def build_statements(steps: StatementTuples, expect_rows: int) -> list[Statement
     """Builds Statements, with `expect_rows` as the default for each. Raises BadRequest for malformed steps."""
     if not isinstance(steps, Iterable):
         raise BadRequest(f"statements are a list, each of them {_TUPLE_FORM}, not {_type_name(steps)}")
-    return [_from_tuple(number, step, expect_rows) for number, step in enumerate(steps)]
+    return [_from_tuple(index, step, expect_rows) for index, step in enumerate(steps)]
 
 
-def _from_tuple(number: int, step: Any, expect_rows: int) -> Statement:
+def _from_tuple(index: int, step: Any, expect_rows: int) -> Statement:
     if not isinstance(step, tuple | list):
-        raise BadRequest(f"each statement is {_TUPLE_FORM}, not {_type_name(step)}", statement=number)
+        raise BadRequest(f"each statement is {_TUPLE_FORM}, not {_type_name(step)}", statement=index)
     if len(step) not in (2, 3):
-        raise BadRequest(f"each statement is {_TUPLE_FORM}, not a {_type_name(step)} of {len(step)}", statement=number)
+        raise BadRequest(f"each statement is {_TUPLE_FORM}, not a {_type_name(step)} of {len(step)}", statement=index)
     try:
         return statement(step[0], step[1], step[2] if len(step) == 3 else expect_rows)
     except BadRequest as error:
-        error.info.statement = number
+        error.info.statement = index
         raise
 
 
@@ -89,12 +89,12 @@ def _check_values(values: Collection[Any], names: Iterable[Any]) -> None:
     if VALUE_TYPES.issuperset(map(type, values)):
         return
     for name, value in zip(names, values, strict=True):
-        if type(value) not in VALUE_TYPES and not _becomes_value(value):
+        if type(value) not in VALUE_TYPES and not _is_encodable(value):
             message = f"parameter {name} has an unsupported type: no column holds a {_type_name(value)}"
             raise BadRequest(message, sqlstate="22P02")
 
 
-def _becomes_value(value: object) -> bool:
+def _is_encodable(value: object) -> bool:
     """Checks the type that the node would receive. A UUID, a date or a Decimal arrives as text."""
     try:
         return are_values([_codec.decode(_codec.encode(value))])

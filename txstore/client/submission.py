@@ -46,8 +46,8 @@ class Submission:
         seconds = request.timeout_ms / 1000
         reserve = fence_reserve(seconds)
         self._deadline = Deadline(channel.env, seconds)
-        self._begin_by = self._deadline.earlier(reserve)
-        self._respond_by = self._deadline.earlier(reserve - min(reserve / 2, RESPONSE_MARGIN_S))
+        self._begin_by = self._deadline.minus(reserve)
+        self._respond_by = self._deadline.minus(reserve - min(reserve / 2, RESPONSE_MARGIN_S))
         self._attempts = 0
         self._priority = ""
         # Ids of idempotent attempts whose answers were lost; "" if the id never arrived.
@@ -98,10 +98,10 @@ class Submission:
         # Any node's replicas can answer a stale read, so those go round robin.
         return self._channel.candidates() if self._request.max_staleness_ms else self._channel.gateways()
 
-    def _make_request(self, number: int) -> ExecuteRequest:
+    def _make_request(self, request_id: int) -> ExecuteRequest:
         left_ms = milliseconds(self._begin_by.left())
         request = replace(self._request, timeout_ms=left_ms, read_only=self._read_only)
-        return ExecuteRequest(number, request, True, self._priority)
+        return ExecuteRequest(request_id, request, True, self._priority)
 
     def _should_give_up(self, attempt_id: str) -> bool:
         return bool(attempt_id or self._read_only or self._request.key)

@@ -73,11 +73,11 @@ class TxnChannel:
         self._gateway = ids.node_of(ids.from_text(id))
         self._is_numbered = is_numbered
         self._seq = 0
-        self._is_open = False  # a request is running, or its outcome is unknown
+        self._in_flight = False  # a request is running, or its outcome is unknown
 
     async def call(
         self,
-        verb: int,
+        op: int,
         response_type: type[Response],
         until: Deadline,
         statements: Sequence[Statement] = (),
@@ -85,31 +85,31 @@ class TxnChannel:
     ) -> Response:
         """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
         self.was_lost = False
-        if self._is_open and verb != ROLLBACK:
+        if self._in_flight and op != ROLLBACK:
             raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
         if until.left() <= 0:
             raise Unavailable("nothing was asked: the transaction takes longer than its timeout", retryable=False)
-        seq = self._seq + 1 if self._is_numbered and verb != ROLLBACK else 0
+        seq = self._seq + 1 if self._is_numbered and op != ROLLBACK else 0
 
-        def make_request(number: int, ms: int) -> TxnRequest:
-            return TxnRequest(number, self._id, verb, seq, list(statements), name, ms)
+        def make_request(request_id: int, ms: int) -> TxnRequest:
+            return TxnRequest(request_id, self._id, op, seq, list(statements), name, ms)
 
-        self._is_open = True
-        is_repeatable = seq > 0 or verb == ROLLBACK
+        self._in_flight = True
+        is_repeatable = seq > 0 or op == ROLLBACK
         request = _RetryingRequest(
-            self._channel, make_request, response_type, until, is_repeatable, can_fence=verb == COMMIT
+            self._channel, make_request, response_type, until, is_repeatable, can_fence=op == COMMIT
         )
         try:
-            found = await request.run(self._gateway)
+            reply = await request.run(self._gateway)
         except StoreError:
-            self._is_open = request.is_in_doubt
+            self._in_flight = request.is_in_doubt
             raise
         finally:
             self.was_lost = request.was_lost
-        self._is_open, self._seq = request.is_in_doubt, seq or self._seq
-        if isinstance(found, ErrorResponse):
-            raise StoreError.of(found.error)
-        return found
+        self._in_flight, self._seq = request.is_in_doubt, seq or self._seq
+        if isinstance(reply, ErrorResponse):
+            raise StoreError.of(reply.error)
+        return reply
 
 
 class _RetryingRequest(Generic[Response]):
@@ -140,9 +140,9 @@ class _RetryingRequest(Generic[Response]):
             candidates = self._channel.candidates(gateway) if gateway else self._channel.gateways()
             self._reasons = []
             while candidates:
-                found = await self._try_next_node(candidates)
-                if found is not None:
-                    return found
+                reply = await self._try_next_node(candidates)
+                if reply is not None:
+                    return reply
                 if not is_limited:
                     is_limited = True
                     self._until = Deadline(self._channel.env, min(self._until.left(), RESEND_TIMEOUT_S))
@@ -153,12 +153,12 @@ class _RetryingRequest(Generic[Response]):
         """Tries the next node. Returns None if the caller may try another."""
         until = self._until
 
-        def make_request(number: int) -> FromClient:
+        def make_request(request_id: int) -> FromClient:
             left = until.left()
-            return self._make_request(number, milliseconds(left - min(RESPONSE_MARGIN_S, left / 5)))
+            return self._make_request(request_id, milliseconds(left - min(RESPONSE_MARGIN_S, left / 5)))
 
         try:
-            found, _ = await self._channel.call(
+            reply, _ = await self._channel.call(
                 candidates, make_request, self._response_type, until, until, lambda attempt_id: self._should_give_up
             )
         except (NodeDown, NotSent) as error:
@@ -171,12 +171,12 @@ class _RetryingRequest(Generic[Response]):
                 message = "the request may or may not have run, and nothing is committed: roll it back"
                 raise Unavailable(f"the answer was lost: {lost}; {message}", retryable=False) from lost
             return None
-        if not isinstance(found, ErrorResponse) or found.error.code != Unavailable.code or "age" in found.error.detail:
+        if not isinstance(reply, ErrorResponse) or reply.error.code != Unavailable.code or "age" in reply.error.detail:
             self.is_in_doubt = False
-            return found
+            return reply
         self.is_in_doubt = True
-        self._reasons.append(found.error.message)
-        return None if self._is_repeatable else found
+        self._reasons.append(reply.error.message)
+        return None if self._is_repeatable else reply
 
 
 class AsyncTransaction:
@@ -224,7 +224,7 @@ class AsyncTransaction:
             raise BadRequest(f"the transaction {self.id} has already begun")
         seconds = self._deadline().left()
         response = await call_any_node(
-            self._channel, lambda number, ms: BeginRequest(number, self._priority), BeginResponse, seconds
+            self._channel, lambda request_id, ms: BeginRequest(request_id, self._priority), BeginResponse, seconds
         )
         self.info, self.id = response.info, response.info.id
         self._txn_channel = TxnChannel(self._channel, self.id, is_numbered=True)
@@ -258,11 +258,11 @@ class AsyncTransaction:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         txn_channel, deadline = self._require_open(), Deadline(self._channel.env, self._left())
         try:
-            until = deadline.earlier(fence_reserve(deadline.left()))
+            until = deadline.minus(fence_reserve(deadline.left()))
             self.reply = (await txn_channel.call(COMMIT, ExecuteResponse, until, conditions_of(self.fence))).reply
         except StoreError as error:
-            is_open = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
-            if not is_open:
+            is_in_doubt = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
+            if not is_in_doubt:
                 if is_rolled_back(error):
                     self._final_state = "is rolled back"
                 raise
@@ -293,15 +293,15 @@ class AsyncTransaction:
             try:
                 await txn_channel.call(ROLLBACK, TxnResponse, Deadline(self._channel.env, seconds))
             except StoreError as error:
-                is_own = self.info is not None and error.info.sqlstate == NOT_OPEN  # so nobody has committed it
-                if not is_own and not is_rolled_back(error):
+                is_aborted = self.info is not None and error.info.sqlstate == NOT_OPEN  # so nobody has committed it
+                if not is_aborted and not is_rolled_back(error):
                     raise
         self._final_state = "is rolled back"
 
-    async def _run(self, verb: int, statements: list[Statement] | None = None, name: str = "") -> list[Result]:
+    async def _run(self, op: int, statements: list[Statement] | None = None, name: str = "") -> list[Result]:
         txn_channel = self._require_open()
         try:
-            return (await txn_channel.call(verb, TxnResponse, self._deadline(), statements or (), name)).results
+            return (await txn_channel.call(op, TxnResponse, self._deadline(), statements or (), name)).results
         except StoreError as error:
             if error.info.sqlstate == NOT_OPEN or (
                 is_rolled_back(error) and error.info.sqlstate != IN_FAILED_TRANSACTION
@@ -312,7 +312,7 @@ class AsyncTransaction:
             raise
 
     def _require_open(self, check_aborted: bool = True) -> TxnChannel:
-        """Returns the conversation. Raises an error if the transaction has not begun or has ended."""
+        """Returns the channel. Raises an error if the transaction has not begun or has ended."""
         if self._txn_channel is None:
             raise BadRequest("the transaction has not begun: use `with`, or call `begin`")
         if self._final_state:
@@ -353,7 +353,7 @@ async def run_with_retries(
                 priority = ""  # the nodes no longer accept a priority this old
                 continue
             priority = priority or str(error.info.detail.get("age", "")) or channel.priority_of(txn.id)
-            is_gone = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN
+            is_lost = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN
             left = deadline.left() - MIN_ATTEMPT_S  # the timeout of a shorter attempt would hide this error
-            if not (is_gone or may_retry(error, left)) or not await backoff.pause(left):
+            if not (is_lost or may_retry(error, left)) or not await backoff.pause(left):
                 raise

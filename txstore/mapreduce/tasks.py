@@ -46,7 +46,7 @@ def _run(task: MapTask) -> None:
         task.fail(f"it was begun {MAX_ATTEMPTS} times, and each time its worker died or lost the store")
         return
     try:
-        task.finish(_reduced(task, definition))
+        task.finish(_map_and_reduce(task, definition))
     except Exception as error:
         if _is_interruption(error):
             raise
@@ -54,7 +54,7 @@ def _run(task: MapTask) -> None:
         task.fail(f"{type(error).__name__}: {error}")
 
 
-def _reduced(task: MapTask, job: JobSpec) -> dict[Any, Any]:
+def _map_and_reduce(task: MapTask, job: JobSpec) -> dict[Any, Any]:
     map, reduce = import_string(job.map), import_string(job.reduce)
     reduced: dict[Any, Any] = {}
     cursor = ""

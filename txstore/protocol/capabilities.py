@@ -24,10 +24,10 @@ def fields_of(union: Any) -> FieldCounts:
     return {kind.__struct_config__.tag: len(kind.__struct_fields__) for kind in get_args(union)}
 
 
-def is_supported(known: FieldCounts, request: Any) -> bool:
+def is_supported(supported: FieldCounts, request: Any) -> bool:
     """Returns whether a node knows the request and each field that it sets. A node that ignored a field, such as a
     filter, would give a wrong answer."""
-    count = known.get(request.__struct_config__.tag)
+    count = supported.get(request.__struct_config__.tag)
     if count is None:
         return False
     if count >= len(request.__struct_fields__):

@@ -59,16 +59,16 @@ def classify(tokens: list[str]) -> tuple[str, str]:
     if first in _UTILITY:
         return UTILITY, first.upper()
     if first in _DDL:
-        noun = next((each for each in tokens[1:] if each not in _NOT_IN_TAGS), "")
-        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {noun:.20}".upper())
-    depth, verb, writes = 0, first, first in _WRITES
+        kind = next((each for each in tokens[1:] if each not in _NOT_IN_TAGS), "")
+        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {kind:.20}".upper())
+    depth, op, writes = 0, first, first in _WRITES
     for before, token in pairwise(tokens) if first == "with" else ():
         depth += (before == "(") - (before == ")")
         is_update = token == "update" and before not in ("for", "key", "as", ".", ",", "select")
         writes = writes or is_update or (before, token) in (("insert", "into"), ("merge", "into"), ("delete", "from"))
-        if verb == "with" and depth == 0 and token in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
-            verb, writes = token, writes or token in _WRITES
-    return WRITE if writes else READ, "INSERT 0" if verb == "insert" else verb.upper() if verb in _WRITES else "SELECT"
+        if op == "with" and depth == 0 and token in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
+            op, writes = token, writes or token in _WRITES
+    return WRITE if writes else READ, "INSERT 0" if op == "insert" else op.upper() if op in _WRITES else "SELECT"
 
 
 def command_name(tokens: list[str]) -> str:

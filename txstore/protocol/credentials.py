@@ -33,7 +33,7 @@ class Credential:
     read: Callable[[], bytes]
 
     @classmethod
-    def given(cls, role: str, secret: bytes | str | Path) -> Credential:
+    def load(cls, role: str, secret: bytes | str | Path) -> Credential:
         """Takes a secret, or a file that is reread when it changes. Raises ValueError or OSError if it is unusable."""
         if isinstance(secret, Path):
             return cls(role, SecretFile(secret).read)

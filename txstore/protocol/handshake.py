@@ -140,7 +140,7 @@ class Handshake:
         "_is_dialler",
         "_local",
         "_secrets",
-        "_own_greeting",
+        "_local_greeting",
         "_peer_greeting",
         "is_done",
         "peer",
@@ -161,12 +161,12 @@ class Handshake:
         self.wrong_role = ""
         self._local = local
         self._is_dialler = is_dialler
-        self._own_greeting = _codec.encode(Greeting(local.role, local.nonce))
+        self._local_greeting = _codec.encode(Greeting(local.role, local.nonce))
         self._peer_greeting = b""
 
     def begin(self) -> list[bytes]:
         """Returns the bodies to send first."""
-        return [self._own_greeting] if self._is_dialler else []
+        return [self._local_greeting] if self._is_dialler else []
 
     def receive(self, body: bytes) -> list[bytes]:
         """Returns the bodies to send, even if the handshake is now done. Raises FrameError for an unexpected message,
@@ -196,13 +196,13 @@ class Handshake:
             raise FrameError("only nodes accept connections")
         self.peer, self._peer_greeting = PeerInfo(WIRE_VERSION, greeting.role, 0, b"", b"", greeting.nonce), body
         if not self._is_dialler:
-            return [self._own_greeting]
+            return [self._local_greeting]
         return [_codec.encode(Proof([self._mac(secret, True) for _, secret in self._secrets]))]
 
     def _on_proof(self, peer: PeerInfo, proof: Greeting | Proof | Introduction) -> list[bytes]:
         if not isinstance(proof, Proof):
             raise FrameError("after the greetings comes a proof")
-        proved = [each for each in self._secrets if self._is_among(proof.macs, each[1])]
+        proved = [each for each in self._secrets if self._verify_proof(proof.macs, each[1])]
         if not proved:
             raise AuthenticationFailed("no credential of this cluster was proved")
         role, self.secret = proved[0]
@@ -217,7 +217,7 @@ class Handshake:
         if not isinstance(message, Introduction):
             raise FrameError("after the proof comes an introduction")
         candidates = [secret for _, secret in self._secrets] if self._is_dialler else [self.secret]
-        proved = [each for each in candidates if self._is_from(each, message)]
+        proved = [each for each in candidates if self._verify_introduction(each, message)]
         if not proved:
             raise AuthenticationFailed("the other end did not prove the credential: the two ends have different ones")
         identity = self._read(message.identity)
@@ -243,17 +243,19 @@ class Handshake:
         )
         return _codec.encode(Introduction(identity, self._mac(self.secret, self._is_dialler, identity)))
 
-    def _is_among(self, macs: list[bytes], secret: bytes) -> bool:
+    def _verify_proof(self, macs: list[bytes], secret: bytes) -> bool:
         mac = self._mac(secret, True)
         return any(hmac.compare_digest(mac, each) for each in macs)
 
-    def _is_from(self, secret: bytes, message: Introduction) -> bool:
+    def _verify_introduction(self, secret: bytes, message: Introduction) -> bool:
         return hmac.compare_digest(message.mac, self._mac(secret, not self._is_dialler, message.identity))
 
     def _mac(self, secret: bytes, by_dialler: bool, identity: bytes = b"") -> bytes:
         """Signs the prover's side, both Greetings and `identity`. Length prefixes keep the transcript unambiguous."""
         greetings = (
-            (self._own_greeting, self._peer_greeting) if self._is_dialler else (self._peer_greeting, self._own_greeting)
+            (self._local_greeting, self._peer_greeting)
+            if self._is_dialler
+            else (self._peer_greeting, self._local_greeting)
         )
         parts = (_DIALLER if by_dialler else _ACCEPTOR, *greetings, identity)
         transcript = b"".join(len(part).to_bytes(4, "big") + part for part in parts)

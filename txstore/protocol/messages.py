@@ -1,6 +1,6 @@
 """Defines the messages between a client and a node. Each frame holds one, in MessagePack.
 
-A client numbers its calls. Answers carry that number and may arrive in any order. A `single_attempt` call gets exactly
+Each call has a `request_id`. Answers carry it and may arrive in any order. A `single_attempt` call gets exactly
 one attempt, and `AttemptStarted` leaves the gateway before that attempt's first message, so a client that loses the
 connection knows which id to look up.
 """
@@ -29,14 +29,14 @@ class ExecuteRequest(ClientMessage, array_like=True, tag=1):
     `single_attempt`. A retry keeps its priority by passing the first attempt's `priority`, from
     ErrorInfo.detail["age"]."""
 
-    number: int
+    request_id: int
     request: requests.Request
     single_attempt: bool = False
     priority: str = ""
 
 
 class AttemptStarted(msgspec.Struct, array_like=True, tag=2):
-    number: int
+    request_id: int
     id: str
 
 
@@ -44,13 +44,13 @@ class ExecuteResponse(msgspec.Struct, array_like=True, tag=3):
     """`gateway` recommends a node for the next calls, or is 0. A commit costs least at the leader of its commit
     group."""
 
-    number: int
+    request_id: int
     reply: requests.Reply
     gateway: int = 0
 
 
 class ErrorResponse(msgspec.Struct, array_like=True, tag=4):
-    number: int
+    request_id: int
     error: ErrorInfo
 
 
@@ -58,12 +58,12 @@ class BeginRequest(ClientMessage, array_like=True, tag=9):
     """Opens an interactive transaction without locking anything. The answer is BeginResponse or ErrorResponse. See
     ExecuteRequest for `priority`."""
 
-    number: int
+    request_id: int
     priority: str = ""
 
 
 class BeginResponse(msgspec.Struct, array_like=True, tag=10):
-    number: int
+    request_id: int
     info: requests.OpenTxnInfo
 
 
@@ -75,13 +75,13 @@ class TxnRequest(ClientMessage, array_like=True, tag=11):
 
     RUN runs the `statements` atomically, SAVEPOINT creates the savepoint `name`, and ROLLBACK_TO rolls back to it.
     COMMIT first runs them as `Request.conditions`. The answer is ExecuteResponse for COMMIT, TxnResponse for the other
-    verbs, or ErrorResponse. A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the
+    ops, or ErrorResponse. A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the
     same answer.
     """
 
-    number: int
+    request_id: int
     id: str
-    verb: int
+    op: int
     seq: int = 0
     statements: list[requests.Statement] = []
     name: str = ""
@@ -91,7 +91,7 @@ class TxnRequest(ClientMessage, array_like=True, tag=11):
 class TxnResponse(msgspec.Struct, array_like=True, tag=12):
     """Holds one result per statement."""
 
-    number: int
+    request_id: int
     results: list[requests.Result] = []
 
 
@@ -100,7 +100,7 @@ class TxnLookupRequest(ClientMessage, array_like=True, tag=5):
     a `fence`, the transaction has committed or never will. For a key, `since` is 0 or a timestamp from before its first
     use; the status is then *expired* if its record may have been deleted."""
 
-    number: int
+    request_id: int
     id: str
     fence: bool = False
     timeout_ms: int = 10_000
@@ -108,32 +108,32 @@ class TxnLookupRequest(ClientMessage, array_like=True, tag=5):
 
 
 class TxnLookupResponse(msgspec.Struct, array_like=True, tag=6):
-    number: int
+    request_id: int
     status: requests.TxnStatus
 
 
 class StatusRequest(ClientMessage, array_like=True, tag=7):
     """Asks for the node's status, or with `wide` for that of all nodes. The answer is StatusResponse."""
 
-    number: int
+    request_id: int
     wide: bool = False
 
 
 class StatusResponse(msgspec.Struct, array_like=True, tag=8):
     """`status` is a plain dictionary, see nodes/reports/status.py for its shape."""
 
-    number: int
+    request_id: int
     status: dict[str, Any]
 
 
 class MetricsRequest(ClientMessage, array_like=True, tag=50):
     """Asks for the samples of all nodes that answer. The answer is MetricsResponse."""
 
-    number: int
+    request_id: int
 
 
 class MetricsResponse(msgspec.Struct, array_like=True, tag=51):
-    number: int
+    request_id: int
     samples: list[Sample]
 
 
@@ -142,7 +142,7 @@ class TransactionsRequest(ClientMessage, array_like=True, tag=20):
     txstore.protocol.requests.FILTERS, and `after` is the `next` of the previous page. The answer is
     TransactionsResponse or ErrorResponse."""
 
-    number: int
+    request_id: int
     filter: str
     limit: int
     after: str = ""
@@ -155,19 +155,19 @@ class TransactionSearchRequest(TransactionsRequest, array_like=True, kw_only=Tru
 
 
 class TransactionsResponse(msgspec.Struct, array_like=True, tag=21):
-    number: int
+    request_id: int
     page: requests.TxnSummaryPage
 
 
 class TraceRequest(ClientMessage, array_like=True, tag=22):
     """Asks for a transaction's status and its steps on all nodes. The answer is TraceResponse or ErrorResponse."""
 
-    number: int
+    request_id: int
     id: str
 
 
 class TraceResponse(msgspec.Struct, array_like=True, tag=23):
-    number: int
+    request_id: int
     trace: requests.Trace
 
 
@@ -175,19 +175,19 @@ class AnnotateRequest(ClientMessage, array_like=True, tag=24):
     """Adds annotations to traces (nodes/reports/trace_annotations.py), and is safe to repeat. The answer is
     AnnotateResponse or ErrorResponse."""
 
-    number: int
+    request_id: int
     annotations: list[requests.TraceAnnotation]
 
 
 class AnnotateResponse(msgspec.Struct, array_like=True, tag=25):
-    number: int
+    request_id: int
 
 
 class CommitsRequest(ClientMessage, array_like=True, tag=60):
     """Asks for the commits of the group `commit_group` with timestamps from `first_ts` to `last_ts`. `after` is the
     `next` of the previous page. The answer is CommitsResponse or ErrorResponse."""
 
-    number: int
+    request_id: int
     commit_group: str
     first_ts: int
     last_ts: int
@@ -195,7 +195,7 @@ class CommitsRequest(ClientMessage, array_like=True, tag=60):
 
 
 class CommitsResponse(msgspec.Struct, array_like=True, tag=61):
-    number: int
+    request_id: int
     page: requests.CommitsPage
 
 
@@ -203,7 +203,7 @@ class TablesRequest(ClientMessage, array_like=True, tag=30):
     """Asks for the table `name`, or else for up to `limit` tables after `after`, in bytewise order of their names. The
     answer is ErrorResponse, or TablesResponse from a catalog at least as new as the request."""
 
-    number: int
+    request_id: int
     name: str = ""
     after: str = ""
     limit: int = 100
@@ -211,20 +211,20 @@ class TablesRequest(ClientMessage, array_like=True, tag=30):
 
 
 class TablesResponse(msgspec.Struct, array_like=True, tag=31):
-    number: int
+    request_id: int
     tables: list[requests.TableInfo]
 
 
 class DefinitionsRequest(ClientMessage, array_like=True, tag=38):
     """Asks for the next objects of the schema whose ids are above `after`. It is answered like TablesRequest."""
 
-    number: int
+    request_id: int
     after: int = 0
     timeout_ms: int = 10_000
 
 
 class DefinitionsResponse(msgspec.Struct, array_like=True, tag=39):
-    number: int
+    request_id: int
     definitions: list[requests.SchemaObject]
 
 
@@ -232,7 +232,7 @@ class ChangesRequest(ClientMessage, array_like=True, tag=202):
     """Asks for a page of a table's changes (txstore/client/feeds.py). The answer is ChangesResponse or
     ErrorResponse."""
 
-    number: int
+    request_id: int
     table: str
     after: str
     until: str
@@ -242,18 +242,18 @@ class ChangesRequest(ClientMessage, array_like=True, tag=202):
 
 
 class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
-    number: int
+    request_id: int
     page: Changes
 
 
 class ShardsRequest(ClientMessage, array_like=True, tag=32):
     """Asks for all shards, in the order of their numbers. The answer is ShardsResponse or ErrorResponse."""
 
-    number: int
+    request_id: int
 
 
 class ShardsResponse(msgspec.Struct, array_like=True, tag=33):
-    number: int
+    request_id: int
     shards: list[requests.ShardInfo]
 
 
@@ -261,14 +261,14 @@ class TransferLeaderRequest(ClientMessage, array_like=True, tag=34):
     """Makes node `to` the leader, and is safe to repeat. The answer is TransferLeaderResponse once it leads, or
     ErrorResponse."""
 
-    number: int
+    request_id: int
     group: str
     to: int
     timeout_ms: int = 10_000
 
 
 class TransferLeaderResponse(msgspec.Struct, array_like=True, tag=35):
-    number: int
+    request_id: int
     leadership: requests.Leadership
 
 
@@ -276,7 +276,7 @@ class ChangeNodesRequest(ClientMessage, array_like=True, tag=36):
     """Carries an operator's command to "add" a joining `node`, "remove" one, or "replace" it with `successor`. It is
     safe to repeat. The answer is ChangeNodesResponse once it is recorded, or ErrorResponse."""
 
-    number: int
+    request_id: int
     action: str
     node: int
     successor: int = 0
@@ -285,34 +285,34 @@ class ChangeNodesRequest(ClientMessage, array_like=True, tag=36):
 
 
 class ChangeNodesResponse(msgspec.Struct, array_like=True, tag=37):
-    number: int
+    request_id: int
     nodes: requests.NodeRemovals
 
 
 class ActivityRequest(ClientMessage, array_like=True, tag=140):
-    number: int
+    request_id: int
 
 
 class StatisticsRequest(ClientMessage, array_like=True, tag=141):
     """`after` maps each node to the number of the last period that the client has."""
 
-    number: int
+    request_id: int
     after: dict[int, int]
 
 
 class TableSizesRequest(ClientMessage, array_like=True, tag=142):
-    number: int
+    request_id: int
 
 
 class CancelRequest(ClientMessage, array_like=True, tag=143):
     """Stops the one-shot request with this id. The answer lists it if it was running. A write also needs a fence."""
 
-    number: int
+    request_id: int
     id: str
 
 
 class WorkloadResponse(msgspec.Struct, array_like=True, tag=144):
-    number: int
+    request_id: int
     workload: Workload
 
 

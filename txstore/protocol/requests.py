@@ -127,11 +127,11 @@ class Request(msgspec.Struct, array_like=True):
 
 
 class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):
-    """Describes an open transaction. It is rolled back after `idle_ms` without a call, or `lives_ms` after it began."""
+    """An open transaction is rolled back after `idle_ms` without a call, or `lifetime_ms` after it began."""
 
     id: str
     idle_ms: int
-    lives_ms: int
+    lifetime_ms: int
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
@@ -169,7 +169,7 @@ class Result(msgspec.Struct, array_like=True):
 
 
 Results = Any
-"""A message accepts a list of `Result`, or the same list as a `msgspec.RawConnection` that a worker process has
+"""A message accepts a list of `Result`, or the same list as a `msgspec.Raw` that a worker process has
 encoded."""
 
 
@@ -280,10 +280,10 @@ class Leadership(msgspec.Struct, array_like=True, frozen=True):
 
 
 class NodeRemovals(msgspec.Struct, array_like=True, frozen=True):
-    """`leaving` maps each leaving node to its successor, or to 0 for any node with room. `gone` nodes have left."""
+    """`leaving` maps each leaving node to its successor, or to 0 for any node with room. `removed` nodes have left."""
 
     leaving: dict[int, int]
-    gone: list[int]
+    removed: list[int]
 
 
 # -- traces of transactions (nodes/recorders/trace.py)
@@ -340,9 +340,9 @@ class TxnSummary(msgspec.Struct, array_like=True):
     """Summarizes one attempt. Times are microseconds on the clock of the node `gateway`, or 0 if still to come.
 
     `state` is ACTIVE, COMMITTED or ABORTED, or UNDECIDED if no answering node knows. `cause` and `code`
-    (txstore.errors) explain an abort, and `retried_as` is the next attempt's id. `left_out` counts the statements that
+    (txstore.errors) explain an abort, and `retried_as` is the next attempt's id. `omitted` counts the statements that
     were not kept. `in_doubt` maps each shard that awaits the outcome to the milliseconds since it prepared. The filter
-    in_doubt fills only the id, gateway, times, known `shards`, `in_doubt`, `doubts` and the commit group's `decision`.
+    in_doubt fills only the id, gateway, times, known `shards`, `in_doubt`, `prepared` and the `decision`.
     """
 
     id: str
@@ -353,13 +353,13 @@ class TxnSummary(msgspec.Struct, array_like=True):
     attempt: int = 1
     shards: list[str] = []
     statements: list[StatementText] = []
-    left_out: int = 0
+    omitted: int = 0
     commit_ts: int = 0
     code: str = ""
     cause: str = ""
     retried_as: str = ""
     in_doubt: dict[str, int] = {}
-    doubts: list[InDoubtParticipant] = []
+    prepared: list[InDoubtParticipant] = []
     decision: DecisionInfo | None = None
 
     @property
@@ -370,12 +370,12 @@ class TxnSummary(msgspec.Struct, array_like=True):
 
 class TxnSummaryPage(msgspec.Struct, array_like=True):
     """Holds one page. Pass `next` as `after` for the next page; it is "" on the last. `since_us` maps each node to the
-    time since which its records are complete. `silent` lists the nodes that did not answer."""
+    time since which its records are complete. `unreachable` lists the nodes that did not answer."""
 
     transactions: list[TxnSummary]
     next: str = ""
     since_us: dict[int, int] = {}
-    silent: list[int] = []
+    unreachable: list[int] = []
 
 
 class TraceStep(msgspec.Struct, array_like=True):
@@ -401,11 +401,11 @@ class TraceAnnotation(msgspec.Struct, array_like=True, frozen=True):
 
 class Trace(msgspec.Struct, array_like=True):
     """Collects all records of an id. `status` is None if its commit group did not answer. An id without steps may be
-    older than `since_us`, or known only to a `silent` node (see TxnSummaryPage)."""
+    older than `since_us`, or known only to an `unreachable` node (see TxnSummaryPage)."""
 
     id: str
     status: TxnStatus | None
     transaction: TxnSummary | None
     steps: list[TraceStep]
     since_us: dict[int, int] = {}
-    silent: list[int] = []
+    unreachable: list[int] = []

@@ -94,14 +94,14 @@ class TableSize(msgspec.Struct, array_like=True):
 
 
 class Workload(msgspec.Struct, array_like=True):
-    """The answers of all nodes to one request. `left_out` counts younger requests that `running` does not list."""
+    """The answers of all nodes to one request. `omitted` counts younger requests that `running` does not list."""
 
     running: list[ActiveRequest] = []
     locks: list[TxnLocks] = []
     periods: list[StatisticsPeriod] = []
     sizes: list[TableSize] = []
-    left_out: int = 0
-    silent: list[int] = []
+    omitted: int = 0
+    unreachable: list[int] = []
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):
@@ -120,5 +120,5 @@ def is_transaction(id: str) -> bool:
 
 
 def owner_of(id: str) -> int:
-    """Returns the user in the id of a `ActiveRequest`. Raises ValueError for a malformed id."""
+    """Returns the user in the id of an `ActiveRequest`. Raises ValueError for a malformed id."""
     return ids.owner_of(ids.from_text(id if is_transaction(id) else f"t{id[1:]}"))

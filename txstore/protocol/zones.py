@@ -34,18 +34,18 @@ def canonical(text: str) -> str:
     if _HOURS.fullmatch(text):
         seconds = round(float(text) * 60) * 60
         text = f"<{offset_text(seconds)}>{offset_text(-seconds) if seconds else '-00'}"
-    elif not _POSIX.fullmatch(text) and _named(text) is None:
-        text = _spellings().get(text.lower(), text)
+    elif not _POSIX.fullmatch(text) and _iana_zone(text) is None:
+        text = _zone_names().get(text.lower(), text)
     rules_of(text)
     return text
 
 
 @cache
-def _spellings() -> dict[str, str]:
+def _zone_names() -> dict[str, str]:
     return {name.lower(): name for name in available_timezones()}
 
 
-def _named(name: str) -> tzinfo | None:
+def _iana_zone(name: str) -> tzinfo | None:
     with suppress(ZoneInfoNotFoundError, ValueError, OSError):
         return ZoneInfo(name) if _NAME.fullmatch(name) else None
     return None
@@ -54,7 +54,7 @@ def _named(name: str) -> tzinfo | None:
 @lru_cache(maxsize=1024)
 def rules_of(zone: str) -> tzinfo:
     """Raises BadRequest for an unknown zone."""
-    if (named := _named(zone)) is not None:
+    if (named := _iana_zone(zone)) is not None:
         return named
     if (found := _POSIX.fullmatch(zone)) is None or int(found[2]) > MAX_OFFSET_HOURS:
         raise BadRequest(f'invalid value for parameter "TimeZone": "{zone:.80}"', sqlstate="22023")
@@ -69,8 +69,8 @@ def offset_at(instant: int, zone: str) -> int:
 
 def offset_of_local(local: int, zone: str) -> int:
     """Does the same for a time on the zone's clocks. If they skip or repeat it, the later possible moment counts."""
-    shown = _as_datetime(local).replace(tzinfo=rules_of(zone))
-    return min(_offset(shown), _offset(shown.replace(fold=1)))
+    wall_time = _as_datetime(local).replace(tzinfo=rules_of(zone))
+    return min(_offset(wall_time), _offset(wall_time.replace(fold=1)))
 
 
 def offset_text(seconds: int) -> str:

@@ -35,7 +35,7 @@ NODE_PAGES = [
     path("<int:node>/add/", nodes.add, name="node-add"),
     path("<int:node>/leave/", nodes.leave, name="node-leave"),
 ]
-DOUBT_PAGES = [
+IN_DOUBT_PAGES = [
     path("", in_doubt.index, name="doubts"),
     path("live/", in_doubt.index_live, name="doubts-live"),
     path("databases/", in_doubt.databases_live, name="doubts-databases"),
@@ -89,7 +89,7 @@ urlpatterns = [
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
     path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),
-    path("admin/in-doubt/", include(DOUBT_PAGES)),
+    path("admin/in-doubt/", include(IN_DOUBT_PAGES)),
     path("admin/", include(PASSWORD_PAGES)),
     path("admin/", include("monitoring.urls")),
     path("admin/", admin.site.urls),

@@ -14,7 +14,7 @@ DRIVER = "/usr/share/java/postgresql.jar"  # Debian's package libpostgresql-jdbc
 URL = f"jdbc:postgresql://127.0.0.1:{os.environ.get('TXSTORE_SQL_PORT', '5433')}/txstore"
 
 
-def part(spark: SparkSession, ts: int, shard: str) -> DataFrame:
+def partition(spark: SparkSession, ts: int, shard: str) -> DataFrame:
     """Spark may read a partition several times, and gets the same rows each time."""
     settings = f"SET txstore.as_of = '{ts}'; SET txstore.shard = '{shard}'; SET TIME ZONE 'UTC'"
     options = {"user": "admin", "password": admin_password(), "sessionInitStatement": settings, "fetchsize": "5000"}
@@ -27,7 +27,7 @@ def revenue(ts: int, shards: list[str]) -> tuple[Revenue, int]:
     options = {"spark.ui.enabled": "false", "spark.ui.showConsoleProgress": "false", "spark.log.level": "ERROR"}
     builder = SparkSession.builder.master("local[*]").config("spark.jars", DRIVER).config(map=options)
     with builder.getOrCreate() as spark:
-        parts = reduce(DataFrame.union, [part(spark, ts, shard) for shard in shards])
+        parts = reduce(DataFrame.union, [partition(spark, ts, shard) for shard in shards])
         payments = parts.toDF("day", "customer", "amount")
         sums = payments.groupBy("day", "customer").agg(functions.sum("amount").cast("DECIMAL(20, 2)")).collect()
         return {(day, customer): amount for day, customer, amount in sums}, payments.rdd.getNumPartitions()

@@ -16,7 +16,7 @@ from uuid import uuid4
 from docs.examples.local_cluster import addresses_and_secret
 from docs.examples.shop import tables
 from docs.examples.shop.orders import Refused, order_page, place_order, register, revenue_per_day
-from docs.examples.shop.returns import take_back
+from docs.examples.shop.returns import return_order
 from txstore import Cluster
 
 NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
@@ -70,9 +70,9 @@ def sell(cluster: Cluster) -> None:
             place_order(cluster, uuid4(), customer, pieces)
     show_stock(cluster)
     race(cluster, [ann, bob])
-    print(f"Ann returns her order, and gets {take_back(order)} back")
+    print(f"Ann returns her order, and gets {return_order(order)} back")
     try:
-        take_back(order)
+        return_order(order)
     except Refused:
         print("she cannot return it twice")
     show_stock(cluster)

@@ -63,8 +63,8 @@ def place_order(cluster: Cluster, cart: UUID, customer: int, pieces: dict[str, i
 
 
 def _place(txn: Transaction, cart: UUID, customer: int, pieces: dict[str, int]) -> int:
-    for (earlier,) in txn.query("SELECT id FROM shop_orders WHERE cart = $1", [cart]):
-        return int(earlier)
+    for (existing,) in txn.query("SELECT id FROM shop_orders WHERE cart = $1", [cart]):
+        return int(existing)
     try:
         insert = "INSERT INTO shop_orders (cart, customer_id) VALUES ($1, $2) RETURNING id"
         ((order,),) = txn.query(insert, [cart, customer])
@@ -74,11 +74,11 @@ def _place(txn: Transaction, cart: UUID, customer: int, pieces: dict[str, int]) 
         raise Refused(f"there is no customer {customer}") from error
     total = Decimal(0)
     for name, count in pieces.items():
-        take = "UPDATE shop_products SET stock = stock - $1 WHERE name = $2 AND stock >= $1 RETURNING id, price"
-        taken = txn.query(take, [count, name])
-        if not taken:
+        reserve = "UPDATE shop_products SET stock = stock - $1 WHERE name = $2 AND stock >= $1 RETURNING id, price"
+        reserved = txn.query(reserve, [count, name])
+        if not reserved:
             raise Refused(f"we do not have {count} x {name}")
-        product, price = taken[0]
+        product, price = reserved[0]
         txn.execute("INSERT INTO shop_lines VALUES ($1, $2, $3, $4)", [order, product, count, price])
         total += count * Decimal(price)
     txn.execute("INSERT INTO shop_payments (order_id, amount) VALUES ($1, $2)", [order, total])

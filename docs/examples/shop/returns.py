@@ -1,7 +1,7 @@
 """Handles returns. One interactive transaction restocks an order's products and refunds it.
 
 Each function runs in its own transaction or joins its caller's (`txstore/transactions.py`). A view may call `refund`
-alone, and `take_back` calls it too.
+alone, and `return_order` calls it too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ RESTOCK = """
 
 
 @transactional
-def take_back(order: int) -> Decimal:
+def return_order(order: int) -> Decimal:
     """Returns the refund. It has no other side effects, because it runs again if it loses a conflict."""
     amount = refund(order)
     current_transaction().execute(RESTOCK, [order])

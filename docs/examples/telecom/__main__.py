@@ -18,7 +18,7 @@ BLUE, RED, GREEN = "Blue", "Red", "Green"
 ANN, BOB = 491701, 491702
 
 
-async def begin(cluster: AsyncCluster) -> None:
+async def set_up(cluster: AsyncCluster) -> None:
     for table in ("operators", "numbers", "vouchers", "portings"):
         await cluster.execute(f"DROP TABLE IF EXISTS telecom_{table}")
     await create_tables(cluster)
@@ -32,7 +32,7 @@ async def begin(cluster: AsyncCluster) -> None:
     await cluster.execute(f"INSERT INTO telecom_vouchers (code, amount) VALUES {vouchers}")
 
 
-async def until_known(call: Callable[[], Awaitable[Result]]) -> Result:
+async def with_retries(call: Callable[[], Awaitable[Result]]) -> Result:
     """Retries a call while its outcome is unknown. All calls in this example are safe to retry."""
     while True:
         try:
@@ -43,14 +43,14 @@ async def until_known(call: Callable[[], Awaitable[Result]]) -> Result:
 
 async def show(message: str, call: Callable[[], Awaitable[int | str]]) -> None:
     try:
-        print(f"{message}: {await until_known(call)}")
+        print(f"{message}: {await with_retries(call)}")
     except Refused as error:
         print(f"{message}: refused, {error}")
 
 
 async def attempt(call: Callable[[], Awaitable[int | str]]) -> None:
     with suppress(Refused):
-        await until_known(call)
+        await with_retries(call)
 
 
 async def run_concurrently(cluster: AsyncCluster) -> None:
@@ -81,7 +81,7 @@ async def books_agree(cluster: AsyncCluster) -> bool:
 async def main() -> None:
     addresses, secret = addresses_and_secret()
     async with AsyncCluster.connect(addresses, secret=secret) as cluster:
-        await begin(cluster)
+        await set_up(cluster)
         await show("Ann tops up with V1", partial(top_up, cluster, ANN, "V1"))
         await show("the same again, as after a lost answer", partial(top_up, cluster, ANN, "V1"))
         await show("Bob tops up with V1", partial(top_up, cluster, BOB, "V1"))

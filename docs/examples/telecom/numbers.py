@@ -61,7 +61,7 @@ async def port(cluster: AsyncCluster, id: str, number: int, recipient: str) -> s
         if donor == recipient:
             return await _ported_before(cluster, id, Refused(f"{number} already belongs to {recipient}"))
         try:
-            await cluster.execute_many(_moves(id, number, donor, recipient, balance), expect_rows=1)
+            await cluster.execute_many(_porting_sql(id, number, donor, recipient, balance), expect_rows=1)
             return donor
         except ExpectationFailed as error:
             if error.info.statement > 0:
@@ -71,7 +71,7 @@ async def port(cluster: AsyncCluster, id: str, number: int, recipient: str) -> s
             return await _ported_before(cluster, id, error)
 
 
-def _moves(id: str, number: int, donor: str, recipient: str, balance: int) -> list[tuple[str, list[int | str]]]:
+def _porting_sql(id: str, number: int, donor: str, recipient: str, balance: int) -> list[tuple[str, list[int | str]]]:
     """Returns the statements of a porting. The first one matches only if the number is unchanged."""
     return [
         (

@@ -84,8 +84,8 @@ class Analyzer(ABC):
     # -- what differs between kinds
 
     @abstractmethod
-    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
-        """Returns the value before the reader's `own` writes, or UNKNOWN_VALUE if they hide it. Raises ValueError if
+    def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
+        """Returns the value before the reader's `own_writes`, or UNKNOWN_VALUE if they hide it. Raises ValueError if
         those writes are missing or misplaced."""
 
     @abstractmethod
@@ -100,25 +100,25 @@ class Analyzer(ABC):
 
     def _external_reads(self, txn: HistoryTxn) -> Iterator[ExternalRead]:
         known: dict[Hashable, Any] = {}
-        own: dict[Hashable, list[Any]] = {}
+        own_writes: dict[Hashable, list[Any]] = {}
         for operation in txn.operations:
             key, value = operation.key, operation.value
             if operation.kind == self.write:
-                own.setdefault(key, []).append(value)
+                own_writes.setdefault(key, []).append(value)
                 if key in known:
                     known[key] = self.after(known[key], value)
             elif operation.kind == self.read and value is not UNKNOWN_VALUE:
                 if key in known and known[key] != value:
                     self._report_internal(txn, f"{text(value)} of {key}, which must have been {text(known[key])}")
                 elif key not in known:
-                    yield from self._first(txn, key, value, own.get(key, []))
+                    yield from self._first(txn, key, value, own_writes.get(key, []))
                 known[key] = value
 
-    def _first(self, txn: HistoryTxn, key: Hashable, value: Any, own: list[Any]) -> Iterator[ExternalRead]:
+    def _first(self, txn: HistoryTxn, key: Hashable, value: Any, own_writes: list[Any]) -> Iterator[ExternalRead]:
         try:
-            before = self.without_own_writes(value, own)
+            before = self.without_own_writes(value, own_writes)
         except ValueError:
-            self._report_internal(txn, f"{text(value)} of {key}, and had written {text(tuple(own))}")
+            self._report_internal(txn, f"{text(value)} of {key}, and had written {text(tuple(own_writes))}")
             return
         if before is not UNKNOWN_VALUE and self._is_valid(txn, key, before):
             yield ExternalRead(txn, key, before)
@@ -176,9 +176,9 @@ class ListAnalyzer(Analyzer):
 
     write, read = APPEND, LIST
 
-    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
-        index = len(value) - len(own)
-        if list(value[max(0, index) :]) != own:
+    def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
+        index = len(value) - len(own_writes)
+        if list(value[max(0, index) :]) != own_writes:
             raise ValueError
         return value[:index]
 
@@ -267,10 +267,10 @@ class RegisterAnalyzer(Analyzer):
 
     write, read = WRITE, VALUE
 
-    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
-        if own and value != own[-1]:
+    def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
+        if own_writes and value != own_writes[-1]:
             raise ValueError
-        return UNKNOWN_VALUE if own else value
+        return UNKNOWN_VALUE if own_writes else value
 
     def after(self, value: Any, written: Any) -> Any:
         return written
@@ -358,10 +358,10 @@ class SetAnalyzer(Analyzer):
 
     write, read = INSERT, SCAN
 
-    def without_own_writes(self, value: Any, own: list[Any]) -> Any:
-        if not value.issuperset(own):
+    def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
+        if not value.issuperset(own_writes):
             raise ValueError
-        return value.difference(own)
+        return value.difference(own_writes)
 
     def after(self, value: Any, written: Any) -> Any:
         return value | {written}

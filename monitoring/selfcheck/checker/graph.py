@@ -44,7 +44,7 @@ class Edge(NamedTuple):
     needs_realtime: bool = False
 
     @property
-    def needs(self) -> int:
+    def mask(self) -> int:
         """Returns the mask of kinds that a search must include to use this edge."""
         return self.kind | NEEDS_REALTIME if self.needs_realtime else self.kind
 
@@ -70,9 +70,9 @@ class DependencyGraph:
     def edges(self, source: HistoryTxn, kinds: int) -> Iterator[Edge]:
         """Yields the simplest edge of these kinds to each successor."""
         for edges in self._successors.get(source, {}).values():
-            matching = [edge for edge in edges if not edge.needs & ~kinds]
+            matching = [edge for edge in edges if not edge.mask & ~kinds]
             if matching:
-                yield min(matching, key=lambda edge: edge.needs)
+                yield min(matching, key=lambda edge: edge.mask)
 
     def subgraph(self, members: list[HistoryTxn], kinds: int) -> nx.DiGraph:
         """Returns the members, in this order, with the edges of these kinds between them."""
@@ -82,8 +82,8 @@ class DependencyGraph:
         return graph
 
     def edge(self, source: HistoryTxn, target: HistoryTxn, kinds: int) -> Edge:
-        matching = [edge for edge in self._successors[source][target] if not edge.needs & ~kinds]
-        return min(matching, key=lambda edge: edge.needs)
+        matching = [edge for edge in self._successors[source][target] if not edge.mask & ~kinds]
+        return min(matching, key=lambda edge: edge.mask)
 
 
 def find_cycles(graph: DependencyGraph) -> list[Anomaly]:

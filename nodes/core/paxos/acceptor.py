@@ -166,10 +166,10 @@ class Acceptor:
         return batch
 
     # -- draining
-    def write_records(self, behind: int) -> None:
-        """Records appended entries. Also records `chosen`, along with other records or if it lags by over `behind`."""
+    def write_records(self, max_lag: int) -> None:
+        """Records appended entries. Also records `chosen`, along with other records or if it lags by over `max_lag`."""
         self._record_appended()
-        if self.chosen > self._journalled_chosen + (0 if self.outbox.records else behind):
+        if self.chosen > self._journalled_chosen + (0 if self.outbox.records else max_lag):
             self._write_chosen()
 
     def _write_chosen(self) -> None:
@@ -188,11 +188,11 @@ class Acceptor:
         """Records appended entries under their ballot. This must happen before another ballot is promised."""
         appended, self._unrecorded = self._unrecorded, []
         while appended:
-            taken = self._fit(appended)
+            taken = self._count_fitting(appended)
             self.outbox.records.append(AcceptRecord(self.promised, appended[:taken]))
             appended = appended[taken:]
 
-    def _fit(self, entries: list[Entry]) -> int:
+    def _count_fitting(self, entries: list[Entry]) -> int:
         size = 0
         for count, entry in enumerate(entries):
             size += len(entry.data) + ENTRY_OVERHEAD
@@ -223,12 +223,12 @@ class Acceptor:
             self.promised = max(self.promised, record.ballot)
         elif isinstance(record, AcceptRecord):
             self.promised = max(self.promised, record.ballot)
-            if held := self._untrimmed(record.entries):
-                assert held[0].slot > self.chosen, "an accepted entry would overwrite a chosen one"
-                self._store(record.ballot, held)
+            if retained := self._untrimmed(record.entries):
+                assert retained[0].slot > self.chosen, "an accepted entry would overwrite a chosen one"
+                self._store(record.ballot, retained)
         elif isinstance(record, LearntRecord):
-            if held := self._untrimmed(record.entries):
-                self._store_chosen(held)
+            if retained := self._untrimmed(record.entries):
+                self._store_chosen(retained)
         elif isinstance(record, ChosenRecord):
             self._raise_chosen(record.up_to)
         elif isinstance(record, ReplicaAdded):

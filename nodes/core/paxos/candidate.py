@@ -32,8 +32,8 @@ class PreVoteRound:
         self._members = members
 
     def unanswered(self) -> list[tuple[int, Message]]:
-        prepares = PreVoteRequest(self.attempt, self._chosen)
-        return [(node, prepares) for node in self._members.voters if node not in self.granted]
+        request = PreVoteRequest(self.attempt, self._chosen)
+        return [(node, request) for node in self._members.voters if node not in self.granted]
 
     def is_granted(self) -> bool:
         return len(self.granted.intersection(self._members.voters)) >= self._members.quorum
@@ -42,19 +42,19 @@ class PreVoteRound:
 class PrepareRound:
     """Tracks phase 1 under `ballot`, for all slots from `from_slot` on."""
 
-    __slots__ = ("_found", "_next_slot", "ballot", "from_slot")
+    __slots__ = ("_proposals", "_next_slot", "ballot", "from_slot")
 
     def __init__(self, ballot: int, from_slot: int, me: int) -> None:
         self.ballot = ballot
         self.from_slot = from_slot
         self._next_slot = {me: 0}  # maps a node to the first slot of its next page, or to 0 after its last page
-        self._found: dict[int, list[Proposal]] = {}
+        self._proposals: dict[int, list[Proposal]] = {}
 
     def prepares(self, members: Members) -> list[tuple[int, Message]]:
         """Returns a Prepare for each voter that has not been asked yet."""
         new = [node for node in members.voters if node not in self._next_slot]
         self._next_slot.update(dict.fromkeys(new, self.from_slot))
-        self._found.update({node: [] for node in new})
+        self._proposals.update({node: [] for node in new})
         return [(node, Prepare(self.ballot, self.from_slot)) for node in new]
 
     def unanswered(self) -> list[tuple[int, Message]]:
@@ -64,7 +64,7 @@ class PrepareRound:
         """Keeps the page and returns True if it is the next one expected from `sender`."""
         if page.from_slot != self._next_slot.get(sender) or 0 < page.next_slot <= page.from_slot:
             return False
-        self._found[sender].extend(page.proposals)
+        self._proposals[sender].extend(page.proposals)
         self._next_slot[sender] = page.next_slot
         return True
 
@@ -72,11 +72,11 @@ class PrepareRound:
         """Returns whether a majority of these members has sent all its pages."""
         return sum(self._next_slot.get(node) == 0 for node in members.voters) >= members.quorum
 
-    def recovered(self, own: Iterable[Proposal], chosen: int) -> tuple[list[Entry], list[Entry]]:
+    def recovered(self, local: Iterable[Proposal], chosen: int) -> tuple[list[Entry], list[Entry]]:
         """Returns the consecutive entries above `chosen` in two lists: those already chosen, and those to propose."""
         best: dict[int, Proposal] = {}
-        complete = [found for node, found in self._found.items() if self._next_slot[node] == 0]
-        for answer in (own, *complete):
+        complete = [found for node, found in self._proposals.items() if self._next_slot[node] == 0]
+        for answer in (local, *complete):
             for proposal in answer:
                 slot = proposal.entry.slot
                 if slot > chosen and (slot not in best or best[slot].ballot < proposal.ballot):

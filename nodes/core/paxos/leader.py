@@ -95,19 +95,19 @@ class Leader:
     """Holds all state of one leadership, and is discarded when that ends."""
 
     __slots__ = (
-        "_configurations", "_first_own_slot", "_is_voter", "_me", "_quorum", "_timing", "_voting", "ballot",
+        "_configurations", "_noop_slot", "_is_voter", "_me", "_quorum", "_timing", "_voting", "ballot",
         "heartbeat_due", "peers", "reads",
     )  # fmt: skip
 
     def __init__(
-        self, ballot: int, me: int, configurations: list[Configuration], timing: Timing, chosen: int, first_own: int
+        self, ballot: int, me: int, configurations: list[Configuration], timing: Timing, chosen: int, noop_slot: int
     ) -> None:
         """`configurations` lists the members in effect after `chosen`, and then each change that is not chosen yet."""
         self.ballot = ballot
         self.peers: dict[int, PeerProgress] = {}
         self._me = me
         self._configurations = configurations
-        self._first_own_slot = first_own
+        self._noop_slot = noop_slot
         self._update_members(chosen)
         self.reads = ReadIndexQueue()
         self.heartbeat_due = True  # the first heartbeat announces the leadership
@@ -131,23 +131,23 @@ class Leader:
 
     def reconfigure(self, slot: int, members: Members, chosen: int) -> None:
         """Registers a change that will be appended at `slot`. Raises ChangeRefused if it is unsafe or too early."""
-        if len(self._configurations) > 1 or chosen < self._first_own_slot:
+        if len(self._configurations) > 1 or chosen < self._noop_slot:
             raise ChangeRefused("the last membership change or the first entry of this ballot is not chosen yet")
         check_change(self.configuration.members, members, self._me)
         self._configurations.append(Configuration(slot, members))
         self._update_members(chosen)
 
     def _update_members(self, chosen: int) -> None:
-        known = self.peers
+        previous = self.peers
         nodes = dict.fromkeys(node for each in self._configurations for node in each.members.others(self._me))
-        self.peers = {node: known.get(node) or PeerProgress(chosen) for node in nodes}
+        self.peers = {node: previous.get(node) or PeerProgress(chosen) for node in nodes}
         voters = self.configuration.members.voters
         self._voting = [self.peers[node] for node in voters if node != self._me]
         self._is_voter, self._quorum = self._me in voters, self.configuration.members.quorum
 
-    def _majority_of(self, own: int, others: list[int]) -> int:
+    def _majority_of(self, local: int, others: list[int]) -> int:
         """Returns the largest value that a majority of the voters has reached."""
-        values = sorted([own, *others] if self._is_voter else others, reverse=True)
+        values = sorted([local, *others] if self._is_voter else others, reverse=True)
         return values[self._quorum - 1]
 
     def is_caught_up(self, node: int, last_slot: int) -> bool:
@@ -205,7 +205,7 @@ class Leader:
         """Returns the round of the next heartbeat. Starts a new round if any token waits for one."""
         self.heartbeat_due = False
         if self.reads.has_requests:
-            self.reads.begin(max(chosen, self._first_own_slot))
+            self.reads.begin(max(chosen, self._noop_slot))
         return self.reads.round
 
     def confirmed(self, delivered: int) -> list[int]:

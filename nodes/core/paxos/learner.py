@@ -35,20 +35,20 @@ class Learner:
         return min(self._acceptor.chosen, self._acceptor.outbox.durable_slot())
 
     @property
-    def lacks_store(self) -> bool:
+    def needs_snapshot(self) -> bool:
         return self.delivered < self._acceptor.first_slot - 1
 
     def has_more(self) -> bool:
-        return self.delivered < min(self._acceptor.chosen, self.deliverable()) and not self.lacks_store
+        return self.delivered < min(self._acceptor.chosen, self.deliverable()) and not self.needs_snapshot
 
     def deliver(self) -> list[Entry]:
         if not self.has_more():
             return []
         last = self.deliverable()
-        held, epoch = self._acceptor.entries, self.epoch
+        retained, epoch = self._acceptor.entries, self.epoch
         entries = []
         for slot in range(self.delivered + 1, last + 1):
-            entry = held[slot]
+            entry = retained[slot]
             if entry.epoch >= epoch:
                 epoch = entry.epoch
             elif entry.data:
@@ -69,9 +69,9 @@ class Learner:
     def configurations(self, above: list[Entry]) -> list[Configuration]:
         """Returns the members in effect after the chosen prefix, followed by each change that would take effect among
         the consecutive entries `above` that prefix."""
-        held = [self._acceptor.entries[slot] for slot in range(self.delivered + 1, self._acceptor.chosen + 1)]
+        retained = [self._acceptor.entries[slot] for slot in range(self.delivered + 1, self._acceptor.chosen + 1)]
         found, epoch = [self.configuration], self.epoch
-        for entry in (*held, *above):
+        for entry in (*retained, *above):
             if entry.epoch < epoch:
                 continue  # this entry is delivered as a no-op
             epoch = entry.epoch

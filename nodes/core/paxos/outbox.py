@@ -19,7 +19,7 @@ class PaxosOutbox:
     """Collects a replica's effects between two drains. `ballot` is the promise recovered from the journal."""
 
     __slots__ = (
-        "_durable_seq", "_held", "_last_seq", "_low_slot", "_pending", "durable_ballot", "records", "sends",
+        "_durable_seq", "_deferred", "_last_seq", "_low_slot", "_pending", "durable_ballot", "records", "sends",
         "sends_after_sync",
     )  # fmt: skip
 
@@ -32,7 +32,7 @@ class PaxosOutbox:
         self._durable_seq = 0
         self._low_slot = NO_SLOT
         self._pending: deque[tuple[int, int, int]] = deque()  # (write_seq, lowest slot, promised ballot)
-        self._held: deque[tuple[int, list[tuple[int, Message]]]] = deque()
+        self._deferred: deque[tuple[int, list[tuple[int, Message]]]] = deque()
 
     def touch(self, slot: int) -> None:
         """Notes that the next drain has a record with an entry at `slot`."""
@@ -67,18 +67,18 @@ class PaxosOutbox:
         assert self._low_slot == NO_SLOT, "an entry was touched without a record"
 
     def has_any(self) -> bool:
-        return bool(self.records or self.sends or self.sends_after_sync or self._held_are_free())
+        return bool(self.records or self.sends or self.sends_after_sync or self._has_releasable())
 
     def _drain_sends_after_sync(self, effects: LogEffects) -> None:
         if effects.write_seq or self._durable_seq == self._last_seq:
             effects.sends_after_sync.extend(self.sends_after_sync)
         else:  # the promises depend on records of an earlier drain, and this drain would not wait for their sync
-            self._held.append((self._last_seq, self.sends_after_sync))
+            self._deferred.append((self._last_seq, self.sends_after_sync))
         self.sends_after_sync = []
 
-    def _held_are_free(self) -> bool:
-        return bool(self._held) and self._held[0][0] <= self._durable_seq
+    def _has_releasable(self) -> bool:
+        return bool(self._deferred) and self._deferred[0][0] <= self._durable_seq
 
     def _release(self, effects: LogEffects) -> None:
-        while self._held_are_free():
-            effects.sends.extend(self._held.popleft()[1])
+        while self._has_releasable():
+            effects.sends.extend(self._deferred.popleft()[1])

@@ -80,12 +80,12 @@ class PaxosReplica(ReplicatedLog):
         self._highest_ballot = self._acceptor.promised
         self._now_ticks = 0
         self._leader_idle_ticks = NEVER  # the time since the last message from a leader
-        self._handed_over = False
+        self._was_transferred = False
         self._wait_ticks = rng.randint(1, 3) if preferred else self._timeout()
         self._resend_ticks = 0
         self._clocks_ms = {me: 0}
-        self._unanswered: Heartbeat | None = None
-        self._answered = (0, 0)  # (ballot, round) of the last answered heartbeat
+        self._pending_heartbeat: Heartbeat | None = None
+        self._last_acked = (0, 0)  # (ballot, round) of the last answered heartbeat
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             PreVoteRequest: self._on_pre_vote_request,
             PreVoteResponse: self._on_pre_vote_response,
@@ -121,8 +121,8 @@ class PaxosReplica(ReplicatedLog):
     def _on_heartbeat_tick(self) -> None:
         if self._acceptor.unrecorded_chosen() >= MAX_UNRECORDED_CHOSEN:
             self._acceptor.write_records(0)
-        if self._unanswered is not None:
-            self._answer(self._unanswered)
+        if self._pending_heartbeat is not None:
+            self._ack_heartbeat(self._pending_heartbeat)
 
     def receive(self, sender: int, message: Any) -> None:
         handler = self._handlers.get(type(message))
@@ -162,7 +162,7 @@ class PaxosReplica(ReplicatedLog):
         role.reconfigure(slot, members, self._acceptor.chosen)
         return self.propose(encode_members(members), epoch)
 
-    def confirm(self, token: int, is_read: bool = True) -> None:
+    def read_index(self, token: int, is_read: bool = True) -> None:
         if isinstance(self._role, Leader):
             self._role.reads.add(token, is_read)
         else:
@@ -171,7 +171,7 @@ class PaxosReplica(ReplicatedLog):
     def transfer(self, to: int | None = None) -> None:
         role = self._role
         if isinstance(role, Leader):
-            self._hand_over(role, to)
+            self._send_take_over(role, to)
 
     def decline_transfer(self, sender: int) -> None:
         """Does nothing, because a Paxos leader keeps serving until its successor has taken over."""
@@ -182,7 +182,7 @@ class PaxosReplica(ReplicatedLog):
             self._acceptor.trim(slot)
 
     def install(self, applied: LogPosition, epoch: int, config: Configuration | None = None) -> None:
-        assert not self.leads, "a leader must not install a store"
+        assert not self.is_leader, "a leader must not install a store"
         assert applied.slot > self._learner.delivered, "the store must be newer than the current one"
         assert applied.slot >= self._acceptor.first_slot - 1, "the store would leave a gap before the log"
         self._acceptor.install(applied)
@@ -205,7 +205,7 @@ class PaxosReplica(ReplicatedLog):
 
     # -- queries
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return isinstance(self._role, Leader)
 
     @property
@@ -217,8 +217,8 @@ class PaxosReplica(ReplicatedLog):
         return isinstance(self._role, Leader) and self._role.is_config_stable(self._learner.delivered)
 
     @property
-    def handed_over(self) -> bool:
-        return self._handed_over
+    def was_transferred(self) -> bool:
+        return self._was_transferred
 
     def is_active(self, peer: int) -> bool:
         return isinstance(self._role, Leader) and self._role.is_active(peer)
@@ -247,14 +247,14 @@ class PaxosReplica(ReplicatedLog):
         return self._acceptor.last_slot  # Paxos never truncates its log
 
     @property
-    def lacks_store(self) -> bool:
-        return self._learner.lacks_store
+    def needs_snapshot(self) -> bool:
+        return self._learner.needs_snapshot
 
     @property
     def first_slot(self) -> int:
         return self._acceptor.first_slot
 
-    def held_bytes(self) -> int:
+    def size_bytes(self) -> int:
         return sum(len(entry.data) for entry in self._acceptor.entries.values())
 
     def lagging_peers(self) -> list[int]:
@@ -274,8 +274,8 @@ class PaxosReplica(ReplicatedLog):
     def progress(self) -> dict[int, int]:
         if not isinstance(self._role, Leader):
             return {}
-        own = min(self._acceptor.last_slot, self._outbox.durable_slot())
-        return {self._me: own, **{node: peer.durable_slot for node, peer in self._role.peers.items()}}
+        local = min(self._acceptor.last_slot, self._outbox.durable_slot())
+        return {self._me: local, **{node: peer.durable_slot for node, peer in self._role.peers.items()}}
 
     def needs_drain(self) -> bool:
         role = self._role
@@ -307,7 +307,7 @@ class PaxosReplica(ReplicatedLog):
         self._leader = leader
         self._wait_ticks = self._timeout()
 
-    def _refuse(self, sender: int, ballot: int) -> None:
+    def _send_nack(self, sender: int, ballot: int) -> None:
         self._send(sender, Nack(ballot, self._acceptor.promised))
 
     def _on_nack(self, sender: int, message: Nack) -> None:
@@ -325,7 +325,7 @@ class PaxosReplica(ReplicatedLog):
 
     def _may_campaign(self) -> bool:
         """Voters may campaign. So may a removed member that still runs, as others may lack entries it has trimmed."""
-        return self._me in self._members.voters + self._members.former and not self._learner.lacks_store
+        return self._me in self._members.voters + self._members.former and not self._learner.needs_snapshot
 
     def _start_pre_vote(self) -> None:
         self._leader = None
@@ -353,7 +353,7 @@ class PaxosReplica(ReplicatedLog):
 
     def _prepare_if_granted(self, role: PreVoteRound) -> None:
         if role.is_granted():
-            self._handed_over = False
+            self._was_transferred = False
             self._prepare()
 
     # -- phase 1
@@ -370,7 +370,7 @@ class PaxosReplica(ReplicatedLog):
         if node_of(message.ballot) != sender:
             return
         if message.ballot < self._acceptor.promised:
-            self._refuse(sender, message.ballot)
+            self._send_nack(sender, message.ballot)
             return
         if message.ballot > self._acceptor.promised:
             self._become_follower(None)
@@ -410,14 +410,14 @@ class PaxosReplica(ReplicatedLog):
         configurations = self._learner.configurations(reproposed)
         for entry in reproposed:
             self._acceptor.append(entry)
-        chosen, first_own = self._acceptor.chosen, self._acceptor.last_slot + 1
-        self._role = Leader(role.ballot, self._me, configurations, self._timing, chosen, first_own)
+        chosen, noop_slot = self._acceptor.chosen, self._acceptor.last_slot + 1
+        self._role = Leader(role.ballot, self._me, configurations, self._timing, chosen, noop_slot)
         self._leader = self._me
-        self._acceptor.append(Entry(first_own, role.ballot, b""))
+        self._acceptor.append(Entry(noop_slot, role.ballot, b""))
 
     def _on_take_over(self, sender: int, message: TakeOver) -> None:
         if message.ballot == self._acceptor.promised and sender == self._leader and self._may_campaign():
-            self._handed_over = sender in self._members.voters  # a removed leader had no choice but to go
+            self._was_transferred = sender in self._members.voters  # a removed leader had no choice but to go
             self._prepare()
 
     # -- phase 2
@@ -436,7 +436,7 @@ class PaxosReplica(ReplicatedLog):
         if node_of(ballot) != sender:
             return False
         if ballot < self._acceptor.promised:
-            self._refuse(sender, ballot)
+            self._send_nack(sender, ballot)
             return False
         self._on_leader_contact(sender)
         return True
@@ -450,18 +450,18 @@ class PaxosReplica(ReplicatedLog):
             self._advance_chosen(role)
 
     def _advance_chosen(self, role: Leader) -> None:
-        own = min(self._acceptor.last_slot, self._outbox.durable_slot())
-        self._acceptor.learn_accepted(role.ballot, role.chosen(own, self._acceptor.chosen))
+        local = min(self._acceptor.last_slot, self._outbox.durable_slot())
+        self._acceptor.learn_accepted(role.ballot, role.chosen(local, self._acceptor.chosen))
         self._step_down_if_removed(role)
 
     def _step_down_if_removed(self, role: Leader) -> None:
         """If an earlier leader's change has removed this one, it leads until that change is settled. It then hands
         over, because otherwise other removed nodes that do not know of their removal could win every election."""
         if role.is_removed and role.is_config_stable(self._learner.delivered):
-            self._hand_over(role)
+            self._send_take_over(role)
             self._become_follower(None)
 
-    def _hand_over(self, role: Leader, to: int | None = None) -> None:
+    def _send_take_over(self, role: Leader, to: int | None = None) -> None:
         """Asks `to`, or the best successor, to take over. Does nothing if there is no such voter."""
         successors = role.successors()
         successor = to or next(iter(successors), None)
@@ -479,18 +479,18 @@ class PaxosReplica(ReplicatedLog):
         if message.ballot > self._acceptor.promised:
             self._acceptor.promise(message.ballot)
         self._acceptor.learn_accepted(message.ballot, message.chosen)
-        if self._unanswered is not None or (message.ballot, message.round) > self._answered:
-            self._answer(message)
+        if self._pending_heartbeat is not None or (message.ballot, message.round) > self._last_acked:
+            self._ack_heartbeat(message)
         else:
-            self._unanswered = message
+            self._pending_heartbeat = message
         self._learn_up_to(sender, message.chosen)
 
-    def _answer(self, heartbeat: Heartbeat) -> None:
+    def _ack_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Answers a heartbeat. A new round is answered at once, because reads wait for it. Other answers wait for this
         node's own heartbeat tick, or for the next heartbeat if this node is slower than its leader."""
-        self._unanswered, self._answered = None, (heartbeat.ballot, heartbeat.round)
+        self._pending_heartbeat, self._last_acked = None, (heartbeat.ballot, heartbeat.round)
         clock_ms, chosen = self._clocks_ms[self._me], self._learner.deliverable()
-        self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._answered, clock_ms, chosen))
+        self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._last_acked, clock_ms, chosen))
 
     def _on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         self._clocks_ms[sender] = max(self._clocks_ms.get(sender, 0), message.clock_ms)
@@ -535,5 +535,5 @@ class PaxosReplica(ReplicatedLog):
         self._resend_ticks += 1
         if self._resend_ticks >= self._timing.retransmit:
             self._resend_ticks = 0
-            box = self._outbox.sends if isinstance(role, PreVoteRound) else self._outbox.sends_after_sync
-            box.extend(role.unanswered())
+            sends = self._outbox.sends if isinstance(role, PreVoteRound) else self._outbox.sends_after_sync
+            sends.extend(role.unanswered())

@@ -16,7 +16,7 @@ class Progress:
     """All times are in the leader's ticks."""
 
     __slots__ = ("match_slot", "next_slot", "needs_snapshot", "probing", "probe_sent", "inflight_bytes", "_inflight",
-                 "sent_at", "heard_at", "round")  # fmt: skip
+                 "sent_at", "last_contact", "round")  # fmt: skip
 
     def __init__(self, next_slot: int, now: int) -> None:
         self.match_slot = 0
@@ -27,7 +27,7 @@ class Progress:
         self.inflight_bytes = 0
         self._inflight: deque[tuple[int, int]] = deque()  # (last slot, bytes) of each message not yet acknowledged
         self.sent_at = now  # Each Append and each acknowledgement restarts the retransmission timer.
-        self.heard_at = now
+        self.last_contact = now
         self.round = 0  # This is the last read round that the follower answered.
 
     @property
@@ -64,7 +64,7 @@ class Progress:
         self.next_slot = max(self.next_slot, slot + 1)
         return True
 
-    def is_stale_refusal(self, prev_slot: int) -> bool:
+    def is_stale_rejection(self, prev_slot: int) -> bool:
         """Returns whether the refusal answers a message that is no longer outstanding."""
         if self.probing:
             return not self.probe_sent or prev_slot != self.next_slot - 1

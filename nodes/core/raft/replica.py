@@ -81,8 +81,8 @@ class RaftReplica(ReplicatedLog):
         self.commit_index = self.delivered_slot = applied.slot
         self.now = self.clock_ms = 0
         self._leader: int | None = None
-        self._heard_at = _NEVER
-        self._handed_over = False
+        self._last_contact = _NEVER
+        self._was_transferred = False
         self._rng = rng
         self._clocks: dict[int, int] = {}
         self._recover(records, applied, config)
@@ -98,7 +98,7 @@ class RaftReplica(ReplicatedLog):
         self.log, self._joined = recovered.log, recovered.joined
         self.term, self.vote = recovered.term, recovered.vote
         self.commit_index = max(applied.slot, self.log.base.slot)
-        if not self.lacks_store and not self.log.has(*applied):
+        if not self.needs_snapshot and not self.log.has(*applied):
             # The process installed a copied store, and stopped before the log had recorded that.
             self._restart_log_after(applied)
             if applied.epoch > self.term:
@@ -132,12 +132,12 @@ class RaftReplica(ReplicatedLog):
             self.outbox.reply(sender, HigherTerm(self.term))
             return False
         if term > self.term or not isinstance(self.role, Follower):
-            assert term > self.term or not self.leads, "a term has one leader"
+            assert term > self.term or not self.is_leader, "a term has one leader"
             self.become_follower(term, sender)
         assert self._leader in (None, sender), "a term has one leader"
         self._leader = sender
-        if self._heard_at != self.now:
-            self._heard_at = self.now
+        if self._last_contact != self.now:
+            self._last_contact = self.now
             self.reset_election_timer()
         return True
 
@@ -201,7 +201,7 @@ class RaftReplica(ReplicatedLog):
         assert data, "empty data is reserved for a leader's first entry"
         return role.propose(data)
 
-    def confirm(self, token: int, is_read: bool = True) -> None:
+    def read_index(self, token: int, is_read: bool = True) -> None:
         if isinstance(self.role, Leader):
             self.role.reads.add(token, is_read)
         else:
@@ -228,7 +228,7 @@ class RaftReplica(ReplicatedLog):
             self.role.on_compacted()
 
     def install(self, applied: LogPosition, epoch: int, config: Configuration | None = None) -> None:
-        assert not self.leads, "a leader must not install a store"
+        assert not self.is_leader, "a leader must not install a store"
         assert applied.slot >= self.log.base.slot, "the store would leave a gap before the log"
         assert applied.slot > self.delivered_slot, "the store must be newer than the current one"
         if epoch > self.term:
@@ -251,7 +251,7 @@ class RaftReplica(ReplicatedLog):
     def drain(self) -> LogEffects:
         self.role.flush()
         effects = self.outbox.collect(self.log)
-        effects.entries = self._deliver() if self.commit_index > self.delivered_slot and not self.lacks_store else []
+        effects.entries = self._deliver() if self.commit_index > self.delivered_slot and not self.needs_snapshot else []
         if isinstance(self.role, Leader):
             effects.reads += self.role.take_reads()
         return effects
@@ -262,13 +262,13 @@ class RaftReplica(ReplicatedLog):
         return self.log.between(first, self.delivered_slot)
 
     def needs_drain(self) -> bool:
-        if self.commit_index > self.delivered_slot < self.log.durable_slot and not self.lacks_store:
+        if self.commit_index > self.delivered_slot < self.log.durable_slot and not self.needs_snapshot:
             return True
         return self.outbox.has_work(self.log) or self.role.has_work()
 
     # -- queries
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return isinstance(self.role, Leader)
 
     @property
@@ -297,11 +297,11 @@ class RaftReplica(ReplicatedLog):
 
     @property
     def is_config_stable(self) -> bool:
-        return self.leads and self.commit_index >= self.log.configuration.slot
+        return self.is_leader and self.commit_index >= self.log.configuration.slot
 
     @property
-    def handed_over(self) -> bool:
-        return self._handed_over
+    def was_transferred(self) -> bool:
+        return self._was_transferred
 
     def is_active(self, peer: int) -> bool:
         return isinstance(self.role, Leader) and self.role.is_active(peer)
@@ -314,14 +314,14 @@ class RaftReplica(ReplicatedLog):
         return self.log.highest_slot
 
     @property
-    def lacks_store(self) -> bool:
+    def needs_snapshot(self) -> bool:
         return self.delivered_slot < self.log.base.slot
 
     @property
     def first_slot(self) -> int:
         return self.log.first_slot
 
-    def held_bytes(self) -> int:
+    def size_bytes(self) -> int:
         return sum(len(entry.data) for entry in self.log.between(self.log.first_slot, self.log.last_slot))
 
     def lagging_peers(self) -> list[int]:
@@ -332,8 +332,8 @@ class RaftReplica(ReplicatedLog):
     def state_records(self, entries: bool) -> list[Any]:
         records: list[Any] = [self._joined] if self._joined is not None else []
         records += [HardState(self.term, self.vote), Compacted(*self.log.base)]
-        held = self.log.between(self.log.first_slot, self.log.last_slot)
-        return [*records, LogSuffix(held)] if entries and held else records
+        retained = self.log.between(self.log.first_slot, self.log.last_slot)
+        return [*records, LogSuffix(retained)] if entries and retained else records
 
     @property
     def majority_clock_ms(self) -> int:
@@ -384,12 +384,12 @@ class RaftReplica(ReplicatedLog):
 
     def shorten_election_timer(self) -> None:
         """Shortens the election timeout and stops protecting the leader, because its connection broke."""
-        self._heard_at = _NEVER
+        self._last_contact = _NEVER
         self.election_at = min(self.election_at, self.now + self._rng.randint(*_LEADER_LOST_TICKS))
 
     def has_live_leader(self) -> bool:
         """Returns whether this replica leads, or has heard from a leader within the minimum election timeout."""
-        return self.leads or (self._leader is not None and self.now - self._heard_at < self.timing.election_min)
+        return self.is_leader or (self._leader is not None and self.now - self._last_contact < self.timing.election_min)
 
     def enter_term(self, term: int, vote: int) -> None:
         """Starts a term, which becomes durable before any vote or acknowledgement is sent in it."""
@@ -415,17 +415,17 @@ class RaftReplica(ReplicatedLog):
 
     def campaign(self) -> None:
         """Starts a pre-vote."""
-        self._handed_over = False
+        self._was_transferred = False
         self._become(PreCandidate(self))
 
     def take_over(self) -> None:
         """Starts an election at the leader's request."""
-        self._handed_over = True
+        self._was_transferred = True
         self.become_candidate(transfer=True)
 
     def become_candidate(self, transfer: bool) -> None:
         """Starts a term and asks for votes. `transfer` means that the leader, possibly this replica, wants that."""
-        self._handed_over = self._handed_over and not self.leads
+        self._was_transferred = self._was_transferred and not self.is_leader
         self._become(Candidate(self, transfer))
 
     def become_leader(self) -> None:
@@ -506,19 +506,19 @@ class Follower(Role):
     Follows for all or part of one term. The leader may still be unknown.
     """
 
-    __slots__ = ("_matched_slot", "_heard_round", "_answered_round", "_is_answer_due")
+    __slots__ = ("_matched_slot", "_pending_round", "_acked_round", "_is_reply_due")
 
     def __init__(self, replica: RaftReplica) -> None:
         super().__init__(replica)
         self.handlers = {Append: self.on_append, Heartbeat: self.on_heartbeat, TimeoutNow: self.on_timeout_now}
         self._matched_slot = _NONE  # The next drain acknowledges this slot.
-        self._heard_round = self._answered_round = _NONE
-        self._is_answer_due = False
+        self._pending_round = self._acked_round = _NONE
+        self._is_reply_due = False
 
     def tick(self) -> None:
         replica = self.replica
-        self._is_answer_due |= self._heard_round != _NONE and replica.timing.is_heartbeat_tick(replica.now)
-        if replica.now >= replica.election_at and replica.is_voter and not replica.lacks_store:
+        self._is_reply_due |= self._pending_round != _NONE and replica.timing.is_heartbeat_tick(replica.now)
+        if replica.now >= replica.election_at and replica.is_voter and not replica.needs_snapshot:
             replica.campaign()
 
     def on_peer_lost(self, peer: int) -> None:
@@ -530,7 +530,7 @@ class Follower(Role):
             return
         log = self.replica.log
         if message.prev_slot < log.first_slot - 1:
-            message = _above(message, log.base)
+            message = _trim_append(message, log.base)
         if not log.has(message.prev_slot, message.prev_epoch):
             self._refuse(sender, message)
             return
@@ -541,12 +541,12 @@ class Follower(Role):
         self.replica.advance_commit(min(message.commit, matched))
 
     def on_heartbeat(self, sender: int, message: Heartbeat) -> None:
-        self._is_answer_due |= message.round > self._answered_round or self._heard_round != _NONE
-        self._heard_round = max(self._heard_round, message.round)
+        self._is_reply_due |= message.round > self._acked_round or self._pending_round != _NONE
+        self._pending_round = max(self._pending_round, message.round)
         self.replica.advance_commit(message.commit)
 
     def on_timeout_now(self, sender: int, message: TimeoutNow) -> None:
-        if self.replica.lacks_store:
+        if self.replica.needs_snapshot:
             self.replica.decline_transfer(sender)
         elif self.replica.is_voter:
             self.replica.take_over()
@@ -556,15 +556,15 @@ class Follower(Role):
             self._matched_slot = max(self._matched_slot, self.replica.log.base.slot)
 
     def has_work(self) -> bool:
-        return self._matched_slot != _NONE or self._is_answer_due
+        return self._matched_slot != _NONE or self._is_reply_due
 
     def flush(self) -> None:
         replica, leader = self.replica, self.replica.leader
         if leader is None:
             return
-        if self._is_answer_due:
-            replica.outbox.reply(leader, HeartbeatReply(replica.term, self._heard_round, replica.clock_ms))
-            self._answered_round, self._heard_round, self._is_answer_due = self._heard_round, _NONE, False
+        if self._is_reply_due:
+            replica.outbox.reply(leader, HeartbeatReply(replica.term, self._pending_round, replica.clock_ms))
+            self._acked_round, self._pending_round, self._is_reply_due = self._pending_round, _NONE, False
         if self._matched_slot != _NONE:
             replica.outbox.sends_after_sync.append((leader, Appended(replica.term, self._matched_slot)))
             self._matched_slot = _NONE
@@ -604,11 +604,11 @@ class Campaign(Role, ABC):
     Asks all voters, counts their answers, and resends unanswered requests.
     """
 
-    __slots__ = ("_answers", "_requested_at")
+    __slots__ = ("_votes", "_requested_at")
 
     def __init__(self, replica: RaftReplica) -> None:
         super().__init__(replica)
-        self._answers: dict[int, bool] = {}
+        self._votes: dict[int, bool] = {}
         self._requested_at = replica.now
 
     def tick(self) -> None:
@@ -621,7 +621,7 @@ class Campaign(Role, ABC):
     def _request_votes(self) -> None:
         self._requested_at = self.replica.now
         for peer in self.replica.members.voters:
-            if peer not in self._answers and peer != self.replica.me:
+            if peer not in self._votes and peer != self.replica.me:
                 self._request(peer)
 
     @abstractmethod
@@ -631,8 +631,8 @@ class Campaign(Role, ABC):
     def _count(self, voter: int, granted: bool) -> bool:
         """Records an answer and returns whether a majority has now agreed."""
         members = self.replica.members
-        self._answers[voter] = granted
-        return sum(self._answers.get(each, False) for each in members.voters) >= members.quorum
+        self._votes[voter] = granted
+        return sum(self._votes.get(each, False) for each in members.voters) >= members.quorum
 
 
 class PreCandidate(Campaign):
@@ -717,7 +717,8 @@ class Leader(Role):
     """
 
     __slots__ = (
-        "_handed_at", "_heartbeat_due", "_transfer_ends", "_transfer_to", "_voting", "first_own_slot", "peers", "reads",
+        "_timeout_now_at", "_heartbeat_due", "_transfer_deadline", "_transfer_to", "_voting", "noop_slot", "peers",
+        "reads",
     )  # fmt: skip
 
     def __init__(self, replica: RaftReplica) -> None:
@@ -732,10 +733,10 @@ class Leader(Role):
         self.peers: dict[int, Progress] = {}
         self._voting: list[Progress] = []
         self.reads = ReadIndexQueue()
-        self.first_own_slot = log.last_slot + 1
+        self.noop_slot = log.last_slot + 1
         self._heartbeat_due = True
         self._transfer_to: int | None = None
-        self._transfer_ends = self._handed_at = replica.now
+        self._transfer_deadline = self._timeout_now_at = replica.now
         self.on_members()
 
     def on_members(self) -> None:
@@ -755,7 +756,7 @@ class Leader(Role):
     def start(self) -> None:
         replica = self.replica
         replica.leader = replica.me
-        replica.log.append(Entry(self.first_own_slot, replica.term, b""))
+        replica.log.append(Entry(self.noop_slot, replica.term, b""))
 
     def end(self) -> None:
         self.replica.outbox.fail(self.reads.all_tokens())
@@ -775,7 +776,7 @@ class Leader(Role):
         replica, log = self.replica, self.replica.log
         if self._transfer_to is not None:
             raise NotLeader(self._transfer_to)
-        if replica.commit_index < max(self.first_own_slot, log.configuration.slot):
+        if replica.commit_index < max(self.noop_slot, log.configuration.slot):
             raise ChangeRefused("the last membership change or the first entry of this term is not chosen yet")
         check_change(replica.members, members, replica.me)
         slot = self.propose(encode_members(members))
@@ -789,8 +790,8 @@ class Leader(Role):
         if to not in self.peers or to not in self.replica.members.voters or self._transfer_to is not None:
             return
         self._transfer_to = to
-        self._transfer_ends = self.replica.now + self.replica.timing.election_min
-        self._hand_over()
+        self._transfer_deadline = self.replica.now + self.replica.timing.election_min
+        self._send_timeout_now()
 
     def _most_caught_up(self) -> int | None:
         """Picks a voter, preferring one that was heard recently, then the longest log, then the smallest number."""
@@ -801,27 +802,27 @@ class Leader(Role):
 
         return max((peer for peer in self.peers if peer in self.replica.members.voters), key=rank, default=None)
 
-    def _hand_over(self) -> None:
+    def _send_timeout_now(self) -> None:
         """Asks the successor to start an election, once it has the whole log."""
         to = self._transfer_to
         if to in self.peers and self.peers[to].match_slot == self.replica.log.last_slot:
-            self._handed_at = self.replica.now
+            self._timeout_now_at = self.replica.now
             self.replica.outbox.sends.append((to, TimeoutNow(self.replica.term)))
 
     # -- events
     def tick(self) -> None:
         now, timing = self.replica.now, self.replica.timing
-        heard = 1 + sum([self._is_active(progress) for progress in self._voting])
-        if heard < self.replica.members.quorum:
+        active = 1 + sum([self._is_active(progress) for progress in self._voting])
+        if active < self.replica.members.quorum:
             self.replica.become_follower(self.replica.term, None)
             return
         self._heartbeat_due |= timing.is_heartbeat_tick(now)
         if self._transfer_to is not None:
-            if now >= self._transfer_ends:
+            if now >= self._transfer_deadline:
                 self.replica.become_candidate(transfer=True)
                 return
-            if now - self._handed_at >= timing.retransmit:
-                self._hand_over()
+            if now - self._timeout_now_at >= timing.retransmit:
+                self._send_timeout_now()
         for peer, progress in self.peers.items():
             if progress.is_behind and now - progress.sent_at >= timing.retransmit:
                 self._retransmit(peer, progress)
@@ -831,9 +832,9 @@ class Leader(Role):
 
     def on_compacted(self) -> None:
         for progress in self.peers.values():
-            self._keep_within_log(progress)
+            self._clamp_next_slot(progress)
 
-    def _keep_within_log(self, progress: Progress) -> None:
+    def _clamp_next_slot(self, progress: Progress) -> None:
         """Moves `next_slot` past the compacted entries. A peer that is further behind will refuse the probe."""
         first_slot = self.replica.log.first_slot
         if progress.next_slot < first_slot:
@@ -843,24 +844,24 @@ class Leader(Role):
         progress = self.peers.get(peer)
         if progress is not None:
             progress.probe(progress.match_slot + 1)
-            self._keep_within_log(progress)
+            self._clamp_next_slot(progress)
 
     def on_appended(self, sender: int, message: Appended) -> None:
         progress = self.peers[sender]
-        progress.heard_at = self.replica.now
+        progress.last_contact = self.replica.now
         if message.slot > self.replica.log.last_slot:
             return  # the follower's store came from a later leader
         has_advanced = progress.acknowledged(message.slot, self.replica.now)
-        self._keep_within_log(progress)
+        self._clamp_next_slot(progress)
         if has_advanced:
             self._advance_commit()
             if sender == self._transfer_to:
-                self._hand_over()
+                self._send_timeout_now()
 
     def on_append_refused(self, sender: int, message: AppendRefused) -> None:
         progress = self.peers[sender]
-        progress.heard_at = self.replica.now
-        if progress.is_stale_refusal(message.prev_slot):
+        progress.last_contact = self.replica.now
+        if progress.is_stale_rejection(message.prev_slot):
             return
         log = self.replica.log
         # The probe skips the slots in which our epochs are above the follower's, because they cannot match.
@@ -870,13 +871,13 @@ class Leader(Role):
 
     def on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         progress = self.peers[sender]
-        progress.heard_at = self.replica.now
+        progress.last_contact = self.replica.now
         progress.round = max(progress.round, message.round)
         self.replica.record_clock(sender, message.clock_ms)
 
     def on_declined(self, sender: int, message: TransferDeclined) -> None:
         if sender == self._transfer_to:
-            self._transfer_ends = self.replica.now  # the next tick abandons the handover
+            self._transfer_deadline = self.replica.now  # the next tick abandons the handover
 
     # -- draining
     def has_work(self) -> bool:
@@ -886,7 +887,7 @@ class Leader(Role):
 
     def flush(self) -> None:
         if self.reads.has_requests:
-            self.reads.begin(max(self.replica.commit_index, self.first_own_slot))
+            self.reads.begin(max(self.replica.commit_index, self.noop_slot))
             self._heartbeat_due = True
         if self._heartbeat_due:
             self._heartbeat_due = False
@@ -899,13 +900,13 @@ class Leader(Role):
         """Returns the tokens whose round is answered and whose read index is delivered."""
         if not self.reads.is_running:
             return []
-        confirmed = self.reads.confirmed(self._answered_round(), self.replica.delivered_slot)
+        confirmed = self.reads.confirmed(self._acked_round(), self.replica.delivered_slot)
         return [(token, True) for token in confirmed]
 
     def _reads_are_ready(self) -> bool:
-        return self.reads.is_running and self.reads.is_ready(self._answered_round(), self.replica.deliverable_slot)
+        return self.reads.is_running and self.reads.is_ready(self._acked_round(), self.replica.deliverable_slot)
 
-    def _answered_round(self) -> int:
+    def _acked_round(self) -> int:
         rounds = [progress.round for progress in self._voting]
         return self.replica.majority_of([self.reads.round, *rounds])
 
@@ -958,20 +959,20 @@ class Leader(Role):
 
     def is_caught_up(self, peer: int) -> bool:
         # A peer that has not answered yet is not caught up.
-        enough = max(1, self.replica.log.last_slot - MAX_LAG_ENTRIES)
-        return self.is_active(peer) and self.peers[peer].match_slot >= enough
+        min_slot = max(1, self.replica.log.last_slot - MAX_LAG_ENTRIES)
+        return self.is_active(peer) and self.peers[peer].match_slot >= min_slot
 
     def is_active(self, peer: int) -> bool:
         return peer in self.peers and self._is_active(self.peers[peer])
 
     def _is_active(self, progress: Progress) -> bool:
-        return self.replica.now - progress.heard_at < self.replica.timing.election_min
+        return self.replica.now - progress.last_contact < self.replica.timing.election_min
 
     def _advance_commit(self) -> None:
         replica, log = self.replica, self.replica.log
         matches = [progress.match_slot for progress in self._voting]
         slot = replica.majority_of([log.durable_slot, *matches])
-        if slot >= self.first_own_slot:
+        if slot >= self.noop_slot:
             replica.advance_commit(slot)
 
 
@@ -985,7 +986,7 @@ def is_malformed_append(message: Append) -> bool:
     return not follows or last.slot != message.prev_slot + len(entries) or last.epoch > message.term
 
 
-def _above(message: Append, base: LogPosition) -> Append:
+def _trim_append(message: Append, base: LogPosition) -> Append:
     """Removes the entries up to `base` from the message. All logs of the group agree up to that point."""
     entries = message.entries[base.slot - message.prev_slot :]
     return Append(message.term, base.slot, base.epoch, entries, message.commit)

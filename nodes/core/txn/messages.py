@@ -45,9 +45,9 @@ NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TOO_LATE, BEHIND = r
 class Execute(msgspec.Struct, array_like=True, tag=1):
     """Asks a shard to run `fragments` in order, within `timeout_ms`, and then to proceed as `finish` says.
 
-    In an interactive transaction, this is step `number` at the shard, counted from 1. It builds on the images of step
-    `keep` (0: none). `incarnation` repeats the first `StepResponse` (0: none yet), and `saved` lists the steps of
-    savepoints. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
+    In an interactive transaction, `step` counts the steps at the shard from 1. It builds on the images of step
+    `base_step` (0: none). `incarnation` repeats the first `StepResponse` (0: none yet), and `savepoints` lists the
+    steps to keep. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
     """
 
     txn: bytes
@@ -56,10 +56,10 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     finish: int
     fragments: list[Fragment]
     timeout_ms: int
-    number: int = 0
-    keep: int = 0
+    step: int = 0
+    base_step: int = 0
     incarnation: int = 0
-    saved: tuple[int, ...] = ()
+    savepoints: tuple[int, ...] = ()
     lock_timeout_ms: int = 0
 
 
@@ -73,12 +73,12 @@ class Voted(msgspec.Struct, array_like=True, tag=2):
 
 
 class StepResponse(msgspec.Struct, array_like=True, tag=24):
-    """Answers step `number` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
+    """Answers a `step` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
     >= 0 reports a stale plan. `incarnation` identifies this incarnation of the transaction by this leader."""
 
     txn: bytes
     shard: str
-    number: int
+    step: int
     incarnation: int
     rows: list[ShardRows]
     error: ErrorInfo | None = None
@@ -158,14 +158,14 @@ class Decide(msgspec.Struct, array_like=True, tag=5):
 
 class Decided(msgspec.Struct, array_like=True, tag=6):
     """The commit group reports its decision to the gateway. `expired` means that any decision is forgotten and no new
-    one will be made. `bound` is set if the transaction aborted because its key already has this record."""
+    one will be made. `key_record` is set if the transaction aborted because its key already has this record."""
 
     txn: bytes
     commit: bool
     commit_ts: int
     reason: str
     expired: bool = False
-    bound: KeyRecord | None = None
+    key_record: KeyRecord | None = None
 
 
 class Outcome(msgspec.Struct, array_like=True, tag=7):
@@ -194,12 +194,12 @@ class InDoubt(msgspec.Struct, array_like=True, tag=9):
 
 
 class InDoubtResponse(msgspec.Struct, array_like=True, tag=10):
-    """The gateway answers InDoubt. The participant waits if the transaction is `known`, and otherwise asks the commit
+    """The gateway answers InDoubt. The participant waits if the transaction `is_active`, and otherwise asks the commit
     group."""
 
     txn: bytes
     shard: str
-    known: bool
+    is_active: bool
 
 
 class Wound(msgspec.Struct, array_like=True, tag=11):
@@ -224,7 +224,7 @@ class TxnStatusRequest(msgspec.Struct, array_like=True, tag=12):
     """A gateway asks the commit group for a transaction's status. With `fence`, the commit group aborts it if it is
     undecided."""
 
-    number: int
+    request_id: int
     txn: bytes
     gateway: int
     fence: bool
@@ -234,7 +234,7 @@ class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
     """Answers TxnStatusRequest with a `state` from txstore.protocol.requests, or with "" and a `leader` hint if the
     node does not lead the commit group. The commit group has forgotten the ids created up to `known_since`."""
 
-    number: int
+    request_id: int
     txn: bytes
     state: str
     commit_ts: int
@@ -244,10 +244,10 @@ class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
 
 
 class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
-    """Reads fragments at `ts` for `user`. `number` identifies the read at its gateway. If `slot` is 0, only the leader
+    """Reads fragments at `ts` for `user`. `request_id` is unique at its gateway. If `slot` is 0, only the leader
     answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it."""
 
-    number: int
+    request_id: int
     gateway: int
     ts: int
     fragments: list[Fragment]
@@ -259,14 +259,14 @@ class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
 class CancelRead(msgspec.Struct, array_like=True, tag=28):
     """The gateway cancels a SnapshotRead."""
 
-    number: int
+    request_id: int
     gateway: int
 
 
 class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
     """`rows` is an encoded list[ShardRows] with one result for each fragment."""
 
-    number: int
+    request_id: int
     shard: str
     rows: msgspec.Raw
 
@@ -274,7 +274,7 @@ class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
 class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
     """`cause` has the same meaning as in Refused."""
 
-    number: int
+    request_id: int
     shard: str
     cause: int
     leader: int = 0
@@ -285,12 +285,12 @@ class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
 class CatalogVersionRequest(msgspec.Struct, array_like=True, tag=19):
     """Asks `s0` for its current catalog version, confirmed by a read index."""
 
-    number: int
+    request_id: int
     gateway: int
 
 
 class CatalogVersionResponse(msgspec.Struct, array_like=True, tag=20):
-    number: int
+    request_id: int
     version: int
 
 
@@ -307,7 +307,7 @@ class KeyStatusRequest(msgspec.Struct, array_like=True, tag=22):
     it is free. `since` is a timestamp from before the key's first use, or 0. If records of that time have expired,
     nothing is fenced."""
 
-    number: int
+    request_id: int
     key: bytes
     gateway: int
     fence: bool
@@ -316,12 +316,12 @@ class KeyStatusRequest(msgspec.Struct, array_like=True, tag=22):
 
 class KeyStatusResponse(msgspec.Struct, array_like=True, tag=23):
     """Answers KeyStatusRequest. A missing or fenced `record` proves that nothing committed only if the key was first
-    used after `known_since`. If `leads` is false, the node does not lead the commit group, and `leader` is a hint."""
+    used after `known_since`. Without `is_leader`, the node does not lead the commit group, and `leader` is a hint."""
 
-    number: int
+    request_id: int
     record: KeyRecord | None
     known_since: int
-    leads: bool = True
+    is_leader: bool = True
     leader: int = 0
 
 
@@ -343,14 +343,14 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
 class WatchTable(msgspec.Struct, array_like=True, tag=200):
     """A gateway wants TableChanged as soon as a replica has applied a commit to the table above `ts`."""
 
-    number: int
+    request_id: int
     gateway: int
     table: int
     ts: int
 
 
 class TableChanged(msgspec.Struct, array_like=True, tag=201):
-    number: int
+    request_id: int
 
 
 Message = (

@@ -18,8 +18,8 @@ class Catalog:
 
     def __init__(self) -> None:
         self._engine: Engine | None = None
-        self._users: tuple[int, dict[str, TableDef]] = (-1, {})
-        self._builders: tuple[int, list[str]] = (-1, [])
+        self._user_tables: tuple[int, dict[str, TableDef]] = (-1, {})
+        self._job_ids: tuple[int, list[str]] = (-1, [])
         self._lineage: tuple[int, Lineage] = (-1, Lineage([]))
         self._waiting: list[tuple[int, Callable[[], None]]] = []
         self.version = 0
@@ -36,7 +36,7 @@ class Catalog:
         for callback in ready:
             callback()
 
-    def when(self, version: int, callback: Callable[[], None]) -> None:
+    def on_version(self, version: int, callback: Callable[[], None]) -> None:
         """Calls `callback` as soon as this node has that version, which may be at once."""
         if version <= self.version:
             callback()
@@ -56,11 +56,11 @@ class Catalog:
         return 0 if self._engine is None else self._engine.watermarks.largest_ts
 
     @property
-    def builders(self) -> list[str]:
-        """Returns the marks of the requests that have staged entries (nodes/sql/ddl/planner.py)."""
-        if self._engine is not None and self._builders[0] != self.version:
-            self._builders = (self.version, sorted({each.builder for each in self._engine.tables() if each.builder}))
-        return self._builders[1]
+    def job_ids(self) -> list[str]:
+        """Returns the job ids of the requests that have staged entries (nodes/sql/ddl/planner.py)."""
+        if self._engine is not None and self._job_ids[0] != self.version:
+            self._job_ids = (self.version, sorted({each.job_id for each in self._engine.tables() if each.job_id}))
+        return self._job_ids[1]
 
     @property
     def lineage(self) -> Lineage:
@@ -76,12 +76,15 @@ class Catalog:
     def objects(self) -> list[TableDef]:
         """Returns the entries that users have created and that are complete, in any order."""
         entries = [] if self._engine is None else self._engine.tables()
-        return [each for each in entries if not each.builder and each.id != CATALOG_TABLE]
+        return [each for each in entries if not each.job_id and each.id != CATALOG_TABLE]
 
     @property
-    def users(self) -> dict[str, TableDef]:
+    def user_tables(self) -> dict[str, TableDef]:
         """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
-        if self._engine is not None and self._users[0] != self.version:
+        if self._engine is not None and self._user_tables[0] != self.version:
             tables = [each for each in self.objects if each.kind == TABLE]
-            self._users = (self.version, {table.name: table for table in sorted(tables, key=lambda table: table.name)})
-        return self._users[1]
+            self._user_tables = (
+                self.version,
+                {table.name: table for table in sorted(tables, key=lambda table: table.name)},
+            )
+        return self._user_tables[1]

@@ -60,9 +60,9 @@ def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
             return TransactionAborted(f"the transaction was aborted for good: {reason}")
         return TransactionAborted(f"the transaction was aborted: {reason}; it can be tried again", retryable=True)
     if cause == BUSY:
-        why = refusal.error or Unavailable("too many transactions are under way").info
-        message = f"{refusal.shard} takes nothing new: {why.message}; it did not happen"
-        return Unavailable(message, detail=dict(why.detail))
+        info = refusal.error or Unavailable("too many transactions are under way").info
+        message = f"{refusal.shard} takes nothing new: {info.message}; it did not happen"
+        return Unavailable(message, detail=dict(info.detail))
     if cause == TOO_LATE:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
     return _conflict(refusal, table_of(refusal.table))
@@ -106,10 +106,10 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
     types = [table.columns[i].type for i in table.primary_key]
     values = keys.decode(types, key)
     if isinstance(table.detail, IndexDef):
-        given = indexes.shown(table.detail, values)
+        decoded = indexes.display_values(table.detail, values)
     else:
-        given = [to_client(name, value) for name, value in zip(types, values, strict=False)]
-    return [truncate_message(value) if isinstance(value, str) else value for value in given]
+        decoded = [to_client(name, value) for name, value in zip(types, values, strict=False)]
+    return [truncate_message(value) if isinstance(value, str) else value for value in decoded]
 
 
 def describe_lock(table: TableDef | None, key: Sequence[Value]) -> str:

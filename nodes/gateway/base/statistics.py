@@ -21,10 +21,10 @@ from nodes.sql.schema import Fragment
 from txstore.protocol import ids
 from txstore.protocol.workload import OTHER_STATEMENTS, KeyCounts, ShardCounts, StatementCounts, StatisticsPeriod
 
-PERIOD_TICKS, PERIODS_KEPT, PERIODS_PER_RESPONSE = 200, 30, 6
+PERIOD_TICKS, MAX_PERIODS, PERIODS_PER_RESPONSE = 200, 30, 6
 MAX_TEXTS, MAX_TEXTS_PER_USER = 300, 100
-SHARD_COUNTS = 1_000
-KEYS_COUNTED, KEYS_REPORTED, KEY_BYTES, LOCKS_READ = 512, 20, 200, 8
+MAX_SHARD_COUNTERS = 1_000
+MAX_TRACKED_KEYS, KEYS_REPORTED, KEY_BYTES, MAX_SAMPLED_LOCKS = 512, 20, 200, 8
 
 
 class StatementStatistics:
@@ -32,14 +32,14 @@ class StatementStatistics:
 
     def __init__(self, node: int, boot: int, table_of: TableOf) -> None:
         self.current: dict[bytes, list[BoundStatement]] = {}
-        self._node, self._number, self._table_of = node, boot << 32, table_of
-        self._closed: deque[tuple[int, StatisticsPeriod]] = deque(maxlen=PERIODS_KEPT)
+        self._node, self._period_id, self._table_of = node, boot << 32, table_of
+        self._closed: deque[tuple[int, StatisticsPeriod]] = deque(maxlen=MAX_PERIODS)
         self._statements: dict[str, StatementCounts] = {}
         self._texts_of_user: Counter[int] = Counter()
         self._shards: dict[tuple[int, int], list[int]] = {}
         self._keys: dict[Resource, int] = {}
 
-    def ran(self, bounds: list[BoundStatement], user: int, seconds: float, is_failed: bool) -> None:
+    def record_run(self, bounds: list[BoundStatement], user: int, seconds: float, is_failed: bool) -> None:
         """Counts the statements of a finished request."""
         for bound in bounds:
             counts = self._counts(bound.text, user)
@@ -48,30 +48,30 @@ class StatementStatistics:
             counts.total_s += max(seconds, 0.0) / len(bounds)
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
-            if bound.call is None:
-                self.touched(bound.fragments.items())
+            if bound.gathered is None:
+                self.record_access(bound.fragments.items())
 
-    def aborted(self, bounds: list[BoundStatement], user: int) -> None:
+    def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
         for bound in bounds:
             self._counts(bound.text, user).aborts += 1
 
-    def waited(self, wait: LockWaited) -> None:
+    def record_wait(self, wait: LockWaited) -> None:
         bounds = self.current.get(wait.txn, [])
         if 0 <= wait.statement < len(bounds):
             self._counts(bounds[wait.statement].text, ids.owner_of(wait.txn)).lock_wait_s += wait.waited_ms / 1_000
 
     def tick(self, now: int) -> None:
         if now % PERIOD_TICKS == 0 and self._statements:
-            self._number += 1
+            self._period_id += 1
             statements = list(self._statements.values())
-            period = StatisticsPeriod(self._node, self._number, statements, self._loads(), self._hot_keys())
+            period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
             self._closed.append((now, period))
             self._statements, self._shards, self._keys = {}, {}, {}
             self._texts_of_user.clear()
 
     def periods(self, after: int, now: int) -> list[StatisticsPeriod]:
         """Returns the oldest closed periods whose number is above `after`."""
-        after = 0 if after > self._number else after  # the caller knew an earlier cluster
+        after = 0 if after > self._period_id else after  # the caller knew an earlier cluster
         found = [replace(each, age_ms=(now - end) * TICK_MS) for end, each in self._closed if each.number > after]
         return found[:PERIODS_PER_RESPONSE]
 
@@ -84,22 +84,22 @@ class StatementStatistics:
             counts = self._statements.setdefault(text, StatementCounts(text))
         return counts
 
-    def touched(self, fragments: Iterable[tuple[int, Fragment]]) -> None:
+    def record_access(self, fragments: Iterable[tuple[int, Fragment]]) -> None:
         """Counts one statement for the table and the keys of each fragment, on the shard with that number."""
         for shard, fragment in fragments:
             if not shard or not fragment.tables:
                 continue
             place = (fragment.tables[0][0], shard)
-            if place in self._shards or len(self._shards) < SHARD_COUNTS:
+            if place in self._shards or len(self._shards) < MAX_SHARD_COUNTERS:
                 self._shards.setdefault(place, [0, 0])[fragment.writes] += 1
-            for lock in fragment.locks[:LOCKS_READ]:
+            for lock in fragment.locks[:MAX_SAMPLED_LOCKS]:
                 if 0 < len(lock.key) <= KEY_BYTES and lock.mode[0] != "I":
                     self._count_key((lock.table, lock.key))
 
     def _count_key(self, key: Resource) -> None:
         """Finds frequent keys in bounded memory (Misra and Gries, 1982). A count is low by at most 1/512 of all."""
         self._keys[key] = self._keys.get(key, 0) + 1
-        if len(self._keys) > KEYS_COUNTED:
+        if len(self._keys) > MAX_TRACKED_KEYS:
             self._keys = {each: count - 1 for each, count in self._keys.items() if count > 1}
 
     def _loads(self) -> list[ShardCounts]:

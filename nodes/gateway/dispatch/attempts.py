@@ -29,7 +29,7 @@ from txstore.protocol import ids
 DEFAULT_COMMIT_GROUP = "c1"  # decides transactions over several shards; it also has the oracle, which saves a message
 PREFETCH_TICKS = 10
 TIMESTAMP_TTL_TICKS = 20
-OUTCOMES_KEPT = 1_000
+MAX_OUTCOMES = 1_000
 HANDLERS: dict[type, str] = {
     Voted: "on_voted", Finished: "on_finished", Refused: "on_refused",
     Decided: "on_decided", LeaderRedirect: "on_redirect", Wound: "on_wound",
@@ -101,22 +101,22 @@ class AttemptRegistry:
             return None
         return Refused(txn, ids.commit_group_of(txn), TOO_LATE)
 
-    def failure(self, end: Aborted | Unknown | Unreachable) -> tuple[StoreError, str]:
+    def failure(self, outcome: Aborted | Unknown | Unreachable) -> tuple[StoreError, str]:
         """Returns the error for the client, and the cause of the abort ("" if the attempt may have committed)."""
-        if isinstance(end, Aborted):
-            return error_of(end.refusal, self._catalog.table_of), cause_of(end.refusal)
-        if isinstance(end, Unknown):
-            return OutcomeUnknown(f"{end.reason}: ask for the fate of the transaction, or fence it"), ""
+        if isinstance(outcome, Aborted):
+            return error_of(outcome.refusal, self._catalog.table_of), cause_of(outcome.refusal)
+        if isinstance(outcome, Unknown):
+            return OutcomeUnknown(f"{outcome.reason}: ask for the fate of the transaction, or fence it"), ""
         message = "the rows of all shards had come, but were not merged by the deadline"
-        if end.unanswered:
+        if outcome.unanswered:
             message = "not all shards had answered by the deadline: "
-            message += "; ".join(map(self._host.explain_timeout, end.unanswered))
+            message += "; ".join(map(self._host.explain_timeout, outcome.unanswered))
         return Unavailable(f"{message}; it did not happen"), UNANSWERED
 
-    def remember_outcome(self, txn: bytes, state: str, why: str) -> None:
+    def remember_outcome(self, txn: bytes, state: str, reason: str) -> None:
         """Remembers a final outcome that no log may have: an abort, or a commit that changed nothing."""
-        self.outcomes[txn] = (state, why)
-        if len(self.outcomes) > OUTCOMES_KEPT:
+        self.outcomes[txn] = (state, reason)
+        if len(self.outcomes) > MAX_OUTCOMES:
             del self.outcomes[next(iter(self.outcomes))]
 
     # -- messages and time

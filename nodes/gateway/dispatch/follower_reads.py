@@ -36,7 +36,7 @@ from nodes.sql.schema import Fragment
 KEEP_POLLING_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
 MIN_POLL_TICKS, MAX_POLL_TICKS = 4, 40  # bounds of the polling interval, which is a quarter of the allowed staleness
 REMOTE_TIMEOUT_TICKS = 20
-CLOSED_KEPT, FETCHES_KEPT = 8, 32
+MAX_CLOSED, MAX_FETCHES = 8, 32
 
 
 class StalenessBound(NamedTuple):
@@ -61,7 +61,7 @@ class ClosedTimestamps:
         self._host = host
         self._observe = observe
         self._closed: dict[str, deque[ClosedTimestamp]] = {}  # timestamps rise
-        self._fetches: deque[tuple[int, int]] = deque(maxlen=FETCHES_KEPT)  # (drawn_ms, ts), both rise
+        self._fetches: deque[tuple[int, int]] = deque(maxlen=MAX_FETCHES)  # (fetched_ms, ts), both rise
         self._poll_until: dict[str, int] = {}
         self._period = MAX_POLL_TICKS
         self._fetched_at = -MAX_POLL_TICKS
@@ -74,9 +74,9 @@ class ClosedTimestamps:
         self._period = min(self._period, max(MIN_POLL_TICKS, staleness.staleness_ms // (4 * TICK_MS)))
         found: dict[str, ClosedTimestamp] = {}
         for shard in shards:
-            known = self._applied(shard)
-            if known:
-                found[shard] = known[-1]
+            closed = self._applied(shard)
+            if closed:
+                found[shard] = closed[-1]
         oldest = min(found.values(), default=None)
         if oldest is None or len(found) < len(list(shards)):
             return None
@@ -90,10 +90,10 @@ class ClosedTimestamps:
         self._keep_polling(shards)
         found: dict[str, ClosedTimestamp] = {}
         for shard in shards:
-            known = next((each for each in self._applied(shard) if each.ts >= ts), None)
-            if known is None:
+            closed = next((each for each in self._applied(shard) if each.ts >= ts), None)
+            if closed is None:
                 return None
-            found[shard] = known._replace(ts=ts)
+            found[shard] = closed._replace(ts=ts)
         return found
 
     def _keep_polling(self, shards: Iterable[str]) -> None:
@@ -106,10 +106,10 @@ class ClosedTimestamps:
         return [each for each in self._closed.get(shard, ()) if each.slot <= applied or applied < 0]
 
     def on_closed(self, message: ClosedTimestampResponse) -> None:
-        known = self._closed.setdefault(message.shard, deque(maxlen=CLOSED_KEPT))
+        closed = self._closed.setdefault(message.shard, deque(maxlen=MAX_CLOSED))
         fetched_ms = max((fetched_ms for fetched_ms, ts in self._fetches if ts <= message.ts), default=-1)
-        if fetched_ms >= 0 and (not known or message.ts > known[-1].ts):
-            known.append(ClosedTimestamp(message.ts, message.slot, fetched_ms))
+        if fetched_ms >= 0 and (not closed or message.ts > closed[-1].ts):
+            closed.append(ClosedTimestamp(message.ts, message.slot, fetched_ms))
 
     def tick(self) -> None:
         if not self._poll_until:
@@ -142,7 +142,7 @@ class FollowerRead:
     def __init__(
         self,
         host: GatewayHost,
-        number: int,
+        request_id: int,
         parts: Mapping[str, list[Fragment]],
         closed: Mapping[str, ClosedTimestamp],
         deadline: int,
@@ -153,28 +153,28 @@ class FollowerRead:
         self._callback = callback
         self._missing = dict.fromkeys(parts)
         self._rows: dict[str, msgspec.Raw] = {}
-        left = max(1, deadline - host.now)
-        self._number = number
-        self._replicas = {shard: self._replica(shard, number) for shard in parts}
+        ticks_left = max(1, deadline - host.now)
+        self._request_id = request_id
+        self._replicas = {shard: self._replica(shard, request_id) for shard in parts}
         is_local = set(self._replicas.values()) == {host.node}  # a local read may be slow, but cannot be lost
-        timeout = left if is_local else REMOTE_TIMEOUT_TICKS
-        self._times_out_at = host.now + min(timeout, max(1, left // 2))
+        timeout = ticks_left if is_local else REMOTE_TIMEOUT_TICKS
+        self._times_out_at = host.now + min(timeout, max(1, ticks_left // 2))
         for shard, fragments in parts.items():
             ts, slot, _ = closed[shard]
-            message = SnapshotRead(number, host.node, ts, fragments, left * TICK_MS, slot, user)
+            message = SnapshotRead(request_id, host.node, ts, fragments, ticks_left * TICK_MS, slot, user)
             host.send(self._replicas[shard], shard, message)
 
     def cancel(self) -> None:
         """Cancels the read at the replicas that have not answered."""
         for shard in self._missing:
-            self._host.send(self._replicas[shard], shard, CancelRead(self._number, self._host.node))
+            self._host.send(self._replicas[shard], shard, CancelRead(self._request_id, self._host.node))
 
-    def _replica(self, shard: str, number: int) -> int:
+    def _replica(self, shard: str, request_id: int) -> int:
         host = self._host
         if host.applied_slot(shard) >= 0:
             return host.node
         others = [each for each in host.members_of(shard) if each != host.node and host.is_connected(each)]
-        return others[number % len(others)] if others else host.node
+        return others[request_id % len(others)] if others else host.node
 
     def on_rows(self, message: SnapshotRows) -> None:
         if message.shard in self._missing:

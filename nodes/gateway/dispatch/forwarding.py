@@ -14,37 +14,37 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.messages import COMMIT, TxnRequest
 from txstore.protocol.requests import Reply, Results
 
-Answer = Callable[[Any], None]
+Respond = Callable[[Any], None]
 RESEND_TICKS = 20
-RESPONSES_KEPT = 1_000
+MAX_RESPONSES = 1_000
 
 
 class _ForwardedCall:
-    def __init__(self, node: int, request: ForwardRequest, deadline: int, callback: Answer) -> None:
+    def __init__(self, node: int, request: ForwardRequest, deadline: int, callback: Respond) -> None:
         self.node, self.request, self.deadline, self.callback = node, request, deadline, callback
         self.sent_at = 0
 
 
 class Forwarder:
     """Resends a call until it is answered, while the holder is connected. The holder recognizes a repeat by its number,
-    and runs `call_request(message, callback)` only once."""
+    and runs `handle(message, callback)` only once."""
 
-    def __init__(self, host: GatewayHost, call_request: Callable[[TxnRequest, Answer], None]) -> None:
+    def __init__(self, host: GatewayHost, handle: Callable[[TxnRequest, Respond], None]) -> None:
         self._host = host
-        self._handle = call_request
+        self._handle = handle
         self._forwarded: dict[int, _ForwardedCall] = {}
         self._responses: dict[tuple[int, int], ForwardResponse | None] = {}  # answers to other nodes, oldest first
-        self._number = host.boot << 40
+        self._request_id = host.boot << 40
 
-    def forward(self, node: int, message: TxnRequest, callback: Answer) -> None:
+    def forward(self, node: int, message: TxnRequest, callback: Respond) -> None:
         host = self._host
         if not host.is_connected(node):
             callback(_not_connected(node, host.node, message))
             return
-        self._number += 1
+        self._request_id += 1
         deadline = deadline_after(host.now, message.timeout_ms) + 1  # lets the holder's own timeout error come first
-        call = _ForwardedCall(node, ForwardRequest(self._number, host.node, message), deadline, callback)
-        self._forwarded[self._number] = call
+        call = _ForwardedCall(node, ForwardRequest(self._request_id, host.node, message), deadline, callback)
+        self._forwarded[self._request_id] = call
         self._send(call)
 
     def _send(self, call: _ForwardedCall) -> None:
@@ -53,31 +53,31 @@ class Forwarder:
 
     def on_request(self, message: ForwardRequest) -> None:
         """Runs a forwarded call once. A repeat gets the same answer."""
-        key = (message.node, message.number)
+        key = (message.node, message.request_id)
         if key in self._responses:
-            if (answer := self._responses[key]) is not None:
-                self._host.send(message.node, GATEWAY, answer)
+            if (response := self._responses[key]) is not None:
+                self._host.send(message.node, GATEWAY, response)
             return
         self._responses[key] = None
-        if len(self._responses) > RESPONSES_KEPT:
+        if len(self._responses) > MAX_RESPONSES:
             del self._responses[next(iter(self._responses))]
 
-        def callback(end: Reply | Results | StoreError) -> None:
-            answer = ForwardResponse(message.number)
-            if isinstance(end, StoreError):
-                answer.error = end.info
-            elif isinstance(end, Reply):
-                answer.reply = end
+        def callback(outcome: Reply | Results | StoreError) -> None:
+            response = ForwardResponse(message.request_id)
+            if isinstance(outcome, StoreError):
+                response.error = outcome.info
+            elif isinstance(outcome, Reply):
+                response.reply = outcome
             else:
-                answer.results = end
+                response.results = outcome
             if key in self._responses:
-                self._responses[key] = answer
-            self._host.send(message.node, GATEWAY, answer)
+                self._responses[key] = response
+            self._host.send(message.node, GATEWAY, response)
 
-        self._handle(message.call_request, callback)
+        self._handle(message.txn_request, callback)
 
     def on_response(self, message: ForwardResponse) -> None:
-        call = self._forwarded.pop(message.number, None)
+        call = self._forwarded.pop(message.request_id, None)
         if call is None:
             return
         if message.error is not None:
@@ -87,28 +87,28 @@ class Forwarder:
 
     def tick(self) -> None:
         now = self._host.now
-        for number, call in list(self._forwarded.items()):
+        for request_id, call in list(self._forwarded.items()):
             is_due = now - call.sent_at >= RESEND_TICKS
             if now >= call.deadline:
-                del self._forwarded[number]
+                del self._forwarded[request_id]
                 call.callback(_lost(call, "did not answer by the deadline"))
             elif is_due and not self._host.is_connected(call.node):
-                del self._forwarded[number]
+                del self._forwarded[request_id]
                 call.callback(_lost(call, f"is not connected to {node_name(self._host.node)} any more"))
             elif is_due:
                 self._send(call)
 
 
-def _not_connected(node: int, here: int, call_request: TxnRequest) -> StoreError:
-    who = f"{node_name(node)}, which holds the transaction, is not connected to {node_name(here)}"
-    message = f"{who}: this was not done. Ask again, or begin anew, because a node that dies loses its transactions"
-    return Unavailable(f"{message} (a fence makes that certain)", transaction=call_request.id)
+def _not_connected(node: int, local_node: int, txn_request: TxnRequest) -> StoreError:
+    holder = f"{node_name(node)}, which holds the transaction, is not connected to {node_name(local_node)}"
+    message = f"{holder}: this was not done. Ask again, or begin anew, because a node that dies loses its transactions"
+    return Unavailable(f"{message} (a fence makes that certain)", transaction=txn_request.id)
 
 
-def _lost(call: _ForwardedCall, why: str) -> StoreError:
-    call_request = call.request.call_request
-    who = f"{node_name(call.node)}, which holds the transaction, {why}"
-    if call_request.verb == COMMIT:
-        return OutcomeUnknown(f"{who}: ask for the fate of the transaction, or fence it", transaction=call_request.id)
-    message = f"{who}; it is not committed, but this request may have run in it: do not repeat it, but roll it back"
-    return Unavailable(message, retryable=False, transaction=call_request.id)
+def _lost(call: _ForwardedCall, reason: str) -> StoreError:
+    txn_request = call.request.txn_request
+    holder = f"{node_name(call.node)}, which holds the transaction, {reason}"
+    if txn_request.op == COMMIT:
+        return OutcomeUnknown(f"{holder}: ask for the fate of the transaction, or fence it", transaction=txn_request.id)
+    message = f"{holder}; it is not committed, but this request may have run in it: do not repeat it, but roll it back"
+    return Unavailable(message, retryable=False, transaction=txn_request.id)

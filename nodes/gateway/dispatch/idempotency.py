@@ -53,10 +53,10 @@ class IdempotencyKey:
         self._digest = digest
 
     def binding(self, shards: list[str], results: Results) -> KeyBinding:
-        kept = _encoder.encode((shards, results))
-        return KeyBinding(self.key, self._digest, kept if len(kept) <= MAX_RESULT_BYTES else b"")
+        encoded = _encoder.encode((shards, results))
+        return KeyBinding(self.key, self._digest, encoded if len(encoded) <= MAX_RESULT_BYTES else b"")
 
-    def answer(self, record: KeyRecord) -> Reply | StoreError:
+    def replay(self, record: KeyRecord) -> Reply | StoreError:
         """Returns the answer to this request, given that its key already has a record."""
         if not record.txn:
             return TransactionAborted("nothing will ever be committed under this key: it is fenced")
@@ -82,16 +82,16 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
     return IdempotencyKey(request.key.lower(), key, hashlib.blake2b(content, digest_size=16).digest())
 
 
-def status_of_key(text: str, known: KeyStatusResponse, since: int) -> TxnStatus | StoreError:
+def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus | StoreError:
     """Returns NotFound for an unknown key. A key without a known commit is EXPIRED if its first use (`since`) precedes
     the commit group's records: a commit may have been forgotten, even if the key was fenced later."""
-    record = known.record
-    if (record is None or not record.txn) and 0 < since <= known.known_since:
-        return TxnStatus(text, EXPIRED, UNKNOWN, 0, "", known_since=known.known_since)
+    record = status.record
+    if (record is None or not record.txn) and 0 < since <= status.known_since:
+        return TxnStatus(text, EXPIRED, UNKNOWN, 0, "", known_since=status.known_since)
     if record is None:
-        when = ids.time_at(known.known_since).isoformat()
+        when = ids.time_at(status.known_since).isoformat()
         message = f"nothing is known of this key; that is conclusive if it was first sent after {when}"
-        return NotFound(message, transaction=text, detail={"known_since": known.known_since})
+        return NotFound(message, transaction=text, detail={"known_since": status.known_since})
     if not record.txn:
         return TxnStatus(text, ABORTED, DID_NOT_HAPPEN, 0, FENCED)
     return TxnStatus(text, COMMITTED, HAPPENED, record.commit_ts, "", ids.to_text(record.txn))

@@ -61,7 +61,7 @@ class LeaderRead:
     def __init__(
         self,
         host: GatewayHost,
-        number: int,
+        request_id: int,
         parts: dict[str, list[Fragment]],
         deadline: int,
         as_of: AsOf | None,
@@ -69,9 +69,9 @@ class LeaderRead:
         try_followers: Callable[[int, Callable[[Rows | None], None]], bool] = no_followers,
         user: int = 0,
     ) -> None:
-        self.is_over = False
+        self.is_done = False
         self._host = host
-        self._number = number
+        self._request_id = request_id
         self._parts = {shard: _ShardRead(fragments) for shard, fragments in parts.items()}
         self._deadline = deadline
         self._callback = callback
@@ -90,7 +90,7 @@ class LeaderRead:
 
     def on_rows(self, message: SnapshotRows) -> None:
         part = self._parts.get(message.shard)
-        if self.is_over or part is None:
+        if self.is_done or part is None:
             return
         part.rows = message.rows
         if all(p.rows is not None for p in self._parts.values()):
@@ -98,7 +98,7 @@ class LeaderRead:
 
     def on_refused(self, message: SnapshotRefused) -> None:
         part = self._parts.get(message.shard)
-        if self.is_over or part is None or part.rows is not None:
+        if self.is_done or part is None or part.rows is not None:
             return
         if message.cause == NOT_LEADER:
             part.sent_to = 0
@@ -111,10 +111,10 @@ class LeaderRead:
 
     def cancel(self) -> None:
         """Cancels the read at the leaders that have not answered."""
-        self.is_over = True
+        self.is_done = True
         for shard, part in self._parts.items():
             if part.sent_to and part.rows is None:
-                self._host.send(part.sent_to, shard, CancelRead(self._number, self._host.node))
+                self._host.send(part.sent_to, shard, CancelRead(self._request_id, self._host.node))
 
     def tick(self) -> None:
         now = self._host.now
@@ -128,12 +128,12 @@ class LeaderRead:
                     self._send(shard)
 
     def _explain_timeout(self) -> str:
-        silent = [shard for shard, part in self._parts.items() if part.rows is None] if self._ts else ["c1"]
-        why = "; ".join(map(self._host.explain_timeout, silent))
-        return f"no {'rows' if self._ts else 'timestamp'} by the deadline: {why}"
+        pending = [shard for shard, part in self._parts.items() if part.rows is None] if self._ts else ["c1"]
+        reason = "; ".join(map(self._host.explain_timeout, pending))
+        return f"no {'rows' if self._ts else 'timestamp'} by the deadline: {reason}"
 
     def _on_timestamp(self, newest: int) -> None:
-        if self.is_over:
+        if self.is_done:
             return
         try:
             self._ts = self._as_of.at(newest) if self._as_of is not None else newest
@@ -150,7 +150,7 @@ class LeaderRead:
 
     def _on_follower_rows(self, rows: Rows | None) -> None:
         self._is_at_followers = False
-        if self.is_over:
+        if self.is_done:
             return
         if rows is None:
             self._read_from_leaders()
@@ -166,13 +166,13 @@ class LeaderRead:
     def _send(self, shard: str) -> None:
         part = self._parts[shard]
         left_ms = max(1, self._deadline - self._host.now) * TICK_MS
-        message = SnapshotRead(self._number, self._host.node, self._ts, part.fragments, left_ms, 0, self._user)
+        message = SnapshotRead(self._request_id, self._host.node, self._ts, part.fragments, left_ms, 0, self._user)
         part.sent_to = self._host.to_leader(shard, message)
         part.sent_at = self._host.now
 
     def _end(self, error: StoreError | None, stale: int = -1) -> None:
-        if not self.is_over:
-            self.is_over = True
+        if not self.is_done:
+            self.is_done = True
             rows = {shard: part.rows for shard, part in self._parts.items() if part.rows is not None}
             self._callback(self._ts, rows, error, stale)
 
@@ -206,10 +206,10 @@ class ReadRouter:
         """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
 
-        def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+        def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
             done.resolve((ts, rows, error, stale))
 
-        self.begin(parts, deadline, as_of, ended, done.cancellers.append, staleness, user)
+        self.begin(parts, deadline, as_of, on_done, done.cancellers.append, staleness, user)
         ts, rows, error, stale = await done
         if stale >= 0:
             raise StalePlan(stale)
@@ -235,13 +235,13 @@ class ReadRouter:
             return
         ts = min(closed.values()).ts
 
-        def ended(rows: Rows | None) -> None:
+        def on_done(rows: Rows | None) -> None:
             if rows is None:
                 self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user)
             else:
                 callback(ts, rows, None, -1)
 
-        self._read_from_replicas(parts, closed, deadline, ended, add_canceller, user)
+        self._read_from_replicas(parts, closed, deadline, on_done, add_canceller, user)
 
     def tick(self) -> None:
         for read in list(self.running.values()):
@@ -257,14 +257,14 @@ class ReadRouter:
         add_canceller: AddCanceller,
         user: int,
     ) -> None:
-        number = self._next_request_id()
+        request_id = self._next_request_id()
 
-        def ended(rows: Rows | None) -> None:
-            if self.running.pop(number, None) is not None:
+        def on_done(rows: Rows | None) -> None:
+            if self.running.pop(request_id, None) is not None:
                 callback(rows)
 
-        add_canceller(partial(self._cancel, number))
-        self.running[number] = FollowerRead(self._host, number, parts, closed, deadline, ended, user)
+        add_canceller(partial(self._cancel, request_id))
+        self.running[request_id] = FollowerRead(self._host, request_id, parts, closed, deadline, on_done, user)
 
     def _read_from_leaders(
         self,
@@ -276,37 +276,37 @@ class ReadRouter:
         user: int,
     ) -> None:
         """Starts a LeaderRead. It still tries replicas first for a past time that all shards have closed."""
-        number = self._next_request_id()
+        request_id = self._next_request_id()
 
-        def try_followers(ts: int, ended: Callable[[Rows | None], None]) -> bool:
+        def try_followers(ts: int, on_done: Callable[[Rows | None], None]) -> bool:
             closed = self._closed.find_past(parts, ts)
             if closed is not None:
-                self._read_from_replicas(parts, closed, deadline, ended, add_canceller, user)
+                self._read_from_replicas(parts, closed, deadline, on_done, add_canceller, user)
             return closed is not None
 
-        def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
-            self.running.pop(number, None)
+        def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+            self.running.pop(request_id, None)
             self._observe(ts)
             callback(ts, rows, error, stale)
 
-        add_canceller(partial(self._cancel, number))
-        run = LeaderRead(self._host, number, parts, deadline, as_of, ended, try_followers, user)
-        self.running[number] = run
+        add_canceller(partial(self._cancel, request_id))
+        run = LeaderRead(self._host, request_id, parts, deadline, as_of, on_done, try_followers, user)
+        self.running[request_id] = run
         run.begin(self._newest_ts())
 
-    def _cancel(self, number: int) -> None:
+    def _cancel(self, request_id: int) -> None:
         """Cancels a read at its shards."""
-        if (read := self.running.pop(number, None)) is not None:
+        if (read := self.running.pop(request_id, None)) is not None:
             read.cancel()
 
     def _on_rows(self, sender: int, message: SnapshotRows) -> None:
-        read = self.running.get(message.number)
+        read = self.running.get(message.request_id)
         if read is not None:
             read.on_rows(message)
 
     def _on_refused(self, sender: int, message: SnapshotRefused) -> None:
         if message.cause == NOT_LEADER:
             self._host.on_leader_hint(message.shard, sender, message.leader)
-        read = self.running.get(message.number)
+        read = self.running.get(message.request_id)
         if read is not None:
             read.on_refused(message)

@@ -75,7 +75,7 @@ class Rpc(ABC):
 
     def __init__(self, host: GatewayHost, group: str, message: Any, deadline: int, callback: RpcCallback) -> None:
         self.group = group
-        self.is_over = False
+        self.is_done = False
         self._host = host
         self._message = message
         self._deadline = deadline
@@ -96,10 +96,10 @@ class Rpc(ABC):
         elif leader and (leader != self._sent_to or now - self._sent_at >= RESEND_TICKS):
             self._send()
 
-    def end(self, answer: Any, error: StoreError | None) -> None:
-        if not self.is_over:
-            self.is_over = True
-            self._callback(answer, error)
+    def end(self, response: Any, error: StoreError | None) -> None:
+        if not self.is_done:
+            self.is_done = True
+            self._callback(response, error)
 
     def is_from_leader(self, message: Any) -> bool:
         """Returns False if the sender is not the leader. Its message then carries a leader hint."""
@@ -117,26 +117,26 @@ class Rpc(ABC):
 
 
 class CatalogRpc(Rpc):
-    """Asks `s0` for its catalog version, and ends when `when(version, callback)` reports that this node has it."""
+    """Asks `s0` for its catalog version, and ends when `on_version(version, callback)` says that this node has it."""
 
     response_type = CatalogVersionResponse
 
     def __init__(
         self,
         host: GatewayHost,
-        number: int,
-        when: Callable[[int, Callable[[], None]], None],
+        request_id: int,
+        on_version: Callable[[int, Callable[[], None]], None],
         deadline: int,
         callback: RpcCallback,
     ) -> None:
-        self._when = when
+        self._on_version = on_version
         self._is_answered = False
-        super().__init__(host, "s0", CatalogVersionRequest(number, host.node), deadline, callback)
+        super().__init__(host, "s0", CatalogVersionRequest(request_id, host.node), deadline, callback)
 
     def on_response(self, message: CatalogVersionResponse) -> None:
         if not self._is_answered:
             self._is_answered = True
-            self._when(message.version, lambda: self.end(message.version, None))
+            self._on_version(message.version, lambda: self.end(message.version, None))
 
 
 class WatchRpc(Rpc):
@@ -145,9 +145,9 @@ class WatchRpc(Rpc):
     response_type = TableChanged
 
     def __init__(
-        self, host: GatewayHost, number: int, shard: str, table: int, ts: int, deadline: int, callback: RpcCallback
+        self, host: GatewayHost, request_id: int, shard: str, table: int, ts: int, deadline: int, callback: RpcCallback
     ) -> None:
-        super().__init__(host, shard, WatchTable(number, host.node, table, ts), deadline, callback)
+        super().__init__(host, shard, WatchTable(request_id, host.node, table, ts), deadline, callback)
 
     def on_response(self, message: TableChanged) -> None:
         self.end(message, None)
@@ -159,16 +159,16 @@ class TransferLeaderRpc(Rpc):
     response_type = MoveLeaderResponse
 
     def __init__(
-        self, host: GatewayHost, number: int, group: str, to: int, deadline: int, callback: RpcCallback
+        self, host: GatewayHost, request_id: int, group: str, to: int, deadline: int, callback: RpcCallback
     ) -> None:
         self._to = to
-        super().__init__(host, group, MoveLeaderRequest(number, host.node, to), deadline, callback)
+        super().__init__(host, group, MoveLeaderRequest(request_id, host.node, to), deadline, callback)
 
     def is_from_leader(self, message: MoveLeaderResponse) -> bool:
-        return message.leads or message.refusal != ""
+        return message.is_leader or message.refusal != ""
 
     def on_response(self, message: MoveLeaderResponse) -> None:
-        if message.leads:
+        if message.is_leader:
             self.end(Leadership(message.group, message.leader, message.epoch), None)
         else:
             self.end(None, Unavailable(f"{message.refusal}; the leader has not changed"))
@@ -184,12 +184,12 @@ class AdminRpc(Rpc):
     response_type = AdminResponse
 
     def __init__(
-        self, host: GatewayHost, number: int, order: MembershipCommand, deadline: int, callback: RpcCallback
+        self, host: GatewayHost, request_id: int, command: MembershipCommand, deadline: int, callback: RpcCallback
     ) -> None:
-        super().__init__(host, "s0", AdminRequest(number, host.node, order), deadline, callback)
+        super().__init__(host, "s0", AdminRequest(request_id, host.node, command), deadline, callback)
 
     def is_from_leader(self, message: AdminResponse) -> bool:
-        return message.leads
+        return message.is_leader
 
     def on_response(self, message: AdminResponse) -> None:
         if message.error is not None:
@@ -210,7 +210,7 @@ class IdempotencyKeyRpc(Rpc):
     def __init__(
         self,
         host: GatewayHost,
-        number: int,
+        request_id: int,
         text: str,
         key: bytes,
         fence: bool,
@@ -220,10 +220,12 @@ class IdempotencyKeyRpc(Rpc):
     ) -> None:
         self._text = text  # the user knows the key by this name only
         commit_group = ids.commit_group_of_key(key, host.coordinators)
-        super().__init__(host, commit_group, KeyStatusRequest(number, key, host.node, fence, since), deadline, callback)
+        super().__init__(
+            host, commit_group, KeyStatusRequest(request_id, key, host.node, fence, since), deadline, callback
+        )
 
     def is_from_leader(self, message: KeyStatusResponse) -> bool:
-        return message.leads
+        return message.is_leader
 
     def on_response(self, message: KeyStatusResponse) -> None:
         self.end(message, None)
@@ -239,10 +241,10 @@ class TxnStatusRpc(Rpc):
     response_type = TxnStatusResponse
 
     def __init__(
-        self, host: GatewayHost, number: int, txn: bytes, fence: bool, deadline: int, callback: RpcCallback
+        self, host: GatewayHost, request_id: int, txn: bytes, fence: bool, deadline: int, callback: RpcCallback
     ) -> None:
         self._txn = txn
-        message = TxnStatusRequest(number, txn, host.node, fence)
+        message = TxnStatusRequest(request_id, txn, host.node, fence)
         super().__init__(host, ids.commit_group_of(txn), message, deadline, callback)
 
     def is_from_leader(self, message: TxnStatusResponse) -> bool:
@@ -267,10 +269,10 @@ class GatewayStatusRpc(Rpc):
     response_type = GatewayStatusResponse
 
     def __init__(
-        self, host: GatewayHost, number: int, txn: bytes, fenced: bool, deadline: int, callback: RpcCallback
+        self, host: GatewayHost, request_id: int, txn: bytes, fenced: bool, deadline: int, callback: RpcCallback
     ) -> None:
         self._origin = ids.node_of(txn)
-        super().__init__(host, "", GatewayStatusRequest(number, host.node, txn, fenced), deadline, callback)
+        super().__init__(host, "", GatewayStatusRequest(request_id, host.node, txn, fenced), deadline, callback)
 
     def _send(self) -> None:
         self._host.send(self._origin, GATEWAY, self._message)
@@ -285,20 +287,20 @@ class GatewayStatusRpc(Rpc):
         elif host.now - self._sent_at >= RESEND_TICKS:
             self._send()
 
-    def _end_undecided(self, why: str) -> None:
-        self.end(GatewayStatusResponse(0, UNDECIDED, f"{why}: it may be open there; ask again, or fence it"), None)
+    def _end_undecided(self, reason: str) -> None:
+        self.end(GatewayStatusResponse(0, UNDECIDED, f"{reason}: it may be open there; ask again, or fence it"), None)
 
     def on_response(self, message: GatewayStatusResponse) -> None:
         self.end(message, None)
 
 
 class RpcClient:
-    """Repeats each open request until it is answered or times out. `number` returns a fresh request number."""
+    """Repeats each open request until it is answered or times out. `next_id` returns a fresh request id."""
 
-    def __init__(self, host: GatewayHost, catalog: Catalog, number: Callable[[], int]) -> None:
+    def __init__(self, host: GatewayHost, catalog: Catalog, next_id: Callable[[], int]) -> None:
         self._host = host
         self._catalog = catalog
-        self._next_request_id = number
+        self._next_request_id = next_id
         self._open: dict[int, Rpc] = {}
 
     # -- requests
@@ -337,11 +339,11 @@ class RpcClient:
     def _fence(
         self, txn: bytes, gateway_status: GatewayStatusResponse, deadline: int, callback: StatusCallback
     ) -> None:
-        """Fences at the commit group, unless the originating gateway `gateway_status` that the transaction has
+        """Fences at the commit group, unless the originating gateway reports that the transaction has
         committed."""
-        is_known = gateway_status.state == COMMITTED
+        is_committed = gateway_status.state == COMMITTED
         self._query_commit_group(
-            txn, not is_known, deadline, callback, lambda status: callback(_combine_status(status, gateway_status))
+            txn, not is_committed, deadline, callback, lambda status: callback(_combine_status(status, gateway_status))
         )
 
     def _query_commit_group(
@@ -349,7 +351,7 @@ class RpcClient:
     ) -> None:
         """Calls `undecided(status)` instead of `callback` if the commit group has no decision."""
 
-        def answered(status: TxnStatus | None, error: StoreError | None) -> None:
+        def on_status(status: TxnStatus | None, error: StoreError | None) -> None:
             if status is None:
                 callback(error or Unavailable("the fate was not asked for"))
             elif status.state == UNDECIDED:
@@ -357,7 +359,7 @@ class RpcClient:
             else:
                 callback(status)
 
-        self._start(TxnStatusRpc, (txn, fence), deadline, answered)
+        self._start(TxnStatusRpc, (txn, fence), deadline, on_status)
 
     def _query_gateway(self, txn: bytes, fenced: bool, ticks: int, callback: RpcCallback) -> None:
         self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, callback)
@@ -371,13 +373,13 @@ class RpcClient:
             callback(NotFound(f"no such transaction: {error}"))
             return
 
-        def ended(known: KeyStatusResponse | None, error: StoreError | None) -> None:
-            if known is None:
+        def on_done(status: KeyStatusResponse | None, error: StoreError | None) -> None:
+            if status is None:
                 callback(error or Unavailable("the key was not asked for"))
             else:
-                callback(status_of_key(text, known, since))
+                callback(status_of_key(text, status, since))
 
-        self.lookup_key(text, key, fence, since, self._deadline(timeout_ms), ended)
+        self.lookup_key(text, key, fence, since, self._deadline(timeout_ms), on_done)
 
     def lookup_key(
         self,
@@ -395,7 +397,7 @@ class RpcClient:
     def refresh_catalog(self, deadline: int, callback: Callable[[StoreError | None], None]) -> None:
         """Calls `callback` when the catalog here has every DDL that was committed before this call, or with an
         error."""
-        self._start(CatalogRpc, (self._catalog.when,), deadline, lambda version, error: callback(error))
+        self._start(CatalogRpc, (self._catalog.on_version,), deadline, lambda version, error: callback(error))
 
     def watch(self, table: int, ts: int, deadline: int, callback: Callable[[], None]) -> Callable[[], None]:
         """Calls `callback` when some shard has a commit to the table above `ts`, or at the deadline. Returns the
@@ -408,13 +410,13 @@ class RpcClient:
             for rpc in others:
                 rpc.end(None, None)
 
-        def ended(answer: Any, error: StoreError | None) -> None:
+        def on_done(response: Any, error: StoreError | None) -> None:
             if rpcs:
                 stop()
                 callback()
 
         shards = [f"s{number}" for number in range(1, self._host.shards + 1)]
-        rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, ended) for shard in shards])
+        rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, on_done) for shard in shards])
         return stop
 
     def transfer_leader(
@@ -425,32 +427,32 @@ class RpcClient:
         if not members:
             callback(NotFound(f"there is no group {group}"))
         elif to not in members:
-            held = ", ".join(map(ids.node_name, members))
-            callback(NotFound(f"{ids.node_name(to)} has no replica of {group}: it is on {held}"))
+            nodes = ", ".join(map(ids.node_name, members))
+            callback(NotFound(f"{ids.node_name(to)} has no replica of {group}: it is on {nodes}"))
         else:
             self._start(TransferLeaderRpc, (group, to), self._deadline(timeout_ms), _single_argument(callback))
 
     def change_nodes(
-        self, order: MembershipCommand, timeout_ms: int, callback: Callable[[NodeRemovals | StoreError], None]
+        self, command: MembershipCommand, timeout_ms: int, callback: Callable[[NodeRemovals | StoreError], None]
     ) -> None:
         """Records an admin command, and calls `callback` with the new membership. Replicas move in the background."""
 
-        def ended(membership: ClusterMembership | None, error: StoreError | None) -> None:
+        def on_done(membership: ClusterMembership | None, error: StoreError | None) -> None:
             if membership is None:
                 callback(error or Unavailable("the order was not given"))
             else:
                 callback(NodeRemovals(dict(membership.leaving), list(membership.removed)))
 
-        self._start(AdminRpc, (order,), self._deadline(timeout_ms), ended)
+        self._start(AdminRpc, (command,), self._deadline(timeout_ms), on_done)
 
     def _start(self, kind: Callable[..., Rpc], arguments: tuple[Any, ...], deadline: int, callback: RpcCallback) -> Rpc:
-        number = self._next_request_id()
+        request_id = self._next_request_id()
 
-        def ended(answer: Any, error: StoreError | None) -> None:
-            self._open.pop(number, None)
-            callback(answer, error)
+        def on_done(response: Any, error: StoreError | None) -> None:
+            self._open.pop(request_id, None)
+            callback(response, error)
 
-        rpc = self._open[number] = kind(self._host, number, *arguments, deadline, ended)
+        rpc = self._open[request_id] = kind(self._host, request_id, *arguments, deadline, on_done)
         return rpc
 
     def _deadline(self, timeout_ms: int) -> int:
@@ -459,7 +461,7 @@ class RpcClient:
     # -- messages and time
 
     def receive(self, sender: int, message: Any) -> None:
-        rpc = self._open.get(message.number)
+        rpc = self._open.get(message.request_id)
         if rpc is None or type(message) is not rpc.response_type:
             return
         if rpc.is_from_leader(message):
@@ -475,7 +477,7 @@ class RpcClient:
 
 def _single_argument(callback: Callable[[Any], None]) -> RpcCallback:
     """Adapts a callback that takes the answer or the error as its only argument."""
-    return lambda answer, error: callback(answer if error is None else error)
+    return lambda response, error: callback(response if error is None else error)
 
 
 def _combine_status(status: TxnStatus, gateway_status: GatewayStatusResponse) -> TxnStatus:

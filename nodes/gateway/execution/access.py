@@ -15,7 +15,7 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.statements import Rows
 from nodes.recorders.trace import AttemptRecord
-from nodes.sql.gather.constraints import ConstraintCheck, merged
+from nodes.sql.gather.constraints import ConstraintCheck, merge_check
 from nodes.sql.gather.reads import FragmentsByShard
 from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
@@ -64,14 +64,14 @@ class LockingAccess:
         self._saved: dict[str, tuple[list[ConstraintCheck], dict[str, bool]]] = {}  # by savepoint
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        answer: Future[tuple[Rows, StepResponse | None]] = Future()
-        answer.cancellers.append(self.session.roll_back)
+        response: Future[tuple[Rows, StepResponse | None]] = Future()
+        response.cancellers.append(self.session.roll_back)
         if self.session.state != DONE:
-            self.session.run(parts, deadline, lambda rows, refusal: answer.resolve((rows, refusal)))
+            self.session.run(parts, deadline, lambda rows, refusal: response.resolve((rows, refusal)))
         if self._record is not None:
             self._record.shards = sorted(self.session.shards)
             self._record.add_locks(parts)
-        rows, refusal = await answer
+        rows, refusal = await response
         if refusal is None:
             self.session.keep()
             return rows
@@ -79,7 +79,7 @@ class LockingAccess:
             raise StoreError.of(refusal.error)
         raise StalePlan(refusal.version)
 
-    async def confirming_errors(self, work: Awaitable[T], deadline: int) -> T:
+    async def with_verified_errors(self, work: Awaitable[T], deadline: int) -> T:
         """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,
         which otherwise only the commit would notice. So every shard must first confirm that it still has its locks."""
         try:
@@ -105,7 +105,7 @@ class LockingAccess:
 
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)
-        self._saved = {each: kept for each, kept in self._saved.items() if each in self.session.savepoints}
+        self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
         self._saved[name] = self.deferred, self._modes
 
     def rollback_to(self, name: str) -> None:
@@ -125,7 +125,7 @@ class LockingAccess:
         due = []
         for check in checks:
             if self._is_deferred(check):
-                self.deferred = merged(self.deferred, check)
+                self.deferred = merge_check(self.deferred, check)
             else:
                 due.append(check)
         return due

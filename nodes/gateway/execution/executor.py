@@ -26,10 +26,16 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Executor:
-    """Runs statements for `user` until the tick `deadline`. `past` is as in `Statements.plan`."""
+    """Runs statements for `user` until the tick `deadline`. `catalog_ts` is as in `StatementProcessor.plan`."""
 
-    def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, past: int = 0) -> None:
-        self._gateway, self._access, self._user, self._deadline, self._past = gateway, access, user, deadline, past
+    def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, catalog_ts: int = 0) -> None:
+        self._gateway, self._access, self._user, self._deadline, self._catalog_ts = (
+            gateway,
+            access,
+            user,
+            deadline,
+            catalog_ts,
+        )
 
     async def run(self, bounds: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -37,8 +43,8 @@ class Executor:
             return await self._direct(bounds)
         results: list[Result | msgspec.Raw] = []
         size = 0
-        for is_direct, some in groupby(bounds, lambda bound: bound.is_direct):
-            for group in [list(some)] if is_direct else [[bound] for bound in some]:
+        for is_direct, batch in groupby(bounds, lambda bound: bound.is_direct):
+            for group in [list(batch)] if is_direct else [[bound] for bound in batch]:
                 number = len(results)
                 try:
                     found = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
@@ -58,47 +64,49 @@ class Executor:
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
         if bound.description is not None:
             return [Result(list(bound.columns), description=bound.description)]
-        call, access = bound.call, self._access
-        entries = [] if call is None else [(id, version) for _, id, version in call.entries]
+        gathered, access = bound.gathered, self._access
+        entries = [] if gathered is None else [(id, version) for _, id, version in gathered.entries]
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
             await reads.check(access.set_constraints(*bound.constraints))
-        if call is not None:
+        if gathered is not None:
             with suppress(IndexUnusable):
-                kind = GatherExecutor if call.page is None else PageExecutor
-                result = await kind(self._gateway, reads, number, bound, call, self._past).run()
-                self._gateway.statistics.touched([(int(shard[1:]), each) for (_, shard), each in reads.touched.items()])
+                kind = GatherExecutor if gathered.page is None else PageExecutor
+                result = await kind(self._gateway, reads, number, bound, gathered, self._catalog_ts).run()
+                self._gateway.statistics.record_access(
+                    [(int(shard[1:]), each) for (_, shard), each in reads.touched.items()]
+                )
                 return [explain.gathered(reads, result) if bound.is_explained else result]
-            self._gateway.statistics.touched(bound.fragments.items())
+            self._gateway.statistics.record_access(bound.fragments.items())
         if bound.is_explained:
             return [await explain.direct(reads, bound)]
         return await self._direct([bound]) if bound.fragments else [Result()]
 
-    async def in_steps(
+    async def run_with_locks(
         self,
         statements: list[Statement],
         now_us: int,
-        planned: Callable[[list[BoundStatement]], None],
+        on_planned: Callable[[list[BoundStatement]], None],
         bounds: list[BoundStatement] | None = None,
     ) -> Results:
-        """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `planned`
+        """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `on_planned`
         gets each plan before it runs. `bounds` is the first one, if the caller has it."""
-        steps, planner = self._access, self._gateway.statements
-        assert isinstance(steps, LockingAccess), "only steps can be undone"
-        steps.session.lock_timeout_ms = statements[0].lock_timeout_ms
+        access, planner = self._access, self._gateway.statements
+        assert isinstance(access, LockingAccess), "only steps can be undone"
+        access.session.lock_timeout_ms = statements[0].lock_timeout_ms
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
-            planned(bounds)
+            on_planned(bounds)
             try:
                 if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
                     return await self._direct(bounds)
-                with steps.atomic():
-                    return await steps.confirming_errors(self.run(bounds), self._deadline)
+                with access.atomic():
+                    return await access.with_verified_errors(self.run(bounds), self._deadline)
             except StalePlan as stale:
                 version = stale.version
             except TooLarge as error:
-                if not needs_pages(error, statements, bounds) or steps.session.state == DONE:
+                if not needs_pages(error, statements, bounds) or access.session.state == DONE:
                     raise
                 version, statements = -1, in_pages(statements)
             if version >= 0:
@@ -107,16 +115,16 @@ class Executor:
 
     async def check(self, conditions: list[Statement], now_us: int) -> None:
         """Checks the deferred constraints and then the conditions. Raises a StoreError unless it may commit."""
-        steps = self._access
-        assert isinstance(steps, LockingAccess), "only writes are checked"
-        reads = ShardReads(self._gateway.statements, steps, self._user, self._deadline)
+        access = self._access
+        assert isinstance(access, LockingAccess), "only writes are checked"
+        reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
         try:
-            await steps.confirming_errors(reads.check(steps.deferred), self._deadline)
+            await access.with_verified_errors(reads.check(access.deferred), self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
         try:
             if conditions:
-                await self.in_steps(conditions, now_us, lambda bounds: None)
+                await self.run_with_locks(conditions, now_us, lambda bounds: None)
         except StoreError as error:
             failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
             error.info.statement = -1

@@ -26,7 +26,9 @@ TxnBody = Callable[[LockingAccess], Awaitable[None]]
 
 def last_steps(session: TxnSession) -> dict[str, FinalStep]:
     """Ends the session, and returns the step with which an Attempt commits it on each shard."""
-    return {shard: FinalStep(steps.number + 1, steps.keep, steps.incarnation) for shard, steps in session.end().items()}
+    return {
+        shard: FinalStep(steps.step + 1, steps.base_step, steps.incarnation) for shard, steps in session.end().items()
+    }
 
 
 async def attempt_in_steps(
@@ -46,16 +48,16 @@ async def attempt_in_steps(
 
     async def run() -> Refused | StalePlan | None:
         try:
-            await work(steps)
+            await work(access)
             if not session.shards:  # a commit needs a participant
-                await steps.run({"s1": [NO_OP]}, deadline)
+                await access.run({"s1": [NO_OP]}, deadline)
         except StoreError as error:
             return Refused(txn, commit_group, FAILED, error=error.info)
         except StalePlan as stale:
             return stale
         return None
 
-    steps = LockingAccess(session, record)
+    access = LockingAccess(session, record)
     task = Task(run(), done.resolve)
     done.cancellers.append(lambda: None)
     failure: Refused | StalePlan | None
@@ -74,9 +76,9 @@ async def attempt_in_steps(
     attempts.begin(
         Attempt(txn, priority, {shard: [] for shard in last}, deadline, gateway.host, validate, ended.resolve, last)
     )
-    end = await ended
+    outcome = await ended
     del attempts.running[txn]
-    return end
+    return outcome
 
 
 async def run_internal_txn(gateway: Services, user: int, deadline: int, work: TxnBody, priority: bytes = b"") -> None:
@@ -90,16 +92,16 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         await attempts.fetch_timestamp(deadline)
         txn = attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
         priority = priority or priorities.timestamp_priority(attempts.newest_ts, txn)
-        end = await attempt_in_steps(
+        outcome = await attempt_in_steps(
             gateway, txn, priority, DEFAULT_COMMIT_GROUP, None, deadline, work, partial(_validate, attempts, txn)
         )
-        if isinstance(end, Committed):
+        if isinstance(outcome, Committed):
             return
-        if not isinstance(end, Aborted):
+        if not isinstance(outcome, Aborted):
             raise Unavailable("a part of the schema change was not done by the deadline; nothing happened")
-        is_cancelled = end.refusal.error is not None and end.refusal.error.sqlstate == CANCELLED
-        if is_cancelled or end.refusal.cause not in (WOUNDED, ENDED, TOO_LATE):
-            raise attempts.failure(end)[0]
+        is_cancelled = outcome.refusal.error is not None and outcome.refusal.error.sqlstate == CANCELLED
+        if is_cancelled or outcome.refusal.cause not in (WOUNDED, ENDED, TOO_LATE):
+            raise attempts.failure(outcome)[0]
 
 
 def _validate(attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]) -> None:

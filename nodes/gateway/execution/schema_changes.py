@@ -49,10 +49,10 @@ class SchemaChanger:
         self._is_trusted = all(each.is_internal for each in statements)
         self._context = ReadContext(0, host.shards)
         until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
-        builder = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
+        job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
         texts = [each.sql for each in statements]
         first = statements[0]
-        self._request = DdlRequest(texts, host.shards, now_us, builder, times=first.times, session=first.session)
+        self._request = DdlRequest(texts, host.shards, now_us, job_id, times=first.times, session=first.session)
         self._request.is_qualified = first.is_qualified
         self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
@@ -71,26 +71,28 @@ class SchemaChanger:
         if change is None:
             await self._statements.refresh_catalog(self._deadline)
             return await self.plan(is_current=True)
-        if change.unread:
-            await self._read_last_values(change.unread)
+        if change.unread_sequences:
+            await self._read_last_values(change.unread_sequences)
             return await self.plan(is_current)
         for name in change.changed:
             if self._request.is_restore or (name.startswith(RESERVED_PREFIX) and not self._is_trusted):
                 check_reserved_table(name, self._user)
         return change
 
-    async def run(self, change: DdlPlan, steps: LockingAccess) -> None:
-        """Does everything that must come before the commit of `steps`."""
-        steps.session.lock_timeout_ms = self._lock_timeout_ms
+    async def run(self, change: DdlPlan, access: LockingAccess) -> None:
+        """Does everything that must come before the commit of `access`."""
+        access.session.lock_timeout_ms = self._lock_timeout_ms
         while True:
             version = -1
             try:
-                if change.stages and steps.session.shards:  # staging would wait for this transaction's own locks
+                if (
+                    change.needs_staging and access.session.shards
+                ):  # staging would wait for this transaction's own locks
                     raise table_changed()
-                if change.stages:
+                if change.needs_staging:
                     await self._stage(change.commit)
-                elif not await steps.confirming_errors(self._read_rows(change, steps), self._deadline):
-                    return await _define(change.commit, self._deadline, steps)
+                elif not await access.with_verified_errors(self._read_rows(change, access), self._deadline):
+                    return await _apply_ddl(change.commit, self._deadline, access)
             except StalePlan as stale:
                 version = stale.version
             except ConstraintViolation as error:
@@ -100,7 +102,7 @@ class SchemaChanger:
                 raise NotSupported(message) from None
             if version >= 0:
                 await self._statements.catch_up(version, self._deadline)
-            change = await steps.confirming_errors(self.plan(), self._deadline)
+            change = await access.with_verified_errors(self.plan(), self._deadline)
 
     async def wait_for_catalog(self) -> None:
         """Lets this node's catalog get the committed change. Otherwise the client's next statement would be planned
@@ -111,7 +113,7 @@ class SchemaChanger:
     def clean_up(self) -> None:
         """Drops the staged entries of an attempt that did not commit, in the background."""
         if self._has_staged:
-            Task(_drop_staged(self._gateway, self._request.builder), lambda _: None)
+            Task(_drop_staged(self._gateway, self._request.job_id), lambda _: None)
 
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
         with suppress(StalePlan):
@@ -121,34 +123,34 @@ class SchemaChanger:
             return
         await self._statements.refresh_catalog(self._deadline)
 
-    async def _read_rows(self, change: DdlPlan, steps: LockingAccess) -> bool:
+    async def _read_rows(self, change: DdlPlan, access: LockingAccess) -> bool:
         """Runs the backfills, and locks the sequences that get new limits. Returns whether it must be planned again."""
-        if await self._run_backfills(change.passes, steps):
+        if await self._run_backfills(change.passes, access):
             return True
         planned = dict(self._request.last_values)
-        for each in change.limited:
-            state = await stored_state(each, self._reads(steps), self._context)
+        for each in change.narrowed_sequences:
+            state = await stored_state(each, self._reads(access), self._context)
             self._request.last_values[each.id] = state.last_value
         return planned != self._request.last_values
 
     async def _stage(self, commit: CatalogCommit) -> None:
         self._has_staged = True
         self._done = [each for each in self._done if each.indexes]  # an index without entries may have missed writes
-        await self._run_internal_txn(partial(_define, commit, self._deadline))
+        await self._run_internal_txn(partial(_apply_ddl, commit, self._deadline))
         await self._statements.catch_up(commit.catalog[0].catalog + 1, self._deadline)
 
     async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
-        async def limited(steps: LockingAccess) -> None:
-            steps.session.lock_timeout_ms = self._lock_timeout_ms
-            await work(steps)
+        async def with_timeout(access: LockingAccess) -> None:
+            access.session.lock_timeout_ms = self._lock_timeout_ms
+            await work(access)
 
-        await run_internal_txn(self._gateway, self._user, self._deadline, limited, priority)
+        await run_internal_txn(self._gateway, self._user, self._deadline, with_timeout, priority)
 
     # -- backfills
 
-    async def _run_backfills(self, passes: list[TablePass], steps: LockingAccess) -> bool:
+    async def _run_backfills(self, passes: list[TablePass], access: LockingAccess) -> bool:
         """Runs the backfills that an earlier plan has not. Returns whether they have changed what must be planned."""
-        counters = dict(self._request.counters)
+        seq_states = dict(self._request.seq_states)
         converted = list(self._request.converted)
         for backfill in passes:
             if any(_is_same(backfill, each) for each in self._done):
@@ -156,67 +158,71 @@ class SchemaChanger:
             if backfill.copies and backfill.target.id in self._begun:
                 raise table_changed()
             self._begun.add(backfill.target.id)
-            await self._backfill(backfill, steps)
+            await self._backfill(backfill, access)
             self._done.append(backfill)
-        return counters != self._request.counters or converted != self._request.converted
+        return seq_states != self._request.seq_states or converted != self._request.converted
 
-    async def _backfill(self, backfill: TablePass, steps: LockingAccess) -> None:
+    async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
-        counters = [self._request.counters.get(each.name, initial(each)) for each in backfill.sequences]
+        seq_states = [self._request.seq_states.get(each.name, initial(each)) for each in backfill.sequences]
         pages = TablePages(backfill.source, range(1, self._context.shards + 1), PAGE_ROWS)
         while pages.after:
-            access = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else steps
+            source = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else access
             row_filter = RowFilter(limit=pages.rows, after=pages.after)
             read_plan = reads.find(self._context, IndexedTable(backfill.source), row_filter)
             try:
-                (page,) = await self._reads(access).fetch([read_plan])
-                counters = await self._backfill_page(backfill, page, counters, steps) if page.packed else counters
+                (page,) = await self._reads(source).fetch([read_plan])
+                seq_states = (
+                    await self._backfill_page(backfill, page, seq_states, access) if page.packed else seq_states
+                )
                 pages.advance(page)
             except TooLarge as error:
                 pages.shrink(error)
-        self._request.counters |= {each.name: value for each, value in zip(backfill.sequences, counters, strict=True)}
+        self._request.seq_states |= {
+            each.name: value for each, value in zip(backfill.sequences, seq_states, strict=True)
+        }
 
     async def _backfill_page(
-        self, backfill: TablePass, page: Fetched, counters: list[SequenceState], steps: LockingAccess
+        self, backfill: TablePass, page: Fetched, seq_states: list[SequenceState], access: LockingAccess
     ) -> list[SequenceState]:
         """Returns the states of the backfill's sequences. A page that fails has written nothing."""
         if backfill.is_online:
             await self._run_internal_txn(partial(self._index, backfill, page))
-            return counters
-        found = await self._convert(backfill, page, counters)
-        await self._reads(steps).check(found.checks)
+            return seq_states
+        found = await self._convert(backfill, page, seq_states)
+        await self._reads(access).check(found.checks)
         if found.steps:
-            copy = partial(self._copy, backfill, page, counters, found)
-            await self._run_internal_txn(copy, steps.session.priority)
+            copy = partial(self._copy, backfill, page, seq_states, found)
+            await self._run_internal_txn(copy, access.session.priority)
         if found.is_converted and backfill.source.id not in self._request.converted:
             self._request.converted.append(backfill.source.id)
-        return [new or old for new, old in zip(found.counters, counters, strict=True)]
+        return [new or old for new, old in zip(found.seq_states, seq_states, strict=True)]
 
-    async def _index(self, backfill: TablePass, page: Fetched, steps: LockingAccess) -> None:
+    async def _index(self, backfill: TablePass, page: Fetched, access: LockingAccess) -> None:
         """Reads the rows of a page again, with a lock on each, and writes their entries."""
-        parts = await self._reads(steps).compute(RereadRows(self._context, backfill.source, page.packed))
-        (current,) = await self._reads(steps).fetch([ReadPlan(self._context, backfill.source, parts, "by key")])
+        parts = await self._reads(access).compute(RereadRows(self._context, backfill.source, page.packed))
+        (current,) = await self._reads(access).fetch([ReadPlan(self._context, backfill.source, parts, "by key")])
         if current.packed:
-            await self._reads(steps).write((await self._convert(backfill, current, [])).steps)
+            await self._reads(access).write((await self._convert(backfill, current, [])).steps)
 
     async def _copy(
         self,
         backfill: TablePass,
         page: Fetched,
-        counters: list[SequenceState],
+        seq_states: list[SequenceState],
         found: GatherResult,
-        steps: LockingAccess,
+        access: LockingAccess,
     ) -> None:
         """Writes a converted page, unless it has the unique key of a row that was copied before."""
-        fetched = await self._reads(steps).fetch(found.dependent_reads)
+        fetched = await self._reads(access).fetch(found.dependent_reads)
         if conflicts := [packed for each in fetched for packed in each.packed]:
-            await self._convert(backfill, page, counters, conflicts)
-        await self._reads(steps).write(found.steps)
+            await self._convert(backfill, page, seq_states, conflicts)
+        await self._reads(access).write(found.steps)
 
     async def _convert(
-        self, backfill: TablePass, page: Fetched, counters: list[SequenceState], conflicts: PackedRows | None = None
+        self, backfill: TablePass, page: Fetched, seq_states: list[SequenceState], conflicts: PackedRows | None = None
     ) -> GatherResult:
-        work = BackfillPage(self._request, backfill, page.packed, counters, self._statements.seed(), conflicts or [])
+        work = BackfillPage(self._request, backfill, page.packed, seq_states, self._statements.seed(), conflicts or [])
         found: GatherResult = await self._statements.compute(work, self._user, self._deadline)
         if found.is_stale:
             raise StalePlan(0)
@@ -237,29 +243,29 @@ class StagedEntrySweeper:
     def tick(self) -> None:
         host = self._gateway.host
         if host.now >= self._due_at and host.leader_of("s0") == host.node:
-            expired = [each for each in self._catalog.builders if has_expired(each, host.clock_ms() * 1000)]
+            expired = [each for each in self._catalog.job_ids if has_expired(each, host.clock_ms() * 1000)]
             if expired:
                 self._due_at = host.now + CLEAN_UP_TICKS
                 Task(_drop_staged(self._gateway, host.rng.choice(expired)), lambda _: None)
 
 
-async def _drop_staged(gateway: Services, builder: str) -> None:
-    request = DdlRequest([], gateway.host.shards, 0, builder)
+async def _drop_staged(gateway: Services, job_id: str) -> None:
+    request = DdlRequest([], gateway.host.shards, 0, job_id)
     deadline = gateway.host.now + CLEAN_UP_TICKS
     while True:
         await gateway.statements.refresh_catalog(deadline)
         change: DdlPlan = await gateway.statements.compute(PlanDdl(request), 0, deadline)
         with suppress(StalePlan):
-            return await run_internal_txn(gateway, 0, deadline, partial(_define, change.commit, deadline))
+            return await run_internal_txn(gateway, 0, deadline, partial(_apply_ddl, change.commit, deadline))
 
 
-async def _define(commit: CatalogCommit, deadline: int, steps: LockingAccess) -> None:
+async def _apply_ddl(commit: CatalogCommit, deadline: int, access: LockingAccess) -> None:
     """`s0` comes last, so that a change which waits for its table does not delay changes of other tables. A shard
     commits the change of its last step, even of a failed one, so a change that does nothing must reach it too."""
-    parts = {shard: [NO_OP] for shard in steps.session.shards} | commit.parts
+    parts = {shard: [NO_OP] for shard in access.session.shards} | commit.parts
     catalog = {"s0": parts.pop("s0")}
     for each in (parts, catalog) if parts else (catalog,):
-        await steps.run(each, deadline)
+        await access.run(each, deadline)
 
 
 def _is_same(one: TablePass, other: TablePass) -> bool:

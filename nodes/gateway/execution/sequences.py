@@ -88,13 +88,13 @@ class SequenceAllocator:
             raise StalePlan(0)
 
     def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
-        key, counter = (sequence.id, sequence.version, lock_timeout_ms), definition_of(sequence)
+        key, definition = (sequence.id, sequence.version, lock_timeout_ms), definition_of(sequence)
         waiters, self._waiting[key] = self._waiting[key], []
         if not waiters:
             del self._waiting[key]
             return
         needed = sum(count for count, _, _ in waiters)
-        taken = max(needed, counter.cache) if needed else 0
+        taken = max(needed, definition.cache) if needed else 0
         deadline = max(deadline for _, deadline, _ in waiters)
         Task(
             self._commit(sequence, sequences.update_to_advance(sequence, taken), deadline, lock_timeout_ms),
@@ -137,14 +137,14 @@ class SequenceAllocator:
             )
             self._running[attempt] = sequence.id
             attempts.begin(attempt)
-            end = await ended
+            outcome = await ended
             del attempts.running[txn], self._running[attempt]
-            if isinstance(end, Committed):
-                return sequences.from_row(sequence, end.rows[shard][1].rows[0])
-            if isinstance(end, Aborted) and end.refusal.cause == STALE:
+            if isinstance(outcome, Committed):
+                return sequences.from_row(sequence, outcome.rows[shard][1].rows[0])
+            if isinstance(outcome, Aborted) and outcome.refusal.cause == STALE:
                 return None
-            if isinstance(end, Aborted) and end.refusal.error is not None and end.refusal.cause == FAILED:
-                raise StoreError.of(end.refusal.error)
+            if isinstance(outcome, Aborted) and outcome.refusal.error is not None and outcome.refusal.cause == FAILED:
+                raise StoreError.of(outcome.refusal.error)
             await attempts.fetch_timestamp(deadline)
         message = f"no value of {sequence.name} by the deadline: {host.explain_timeout(shard)}; nothing happened"
         raise Unavailable(message)
@@ -170,8 +170,8 @@ def _fragments(sequence: TableDef, update: SequenceUpdate, shards: int) -> tuple
     locks = keys.locks(Lock(sequence.id, b"", "IX"), path, "IX", "X")
     columns = ", ".join([each.sql for each in sequence.columns[1:]])
     row = [sequence.id, *sequences.to_row(sequence, sequences.initial(sequence))]
-    marks = placeholders(len(row), 1, 0)[1:-1]
-    create = f'INSERT INTO {name} ("one", {columns}) SELECT {marks} WHERE NOT EXISTS (SELECT 1 FROM {name})'
+    params_sql = placeholders(len(row), 1, 0)[1:-1]
+    create = f'INSERT INTO {name} ("one", {columns}) SELECT {params_sql} WHERE NOT EXISTS (SELECT 1 FROM {name})'
     head = f"UPDATE {name} SET {update.assignments}"
     sql, values = f'{head} WHERE "one" = ?1 AND ({update.condition})', [sequence.id, *update.values]
     return shard, [
@@ -187,17 +187,17 @@ class SequenceRanges:
     If their number is not known, a first run with arbitrary values shows it. A run that `is_dry_run` takes nothing.
     """
 
-    def __init__(self, source: SequenceAllocator, call: GatherStatement, deadline: int, is_dry_run: bool) -> None:
-        plan = call.plan
-        self._lock_timeout_ms = call.lock_timeout_ms
+    def __init__(self, source: SequenceAllocator, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
+        plan = gathered.plan
+        self._lock_timeout_ms = gathered.lock_timeout_ms
         self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry_run
-        counters = [definition_of(sequence) for sequence, _ in plan.sequences]
-        # Rows are unlikely to have these values. Every setval shows on a sequence that is called (`counters`).
+        definitions = [definition_of(sequence) for sequence, _ in plan.sequences]
+        # Rows are unlikely to have these values. Every setval shows on a sequence that is called (`read_sequences`).
         self.starts = [
             SequenceState(each.min_value + (each.max_value - each.min_value) * 5 // 7, plan.sets_sequences)
-            for each in counters
+            for each in definitions
         ]
-        self._counts = [0] * len(counters)
+        self._counts = [0] * len(definitions)
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
 
     async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
@@ -239,10 +239,10 @@ class SequenceRanges:
 
     async def _take(self, at: int, count: int) -> None:
         """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
-        sequence, held = self._plan.sequences[at][0], self._counts[at]
-        start = await self._source.take(sequence, count - held, self._deadline, self._lock_timeout_ms)
-        if not held:
+        sequence, reserved = self._plan.sequences[at][0], self._counts[at]
+        start = await self._source.take(sequence, count - reserved, self._deadline, self._lock_timeout_ms)
+        if not reserved:
             self.starts[at] = start
-        elif start != after(sequence, self.starts[at], held):
+        elif start != after(sequence, self.starts[at], reserved):
             self.starts[at] = await self._source.take(sequence, count, self._deadline, self._lock_timeout_ms)
         self._counts[at] = count

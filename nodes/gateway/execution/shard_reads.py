@@ -35,18 +35,18 @@ class RowBatch(NamedTuple):
 
 
 class Fetched(NamedTuple):
-    """Holds the rows of a read plan. It `is_cut` if a limit has left some out. `uncut` has what the shards sent, if
-    that was more."""
+    """Holds the rows of a read plan. It `is_truncated` if a limit has left some out. `untruncated` has what the shards
+    sent, if that was more."""
 
     batches: list[RowBatch]
-    is_cut: bool = False
-    uncut: Sequence[bytes] = ()
+    is_truncated: bool = False
+    untruncated: Sequence[bytes] = ()
 
     @property
     def packed(self) -> PackedRows:
         return [batch.packed for batch in self.batches if batch.found]
 
-    def rest(self, table: TableDef, limit: int) -> dict[str, list[Any]]:
+    def resume_keys(self, table: TableDef, limit: int) -> dict[str, list[Any]]:
         """Returns the key after which each shard that may have more rows continues."""
         lasts = [(batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.found >= limit]
         return {shard: list(rows.key_of(table, rows.unpack(table, [last])[0])) for shard, last in lasts}
@@ -60,21 +60,21 @@ class TablePages:
         self.rows = self._max_rows = max_rows
         self.is_first_try = True
         self._table = table
-        self._left: dict[str, list[Any]] = {f"s{shard}": [] for shard in shards}
+        self._remaining: dict[str, list[Any]] = {f"s{shard}": [] for shard in shards}
 
     @property
     def after(self) -> dict[str, list[Any]]:
         """Maps the shards of the next page to the keys after which it begins. It is empty at the end."""
-        return self._left if self.rows > 1 or self.is_first_try else dict(islice(self._left.items(), 1))
+        return self._remaining if self.rows > 1 or self.is_first_try else dict(islice(self._remaining.items(), 1))
 
-    def left_after(self, page: Fetched) -> dict[str, list[Any]]:
-        asked = self.after
-        return {shard: key for shard, key in self._left.items() if shard not in asked} | page.rest(
+    def remaining_after(self, page: Fetched) -> dict[str, list[Any]]:
+        current = self.after
+        return {shard: key for shard, key in self._remaining.items() if shard not in current} | page.resume_keys(
             self._table, self.rows
         )
 
     def advance(self, page: Fetched) -> None:
-        self._left = self.left_after(page)
+        self._remaining = self.remaining_after(page)
         self.rows, self.is_first_try = min(2 * self.rows, self._max_rows), False
 
     def shrink(self, error: TooLarge) -> None:
@@ -100,14 +100,14 @@ class ShardReads:
         self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.touched: dict[tuple[int, str], Fragment] = {}
-        self._unconfirmed = tuple([each for each in entries if each[0] != CATALOG_TABLE])
+        self._unvalidated = tuple([each for each in entries if each[0] != CATALOG_TABLE])
 
     async def compute(self, work: Any) -> Any:
         return await self.statements.compute(work, self.user, self.deadline)
 
-    async def confirm(self) -> None:
+    async def validate_plan(self) -> None:
         """Makes sure that a shard has checked the plan. Raises StalePlan."""
-        if self._unconfirmed:
+        if self._unvalidated:
             await self._run({})
 
     async def _run(self, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
@@ -115,11 +115,11 @@ class ShardReads:
             for each in fragments:
                 if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
                     self.touched[each.tables[0][0], shard] = each
-        if self._unconfirmed:
+        if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "s1")
-            locks = [Lock(id, b"", "IS") for id, _ in self._unconfirmed]
-            check = Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=self._unconfirmed)
-            parts, self._unconfirmed = {**parts, shard: [check, *parts.get(shard, [])]}, ()
+            locks = [Lock(id, b"", "IS") for id, _ in self._unvalidated]
+            check = Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=self._unvalidated)
+            parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
             found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
             return {**found, shard: found[shard][1:]}
         return {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
@@ -132,67 +132,71 @@ class ShardReads:
         """Returns the rows of each read plan. If an index is of no use, it scans the table or raises IndexUnusable."""
         try:
             found = await self._read(plans)
-            later = {at: await self._after_index(each, found[at]) for at, each in enumerate(plans) if each.index}
+            next_plans = {at: await self._after_index(each, found[at]) for at, each in enumerate(plans) if each.index}
         except SnapshotTooOld:  # an index may be younger than the snapshot
             if all(each.fallback is None for each in plans):
                 raise
             found = [Fetched([])] * len(plans)
-            later = {at: each.fallback or each for at, each in enumerate(plans)}
-        if not may_scan and any(plan is plans[at].fallback for at, plan in later.items()):
+            next_plans = {at: each.fallback or each for at, each in enumerate(plans)}
+        if not may_scan and any(plan is plans[at].fallback for at, plan in next_plans.items()):
             raise IndexUnusable
-        for (at, plan), fetched in zip(later.items(), await self._read(list(later.values())), strict=True):
+        for (at, plan), fetched in zip(next_plans.items(), await self._read(list(next_plans.values())), strict=True):
             found[at] = (
-                fetched if plan is plans[at].fallback else Fetched(fetched.batches, fetched.is_cut or found[at].is_cut)
+                fetched
+                if plan is plans[at].fallback
+                else Fetched(fetched.batches, fetched.is_truncated or found[at].is_truncated)
             )
         return found
 
     async def _after_index(self, plan: ReadPlan, entries: Fetched) -> ReadPlan:
         """Returns the read plan of the rows to which the entries point."""
         assert plan.index is not None, "the reading has read an index"
-        if entries.is_cut and plan.limit > reads.MAX_ENTRIES and plan.fallback is not None:
+        if entries.is_truncated and plan.limit > reads.MAX_ENTRIES and plan.fallback is not None:
             return plan.fallback
-        parts = await self.compute(IndexLookup(plan.context, plan.table, plan.index, entries.packed, plan.only))
+        parts = await self.compute(IndexLookup(plan.context, plan.table, plan.index, entries.packed, plan.projection))
         return ReadPlan(plan.context, plan.table, parts, "by key")
 
     async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
         """Reads in one round."""
-        together: FragmentsByShard = {}
+        parts: FragmentsByShard = {}
         for plan in plans:
             for shard, fragments in plan.parts.items():
-                together.setdefault(shard, []).extend(fragments)
+                parts.setdefault(shard, []).extend(fragments)
         begun = self.statements.clock_us()
         try:
-            answers = {shard: iter(each) for shard, each in (await self._run(together) if together else {}).items()}
+            answers = {shard: iter(each) for shard, each in (await self._run(parts) if parts else {}).items()}
         except TooLarge as error:
             raise (too_many_rows([each.table for each in plans]) if error.info.sqlstate == "54000" else error) from None
         found = []
         for plan in plans:
-            answered = [(shard, next(answers[shard])) for shard, own in plan.parts.items() for _ in own]
-            batches = [RowBatch(shard, *row[:3]) for shard, answer in answered for row in answer.rows]
+            answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
+            batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
             if self.log is not None:
                 self.log.append((plan, batches, self.statements.clock_us() - begun))
-            found.append(await self._cut(plan, batches))
+            found.append(await self._truncate(plan, batches))
         return found
 
-    async def _cut(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
+    async def _truncate(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
         counts = [len(batches)] if plan.context.peeks else [batch.found for batch in batches]
         fetched = Fetched(batches, any(0 < plan.limit <= count for count in counts))
-        if not plan.order or not (fetched.is_cut or 0 < plan.limit < sum(batch.found for batch in batches)):
+        if not plan.order or not (fetched.is_truncated or 0 < plan.limit < sum(batch.found for batch in batches)):
             return fetched
-        cut = TakeTopN(plan.index or plan.table, fetched.packed, plan.order, plan.is_whole, plan.limit)
-        return Fetched([RowBatch("", plan.limit, await self.compute(cut), None)], is_cut=True, uncut=fetched.packed)
+        cut = TakeTopN(plan.index or plan.table, fetched.packed, plan.order, plan.is_full_order, plan.limit)
+        return Fetched(
+            [RowBatch("", plan.limit, await self.compute(cut), None)], is_truncated=True, untruncated=fetched.packed
+        )
 
     async def check(self, checks: Sequence[ConstraintCheck]) -> None:
         """Raises ConstraintViolation unless all checks hold."""
-        left = list(checks)
-        while left:
-            asked, size = [], 0
-            while left and size < CHECKED_BYTES:
-                size += len(left[-1].keys)
-                asked += [step] if (step := await self.compute(left.pop())) is not None else []
-            for (check, _), fetched in zip(asked, await self.fetch([plan for _, plan in asked]), strict=True):
-                left.append(msgspec.structs.replace(check, found=fetched.packed))
+        pending = list(checks)
+        while pending:
+            steps, size = [], 0
+            while pending and size < CHECKED_BYTES:
+                size += len(pending[-1].keys)
+                steps += [step] if (step := await self.compute(pending.pop())) is not None else []
+            for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
+                pending.append(msgspec.structs.replace(check, found=fetched.packed))
 
 
 class IndexUnusable(Exception):

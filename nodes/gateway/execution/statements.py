@@ -64,18 +64,18 @@ class StatementProcessor:
         self._seeds = 0
 
     async def plan(
-        self, statements: list[Statement], now_us: int, user: int, deadline: int, past: int = 0
+        self, statements: list[Statement], now_us: int, user: int, deadline: int, catalog_ts: int = 0
     ) -> list[BoundStatement]:
-        """Returns the statements bound to their parameters. With `past`, it uses the catalog of that timestamp."""
+        """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then."""
         if any(each.appends_timestamp for each in statements):
             await self._attempts.fetch_timestamp(deadline)
             statements = [_with_time(each, self._attempts.newest_ts) for each in statements]
         is_current = False
         while True:
-            found = None if past else self._bind_inline(statements, now_us)
+            found = None if catalog_ts else self._bind_inline(statements, now_us)
             if found is None:
                 found = await self._in_worker(
-                    PlanStatements(statements, self._host.shards, now_us, past), user, deadline
+                    PlanStatements(statements, self._host.shards, now_us, catalog_ts), user, deadline
                 )
                 found.unpack()
                 for number, plan in found.plans.items():
@@ -135,7 +135,7 @@ class StatementProcessor:
         """Waits until planning again makes sense, after a shard with that catalog version has refused a plan."""
         if version > self._catalog.version:
             arrived = self._deadlines.until(deadline, "fresh catalog", "s0")
-            self._catalog.when(version, arrived.resolve)
+            self._catalog.on_version(version, arrived.resolve)
             await arrived
         else:  # the shard may be the one that is behind, so it gets a tick
             await self._deadlines.until(self._host.now + 1)

@@ -39,12 +39,14 @@ class DryRun(NamedTuple):
 
 class SchemaDiff:
     """`old` and `new` map the embedded database's ids to entries. A new entry has the id 0 unless it keeps the rows of
-    an old one. `copied` lists the tables whose rows have to move. `counters` is as in `Request`. Raises
+    an old one. `copied` lists the tables whose rows have to move. `seq_states` is as in `DdlRequest`. Raises
     NotSupported."""
 
-    def __init__(self, dry_run: DryRun, entries: Catalog, names: TypeNames, counters: dict[str, SequenceState]) -> None:
+    def __init__(
+        self, dry_run: DryRun, entries: Catalog, names: TypeNames, seq_states: dict[str, SequenceState]
+    ) -> None:
         self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
-        self.names, self._counters = names, counters
+        self.names, self._seq_states = names, seq_states
         self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
@@ -59,7 +61,7 @@ class SchemaDiff:
         """Returns the table of an index, the child table of a foreign key, or ""."""
         return str(self.after[id].tables[0]) if self.after[id].tables else ""
 
-    def earlier(self, id: str) -> str | None:
+    def old_id(self, id: str) -> str | None:
         """Returns the id that an object had before. A change of a type makes indexes and foreign keys again. An index
         that becomes deferrable counts as new, because its entries have another form."""
         each = self.after[id]
@@ -86,8 +88,8 @@ class SchemaDiff:
         return {id: entry for id, entry in self.new.items() if id in ids or (not entry.id and self.owner(id) in ids)}
 
     def dropped(self) -> list[schema.TableDef]:
-        kept = {entry.id for entry in self.new.values()}
-        return [entry for entry in self.old.values() if entry.id not in kept]
+        live_ids = {entry.id for entry in self.new.values()}
+        return [entry for entry in self.old.values() if entry.id not in live_ids]
 
     # -- tables
 
@@ -97,13 +99,13 @@ class SchemaDiff:
             (self.after[each] for each in self.of_kind(schema.INDEX, id) if self.after[each].is_primary), None
         )
         key = introspection.storable_key(primary, self.names)
-        earlier = None if old is None else MappedTable(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
-        is_moved = earlier is not None and self._moves_rows(id, earlier, key)
-        mapped = introspection.table(self.after[id], key, None if is_moved else earlier, self.names)
-        shard_by = self._given_shard_key(id, mapped) if earlier is None else _kept_shard_key(mapped, earlier)
+        previous = None if old is None else MappedTable(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
+        is_moved = previous is not None and self._moves_rows(id, previous, key)
+        mapped = introspection.table(self.after[id], key, None if is_moved else previous, self.names)
+        shard_by = self._declared_shard_key(id, mapped) if previous is None else _inherited_shard_key(mapped, previous)
         table = replace(mapped.table, shard_by=shard_by, key_name=primary.short_name if primary and key else "")
         if old is not None:
-            table = replace(table, checks=(*table.checks, *self._older_checks(id, old, is_moved)))
+            table = replace(table, checks=(*table.checks, *self._legacy_checks(id, old, is_moved)))
             table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
             if not is_moved:
                 table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
@@ -117,18 +119,21 @@ class SchemaDiff:
     def _origin(self, id: str, copy: MappedTable) -> schema.TableOrigin:
         """Assumes that values of the same form stay as they are. The pass finds out whether they do."""
         old, columns = self.old[id], [-1] * len(copy.table.columns)
-        for number, place in zip(self.columns(id)[0], old.visible, strict=True):
+        for number, position in zip(self.columns(id)[0], old.visible, strict=True):
             if (at := copy.positions.get(number)) is not None:
-                if types.family(old.columns[place].type) != types.family(copy.table.columns[at].type):
+                if types.family(old.columns[position].type) != types.family(copy.table.columns[at].type):
                     return schema.TableOrigin(old.id)
-                columns[at] = place
+                columns[at] = position
         return schema.TableOrigin(old.id, tuple(columns))
 
-    def _moves_rows(self, id: str, earlier: MappedTable, key: list[int]) -> bool:
+    def _moves_rows(self, id: str, previous: MappedTable, key: list[int]) -> bool:
         """Returns whether the stored rows no longer fit, or the table is emptied."""
-        (old, new), table = self.columns(id), earlier.table
+        (old, new), table = self.columns(id), previous.table
         old_key = [] if table.has_hidden_key else list(table.primary_key)
-        if self.before[id].file != self.after[id].file or [earlier.positions.get(number) for number in key] != old_key:
+        if (
+            self.before[id].filenode != self.after[id].filenode
+            or [previous.positions.get(number) for number in key] != old_key
+        ):
             return True
         for number, column in new.items():
             if column.is_generated and (number not in old or old[number].tree != column.tree):
@@ -139,73 +144,75 @@ class SchemaDiff:
         # PostgreSQL enforces.
         unknown = {each.name for at, each in self.after.items() if each != self.before.get(at)}
         return any(
-            old != new or not unknown.isdisjoint(each.needed[1:]) or introspection.admits_duplicates(each, self.names)
-            for each in [self.after[at] for at in self.of_kind(schema.INDEX, id) if not self.earlier(at)]
+            old != new
+            or not unknown.isdisjoint(each.dependency_names[1:])
+            or introspection.admits_duplicates(each, self.names)
+            for each in [self.after[at] for at in self.of_kind(schema.INDEX, id) if not self.old_id(at)]
             if each.keys or each.using
         )
 
-    def _given_shard_key(self, id: str, mapped: MappedTable) -> tuple[int, ...]:
-        table, listed = mapped.table, self._shard_by.get(id, ())
+    def _declared_shard_key(self, id: str, mapped: MappedTable) -> tuple[int, ...]:
+        table, declared = mapped.table, self._shard_by.get(id, ())
         positions = {table.columns[at].name: at for at in table.visible}
-        for name in listed:
+        for name in declared:
             if name not in positions:
                 raise BadRequest(f'column "{name}" named in SHARD BY does not exist', sqlstate="42703")
-            if listed.count(name) > 1:
+            if declared.count(name) > 1:
                 raise BadRequest(f'column "{name}" appears twice in SHARD BY', sqlstate="42701")
             if positions[name] not in table.primary_key:
                 message = (
                     "SHARD BY takes columns of the primary key, which must have types that docs/reference/sql.md lists"
                 )
                 raise BadRequest(message, sqlstate="42P16")
-        return tuple([positions[name] for name in listed]) or table.primary_key[:1]
+        return tuple([positions[name] for name in declared]) or table.primary_key[:1]
 
-    def _older_checks(self, id: str, table: schema.TableDef, is_moved: bool) -> list[schema.CheckDef]:
+    def _legacy_checks(self, id: str, table: schema.TableDef, is_moved: bool) -> list[schema.CheckDef]:
         """Returns the CHECKs from version 0.2.0 that PostgreSQL does not know (legacy.py)."""
-        known, (old, new) = {each.name for each in self.before[id].checks}, self.columns(id)
-        older = [check for check in table.checks if check.name not in known]
-        are_kept = all(number in new and new[number].type == each.type for number, each in old.items())
+        old_checks, (old, new) = {each.name for each in self.before[id].checks}, self.columns(id)
+        legacy = [check for check in table.checks if check.name not in old_checks]
+        same_types = all(number in new and new[number].type == each.type for number, each in old.items())
         is_renamed = any(each.stored_as for each in table.columns) or any(
             old[n].name != new[n].name for n in old if n in new
         )
-        if older and (not are_kept or (is_moved and is_renamed)):
-            message = f'this change of "{table.name}", whose CHECK "{older[0].name}" is from version 0.2.0'
+        if legacy and (not same_types or (is_moved and is_renamed)):
+            message = f'this change of "{table.name}", whose CHECK "{legacy[0].name}" is from version 0.2.0'
             raise NotSupported(f"{message}: create the table anew, and copy its rows with INSERT … SELECT")
-        return older
+        return legacy
 
     # -- other entries
 
-    def _entry(self, id: str, described: PgObject) -> schema.TableDef:
-        old, is_kept = self.old.get(self.earlier(id) or ""), True
-        if described.kind == schema.TABLE:
+    def _entry(self, id: str, obj: PgObject) -> schema.TableDef:
+        old, keeps_id = self.old.get(self.old_id(id) or ""), True
+        if obj.kind == schema.TABLE:
             return self._mapped[id].table
-        if described.kind == schema.INDEX:
+        if obj.kind == schema.INDEX:
             mapped = self._mapped[self.owner(id)]
-            is_own_key = described.is_primary and not mapped.table.has_hidden_key
-            is_kept = mapped.table.id != 0
+            is_own_key = obj.is_primary and not mapped.table.has_hidden_key
+            keeps_id = mapped.table.id != 0
             entry = introspection.index(
-                described, mapped, not is_own_key, self.names, old if is_kept else None, self._is_restore
+                obj, mapped, not is_own_key, self.names, old if keeps_id else None, self._is_restore
             )
-        elif described.kind == schema.FOREIGN_KEY:
-            child, parent = (self._mapped[str(table)] for table in described.tables)
-            entry = introspection.foreign_key(described, child, parent, self.names)
-        elif described.kind == schema.SEQUENCE:
-            is_kept = described.restart is None
-            entry = self._sequence(described, old if is_kept else None)
+        elif obj.kind == schema.FOREIGN_KEY:
+            child, parent = (self._mapped[str(table)] for table in obj.tables)
+            entry = introspection.foreign_key(obj, child, parent, self.names)
+        elif obj.kind == schema.SEQUENCE:
+            keeps_id = obj.restart is None
+            entry = self._sequence(obj, old if keeps_id else None)
         else:
-            entry = introspection.entry(described)
-        return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and is_kept else entry
+            entry = introspection.entry(obj)
+        return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and keeps_id else entry
 
-    def _sequence(self, described: PgObject, old: schema.TableDef | None) -> schema.TableDef:
+    def _sequence(self, obj: PgObject, old: schema.TableDef | None) -> schema.TableDef:
         """It continues with the row of `old`."""
-        start, increment, min_value, max_value, cache = described.counter
+        start, increment, min_value, max_value, cache = obj.seq_options
         if abs(increment) > MAX_INCREMENT or cache > MAX_CACHED:
             raise NotSupported(f"a sequence with an INCREMENT over {MAX_INCREMENT} or a CACHE over {MAX_CACHED}")
         if old and sequences.keeps_only_next(old) and increment != sequences.definition_of(old).increment:
             raise NotSupported("a new INCREMENT for a sequence from version 0.3.0: add RESTART WITH its next value")
-        new = SequenceState(start if described.restart is None else described.restart, False)
-        state = sequences.initial(old) if old else self._counters.get(described.name, new)
+        new = SequenceState(start if obj.restart is None else obj.restart, False)
+        state = sequences.initial(old) if old else self._seq_states.get(obj.name, new)
         entry = introspection.entry(
-            described, schema.SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
+            obj, schema.SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
         )
         return replace(entry, columns=old.columns if old else sequences.COLUMNS)
 
@@ -216,10 +223,10 @@ def _fingerprint(part: PgObject) -> tuple[object, ...]:
     return part.name, part.script, part.tables, part.tree, part.condition_tree, numbers
 
 
-def _kept_shard_key(mapped: MappedTable, earlier: MappedTable) -> tuple[int, ...]:
-    numbers = {place: number for number, place in earlier.positions.items()}
-    kept = [mapped.positions.get(numbers.get(at, 0), -1) for at in earlier.table.shard_by]
-    return tuple(kept) if set(kept) <= set(mapped.table.primary_key) else mapped.table.primary_key[:1]
+def _inherited_shard_key(mapped: MappedTable, previous: MappedTable) -> tuple[int, ...]:
+    numbers = {position: number for number, position in previous.positions.items()}
+    shard_by = [mapped.positions.get(numbers.get(at, 0), -1) for at in previous.table.shard_by]
+    return tuple(shard_by) if set(shard_by) <= set(mapped.table.primary_key) else mapped.table.primary_key[:1]
 
 
 def _truncates(statements: Sequence[str]) -> bool:
@@ -234,7 +241,7 @@ def _unsupported(each: PgObject | None) -> list[str]:
     if each is None:
         return []
     checks_sequence = any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)]))
-    return [name for name in (each.refused, "a sequence function in a CHECK" if checks_sequence else "") if name]
+    return [name for name in (each.unsupported, "a sequence function in a CHECK" if checks_sequence else "") if name]
 
 
 def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
@@ -247,12 +254,12 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
         if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
         if each.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN) and relations.intersection(
-            each.needed
+            each.dependency_names
         ):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     if len({each.name for each in objects.values()}) < len(objects):
         raise BadRequest("two objects would have the same name, because one has a dot in it", sqlstate="42P07")
     try:  # the embedded database could not create such objects again
-        TopologicalSorter({each.name: each.needed for each in objects.values()}).prepare()
+        TopologicalSorter({each.name: each.dependency_names for each in objects.values()}).prepare()
     except CycleError as error:
         raise NotSupported(f"objects that depend on each other ({', '.join(error.args[1][1:])})") from None

@@ -69,20 +69,20 @@ class PgIndexKey(msgspec.Struct):
 
 
 class PgObject(msgspec.Struct):
-    """Describes an object of any kind. `needed` has the names of `tables`, and then those of the other `needs`."""
+    """Describes an object of any kind. `dependency_names` has the names of `tables`, and then of `depends_on`."""
 
     kind: str = ""
     name: str = ""
     short_name: str = ""
     sql_name: str = ""
     script: str = ""
-    refused: str = ""
+    unsupported: str = msgspec.field(default="", name="refused")
     tables: list[int] = []
-    needs: list[int] = []
-    needed: list[str] = []
+    depends_on: list[int] = msgspec.field(default_factory=list, name="needs")
+    dependency_names: list[str] = []
     timing: int = schema.IMMEDIATE
-    # tables; a rewrite gives a table another `file`
-    file: int = 0
+    # tables; a rewrite gives a table another `filenode`
+    filenode: int = msgspec.field(default=0, name="file")
     columns: list[PgColumn] = []
     checks: list[PgCheck] = []
     # indexes; one that may refuse a value has its definition from the word `using` on
@@ -98,9 +98,9 @@ class PgObject(msgspec.Struct):
     numbers: list[int] = []
     parent_numbers: list[int] = []
     is_match_full: bool = False
-    acts: bool = False
+    has_action: bool = msgspec.field(default=False, name="acts")
     # sequences
-    counter: list[int] = []
+    seq_options: list[int] = msgspec.field(default_factory=list, name="counter")
     restart: int | None = None
 
 
@@ -122,10 +122,10 @@ def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
     return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
 
 
-def entry(described: PgObject, detail: Any = None) -> schema.TableDef:
+def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
     return schema.TableDef(
-        0, described.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), described.kind, described.short_name,
-        described.sql_name, described.script, tuple(described.needed), detail,
+        0, obj.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), obj.kind, obj.short_name,
+        obj.sql_name, obj.script, tuple(obj.dependency_names), detail,
     )  # fmt: skip
 
 
@@ -140,32 +140,28 @@ def storable_key(primary: PgObject | None, names: TypeNames) -> list[int]:
     return [key.number for key in primary.keys] if is_storable else []
 
 
-def table(described: PgObject, key: list[int], earlier: MappedTable | None, names: TypeNames) -> MappedTable:
-    """Returns the shape of a table. It keeps the stored columns of `earlier`, if the rows stay where they are."""
-    columns = [] if earlier is None else [_dropped(each) for each in earlier.table.columns]
+def table(obj: PgObject, key: list[int], previous: MappedTable | None, names: TypeNames) -> MappedTable:
+    """Returns the shape of a table. It keeps the stored columns of `previous`, if the rows stay where they are."""
+    columns = [] if previous is None else [_dropped(each) for each in previous.table.columns]
     positions = {}
-    if earlier is None and not key:
+    if previous is None and not key:
         columns.append(schema.ColumnDef("_row", schema.BYTEA, not_null=True, is_hidden=True))
-    for each in described.columns:
+    for each in obj.columns:
         old = (
             None
-            if earlier is None or each.number not in earlier.positions
-            else earlier.table.columns[earlier.positions[each.number]]
+            if previous is None or each.number not in previous.positions
+            else previous.table.columns[previous.positions[each.number]]
         )
-        positions[each.number] = len(columns) if earlier is None or old is None else earlier.positions[each.number]
+        positions[each.number] = len(columns) if previous is None or old is None else previous.positions[each.number]
         columns[positions[each.number] : positions[each.number] + 1] = [_column(each, old, columns, names)]
     if len(columns) > MAX_COLUMNS:
         raise BadRequest(f"tables can have at most {MAX_COLUMNS} columns", sqlstate="54011")
     primary_key = tuple([positions[number] for number in key]) or (0,)
-    validated = [each.sql for each in described.checks if each.is_validated]
-    parts = ", ".join([*(each.sql for each in described.columns), *validated])
-    script = (
-        f"CREATE TABLE {described.sql_name} ({parts}){described.script}{''.join(c.comment for c in described.columns)}"
-    )
-    mapped = MappedTable(
-        replace(entry(described), columns=tuple(columns), primary_key=primary_key, script=script), positions
-    )
-    checks = [schema.CheckDef(each.name, _check(mapped, each.tree, names)) for each in described.checks]
+    validated = [each.sql for each in obj.checks if each.is_validated]
+    parts = ", ".join([*(each.sql for each in obj.columns), *validated])
+    script = f"CREATE TABLE {obj.sql_name} ({parts}){obj.script}{''.join(c.comment for c in obj.columns)}"
+    mapped = MappedTable(replace(entry(obj), columns=tuple(columns), primary_key=primary_key, script=script), positions)
+    checks = [schema.CheckDef(each.name, _check(mapped, each.tree, names)) for each in obj.checks]
     return MappedTable(replace(mapped.table, checks=tuple(checks)), positions)
 
 
@@ -208,10 +204,10 @@ def _column(
 
 def _check(mapped: MappedTable, printed: str, names: OidResolver) -> str:
     """The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle."""
-    here, elsewhere = mapped.scope(names), mapped.scope(names)
-    elsewhere.times = TimeSettings("Asia/Tokyo", "German, DMY")
-    item = _translated(here, printed)
-    return item.sql if item is not None and item == _translated(elsewhere, printed) else ""
+    default_scope, other_scope = mapped.scope(names), mapped.scope(names)
+    other_scope.times = TimeSettings("Asia/Tokyo", "German, DMY")
+    item = _translated(default_scope, printed)
+    return item.sql if item is not None and item == _translated(other_scope, printed) else ""
 
 
 def _translated(scope: Scope, node: Any) -> TypedExpr | None:
@@ -228,54 +224,52 @@ def _parsed(printed: str | None) -> Any:
 
 
 def index(
-    described: PgObject,
+    obj: PgObject,
     mapped: MappedTable,
     is_stored: bool,
     names: TypeNames,
-    kept: schema.TableDef | None,
+    existing: schema.TableDef | None,
     is_restore: bool,
 ) -> schema.TableDef:
     """An index has no rows if the table's own key serves as well, or if PostgreSQL's kind of index is not a tree. The
-    rows of a `kept` index keep their form."""
-    if not is_stored or not described.keys:
-        return entry(described, schema.IndexDef(timing=described.timing, is_primary=described.is_primary))
-    if kept and not kept.is_stored_index:  # see legacy.py
-        return replace(entry(described, kept.detail), columns=kept.columns, primary_key=kept.primary_key)
+    rows of an `existing` index keep their form."""
+    if not is_stored or not obj.keys:
+        return entry(obj, schema.IndexDef(timing=obj.timing, is_primary=obj.is_primary))
+    if existing and not existing.is_stored_index:  # see legacy.py
+        return replace(entry(obj, existing.detail), columns=existing.columns, primary_key=existing.primary_key)
     scope = mapped.scope(names)
-    expressions = _parsed(described.tree) or []
-    condition = _parsed(described.condition_tree)
+    expressions = _parsed(obj.tree) or []
+    condition = _parsed(obj.condition_tree)
     numbers = [int(each["varattno"]) for each in tree.walk([expressions, condition]) if each[""] == "VAR"]
-    numbers += [key.number for key in described.keys if key.number]
+    numbers += [key.number for key in obj.keys if key.number]
     columns = sorted(mapped.positions.values() if 0 in numbers else {mapped.positions[number] for number in numbers})
-    left = iter(expressions)
+    remaining = iter(expressions)
     items = [
-        scope.column_at(mapped.positions[key.number]) if key.number else _translated(scope, next(left))
-        for key in described.keys
+        scope.column_at(mapped.positions[key.number]) if key.number else _translated(scope, next(remaining))
+        for key in obj.keys
     ]
-    found = [_key(key, item, names) for key, item in zip(described.keys, items, strict=True)]
-    for at, old in enumerate(indexes.detail_of(kept).keys if kept else ()):
-        found[at] = _kept_key(described.keys[at], old, found[at])
-    if (
-        is_restore and described.timing != schema.IMMEDIATE
-    ):  # the version that accepted such keys has compared their texts
-        found = [new if _are_exact([new]) else _as_text(key) for key, new in zip(described.keys, found, strict=True)]
+    found = [_key(key, item, names) for key, item in zip(obj.keys, items, strict=True)]
+    for at, old in enumerate(indexes.detail_of(existing).keys if existing else ()):
+        found[at] = _compatible_key(obj.keys[at], old, found[at])
+    if is_restore and obj.timing != schema.IMMEDIATE:  # the version that accepted such keys has compared their texts
+        found = [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, found, strict=True)]
     is_exact = _are_exact(found)
-    if not is_exact and described.timing != schema.IMMEDIATE:
+    if not is_exact and obj.timing != schema.IMMEDIATE:
         raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
     parts = [_translated(scope, each) for each in conjuncts(condition)]
     detail = schema.IndexDef(
-        tuple(found), tuple(columns), described.is_unique, described.nulls_are_equal, is_exact, described.timing,
-        described.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), described.is_primary,
+        tuple(found), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_exact, obj.timing,
+        obj.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), obj.is_primary,
     )  # fmt: skip
     key = tuple(range(len(found) + 1))
     stored = indexes.columns_of(detail, mapped.table)
-    return replace(entry(described, detail), columns=stored, primary_key=key, key_name=described.short_name)
+    return replace(entry(obj, detail), columns=stored, primary_key=key, key_name=obj.short_name)
 
 
-def admits_duplicates(described: PgObject, names: TypeNames) -> bool:
+def admits_duplicates(obj: PgObject, names: TypeNames) -> bool:
     """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
-    is_exact = _are_exact([_key(key, None, names) for key in described.keys])
-    return described.is_unique and (described.timing != schema.IMMEDIATE or not is_exact)
+    is_exact = _are_exact([_key(key, None, names) for key in obj.keys])
+    return obj.is_unique and (obj.timing != schema.IMMEDIATE or not is_exact)
 
 
 def _are_exact(found: list[schema.IndexKey]) -> bool:
@@ -308,7 +302,7 @@ def _as_text(key: PgIndexKey) -> schema.IndexKey:
     return schema.IndexKey(f"({key.sql})::text", schema.TEXT)
 
 
-def _kept_key(key: PgIndexKey, old: schema.IndexKey, new: schema.IndexKey) -> schema.IndexKey:
+def _compatible_key(key: PgIndexKey, old: schema.IndexKey, new: schema.IndexKey) -> schema.IndexKey:
     """Older versions have hashed a CHAR, and have kept the text of a TSQUERY."""
     if types.family(old.type) == types.family(new.type):
         return new
@@ -319,17 +313,16 @@ def _hashed(key: PgIndexKey) -> schema.IndexKey:
     return schema.IndexKey(f"hash_record_extended(ROW({key.sql}), 0) * {_UNLESS_NULL.format(key.sql)}", schema.BIGINT)
 
 
-def foreign_key(described: PgObject, child: MappedTable, parent: MappedTable, names: TypeNames) -> schema.TableDef:
-    columns = tuple([child.positions[number] for number in described.numbers])
-    parents = tuple([parent.positions[number] for number in described.parent_numbers])
+def foreign_key(obj: PgObject, child: MappedTable, parent: MappedTable, names: TypeNames) -> schema.TableDef:
+    columns = tuple([child.positions[number] for number in obj.numbers])
+    parents = tuple([parent.positions[number] for number in obj.parent_numbers])
     for one, other in zip(columns, parents, strict=True):
-        own, theirs = child.table.columns[one].type, parent.table.columns[other].type
-        if not foreign_keys.can_compare(own, theirs):
+        source, target = child.table.columns[one].type, parent.table.columns[other].type
+        if not foreign_keys.can_compare(source, target):
             raise NotSupported(
-                f"a foreign key from {types.display_name(own)} to {types.display_name(theirs)}: give both the same type"
+                f"a foreign key from {types.display_name(source)} to {types.display_name(target)}:"
+                " give both the same type"
             )
     compared_as = tuple([foreign_keys.expand_type(parent.table.columns[at].type, names.field_types) for at in parents])
-    detail = schema.ForeignKeyDef(
-        columns, parents, described.is_match_full, described.acts, described.timing, compared_as
-    )
-    return entry(described, detail)
+    detail = schema.ForeignKeyDef(columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as)
+    return entry(obj, detail)

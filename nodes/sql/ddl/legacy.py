@@ -10,13 +10,13 @@ import msgspec
 from nodes.sql.schema import BIGINT, INT, TEXT, VIEW, CheckDef, ColumnDef, IndexDef, TableDef, literal, quote
 from nodes.sql.values import types
 
-_WORD = re.compile(r"""'[^']*'|"(?:[^"]|"")*"|\w+|\S""")
-_SHARED = re.compile(r"""['"].*|\d+|[()<>=,-]|AND|OR|NOT|IS|NULL|IN|BETWEEN""", re.S)
+_TOKEN = re.compile(r"""'[^']*'|"(?:[^"]|"")*"|\w+|\S""")
+_PORTABLE = re.compile(r"""['"].*|\d+|[()<>=,-]|AND|OR|NOT|IS|NULL|IN|BETWEEN""", re.S)
 _STRING = "(?:'[^']*')+"
 _CYCLE_MARKS = re.compile(rf'"[^"]*"|{_STRING}| TO ({_STRING})::([\w ]+?) DEFAULT ({_STRING})::\2 USING ')
 
 
-def adapted(entry: TableDef) -> TableDef:
+def upgrade_entry(entry: TableDef) -> TableDef:
     """Returns a stored entry in today's form."""
     if not entry.sql_name:
         return _with_script(entry)
@@ -44,7 +44,7 @@ def _with_script(table: TableDef) -> TableDef:
     alone enforces the others."""
     key = ", ".join(quote(table.columns[at].name) for at in table.primary_key)
     checks = [
-        f"CONSTRAINT {quote(each.name)} CHECK ({each.expression})" for each in table.checks if _is_shared(table, each)
+        f"CONSTRAINT {quote(each.name)} CHECK ({each.expression})" for each in table.checks if _is_portable(table, each)
     ]
     parts = [*map(_column, table.columns), f"PRIMARY KEY ({key})", *checks]
     sql_name = f"public.{quote(table.name)}"
@@ -61,10 +61,10 @@ def _column(column: ColumnDef) -> str:
     return " ".join(parts)
 
 
-def _is_shared(table: TableDef, check: CheckDef) -> bool:
+def _is_portable(table: TableDef, check: CheckDef) -> bool:
     """Accepts only plain comparisons of integer and text columns."""
     others = {quote(column.name) for column in table.columns if column.type not in (INT, BIGINT, TEXT)}
-    parts = _WORD.findall(check.expression)
-    is_plain = all(_SHARED.fullmatch(word) for word in parts) and not others & set(parts)
-    is_condition = any(word[0] == '"' for word in parts)
+    parts = _TOKEN.findall(check.expression)
+    is_plain = all(_PORTABLE.fullmatch(token) for token in parts) and not others & set(parts)
+    is_condition = any(token[0] == '"' for token in parts)
     return is_plain and is_condition and not re.search(r"""IS (?!NULL|NOT NULL)|["\d)] -""", check.expression)

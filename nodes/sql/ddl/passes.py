@@ -55,15 +55,15 @@ class PassPlanner:
 
     def __init__(self, diff: SchemaDiff, entries: Catalog, staged: dict[str, TableDef], shards: int) -> None:
         self._diff, self._entries, self._staged, self._shards = diff, entries, staged, shards
-        self._new_keys = [id for id in diff.of_kind(FOREIGN_KEY) if not diff.earlier(id)]
+        self._new_keys = [id for id in diff.of_kind(FOREIGN_KEY) if not diff.old_id(id)]
 
     def plan(self) -> list[TablePass]:
         """Returns the passes, beginning with those that let writers continue. Raises NotSupported."""
         diff = self._diff
         tables = [] if diff.truncates else [id for id in diff.of_kind(TABLE) if id in diff.old]
-        return sorted((each for id in tables for each in self._over(id)), key=lambda each: not each.is_online)
+        return sorted((each for id in tables for each in self._passes_for(id)), key=lambda each: not each.is_online)
 
-    def _over(self, id: str) -> list[TablePass]:
+    def _passes_for(self, id: str) -> list[TablePass]:
         diff, copies = self._diff, id in self._diff.copied
         source, target = without_ddl(diff.old[id]), self._staged.get(id) or without_ddl(diff.new[id])
         staged = [self._staged[each] for each in diff.of_kind(INDEX, id) if each in self._staged]
@@ -78,7 +78,7 @@ class PassPlanner:
         if copies or keys or may_overflow or self._is_stricter(id):
             checks = [self._check(each, target) for each in keys]
             found.append(TablePass(source, target, indexes if copies else [], checks, copies, names, sequences))
-        if not found and not all(map(diff.earlier, diff.of_kind(INDEX, id))):
+        if not found and not all(map(diff.old_id, diff.of_kind(INDEX, id))):
             found.append(TablePass(source, target, names=names, is_online=True))
         return found
 
@@ -102,14 +102,14 @@ class PassPlanner:
     def _is_stricter(self, id: str) -> bool:
         """Returns whether existing rows may violate a new CHECK or NOT NULL."""
         (old, new), diff = self._diff.columns(id), self._diff
-        known = {each.id for each in diff.before[id].checks}
+        old_checks = {each.id for each in diff.before[id].checks}
         were_filled = {
             number
             for number, each in new.items()
             if (old[number].not_null if number in old else each.before is not None)
         }
         is_required = any(each.not_null and number not in were_filled for number, each in new.items())
-        return is_required or any(each.id not in known for each in diff.after[id].checks)
+        return is_required or any(each.id not in old_checks for each in diff.after[id].checks)
 
     def _names(self, id: str) -> dict[int, str]:
         if self._converts(id) and not self._keeps_texts(id):

@@ -36,15 +36,15 @@ _CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", "X")]
 
 
 class CatalogCommit(msgspec.Struct, array_like=True):
-    """Each of the user `shards` runs the fragment `everywhere`, and `s0` runs those in `catalog`."""
+    """Each of the user `shards` runs the fragment `broadcast`, and `s0` runs those in `catalog`."""
 
     catalog: list[Fragment]
-    everywhere: Fragment | None = None
+    broadcast: Fragment | None = None
     shards: int = 0
 
     @property
     def parts(self) -> dict[str, list[Fragment]]:
-        users = {f"s{shard}": [self.everywhere] for shard in range(1, self.shards + 1) if self.everywhere}
+        users = {f"s{shard}": [self.broadcast] for shard in range(1, self.shards + 1) if self.broadcast}
         return {"s0": self.catalog, **users}
 
 
@@ -68,17 +68,17 @@ def commit_of(shards: int, catalog: Catalog, put: Sequence[TableDef], dropped: S
         raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
     if sum(sizes) > MAX_CHANGE_BYTES:
         raise TooLarge(f"the changed definitions have over {MAX_CHANGE_BYTES} bytes together: split the request")
-    known = [*dropped, *(catalog.numbered[entry.id] for entry in put if entry.id)]
+    existing = [*dropped, *(catalog.by_id[entry.id] for entry in put if entry.id)]
     change = Change(version, tuple(stamped), tuple([entry.id for entry in dropped]))
     locks = [Lock(id, b"", "X") for id in sorted({*change.dropped, *(entry.id for entry in stamped)})]
-    everywhere = Fragment(0, "", [], [(each.id, each.version) for each in known], locks, writes=True, ddl=change)
+    broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
     first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=catalog.version)
-    fragments = [first, *map(_delete_catalog_row, _tables(known)), *map(_insert_catalog_row, _tables(stamped))]
-    return CatalogCommit(fragments, everywhere, shards)
+    fragments = [first, *map(_delete_catalog_row, _tables(existing)), *map(_insert_catalog_row, _tables(stamped))]
+    return CatalogCommit(fragments, broadcast, shards)
 
 
 def _tables(entries: Sequence[TableDef]) -> list[TableDef]:
-    return [entry for entry in entries if entry.kind == TABLE and not entry.builder]
+    return [entry for entry in entries if entry.kind == TABLE and not entry.job_id]
 
 
 def _delete_catalog_row(table: TableDef) -> Fragment:
@@ -94,16 +94,16 @@ def _insert_catalog_row(table: TableDef) -> Fragment:
 
 
 class DdlRequest(msgspec.Struct, array_like=True):
-    """Holds the DDL statements of a request. `builder` marks its staged entries, and begins with the time in
-    microseconds after which they are abandoned. `counters` maps new sequences to the states that a pass has left.
+    """Holds the DDL statements of a request. `job_id` marks its staged entries, and begins with the time in
+    microseconds after which they are abandoned. `seq_states` maps new sequences to the states that a pass has left.
     `last_values` are those of existing sequences, by id.
     `converted` has the ids of the tables in whose copy a pass has changed values."""
 
     statements: list[str]
     shards: int
     now_us: int
-    builder: str
-    counters: dict[str, SequenceState] = {}
+    job_id: str
+    seq_states: dict[str, SequenceState] = {}
     times: TimeSettings = DEFAULT_TIMES
     session: str = ""  # as in `Statement`
     last_values: dict[int, int] = {}
@@ -113,23 +113,23 @@ class DdlRequest(msgspec.Struct, array_like=True):
 
 
 class DdlPlan(msgspec.Struct, array_like=True):
-    """If it `stages`, `commit` only creates the staged entries, and the request is planned again afterwards. Otherwise
-    the `passes` come first, and `commit` completes the change. `changed` has the names of all entries concerned.
-    If there are `unread` sequences, the request can only be planned with their last values. Those of the
-    `limited` ones, which get new limits, must stay as they are until the commit."""
+    """If it `needs_staging`, `commit` only creates the staged entries, and the request is planned again afterwards.
+    Otherwise the `passes` come first, and `commit` completes the change. `changed` has the names of all entries
+    concerned. If there are `unread_sequences`, the request can only be planned with their last values. Those of the
+    `narrowed_sequences`, which get new limits, must stay as they are until the commit."""
 
     commit: CatalogCommit
     changed: list[str]
-    stages: bool = False
+    needs_staging: bool = False
     passes: list[TablePass] = []
-    unread: list[TableDef] = []
+    unread_sequences: list[TableDef] = []
     has_not_valid: bool = False
-    limited: list[TableDef] = []
+    narrowed_sequences: list[TableDef] = []
 
 
 def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:
     """Raises NotSupported for features that the store does not have."""
-    diff = SchemaDiff(dry_run, entries, names, request.counters)
+    diff = SchemaDiff(dry_run, entries, names, request.seq_states)
     put, dropped = diff.changed(), diff.dropped()
     changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
     if SYSTEM_TABLE.name in changed:
@@ -138,12 +138,12 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
     staged = {id: entry for id in filled if (entry := entries.table(_hidden_name(request, put[id])))}
     abandoned = _abandoned(request, entries, diff)
     targets = {
-        id: replace(without_ddl(put[id]), id=it.id, version=it.version, builder=it.builder) for id, it in staged.items()
+        id: replace(without_ddl(put[id]), id=it.id, version=it.version, job_id=it.job_id) for id, it in staged.items()
     }
     passes = PassPlanner(diff, entries, targets, request.shards).plan()
     if new := [_staged(request, diff, id) for id in filled if id not in staged]:
         commit = commit_of(request.shards, entries, [*new, *_tables_of(entries, new + abandoned)], abandoned)
-        return DdlPlan(commit, changed, stages=True)
+        return DdlPlan(commit, changed, needs_staging=True)
     abandoned += [each for each in _staged_by(request, entries) if each not in staged.values()]  # of an earlier plan
     put |= {id: replace(put[id], id=entry.id, complete_at=THIS_VERSION) for id, entry in staged.items()}
     for id in diff.copied:
@@ -151,9 +151,15 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
     commit = commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned)
-    limited = [without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])]
+    narrowed_sequences = [
+        without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
+    ]
     return DdlPlan(
-        commit, changed, passes=passes, limited=limited, has_not_valid=any(map(has_not_valid, request.statements))
+        commit,
+        changed,
+        passes=passes,
+        narrowed_sequences=narrowed_sequences,
+        has_not_valid=any(map(has_not_valid, request.statements)),
     )
 
 
@@ -163,12 +169,12 @@ def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
     return DdlPlan(commit_of(request.shards, entries, _tables_of(entries, staged), staged), [])
 
 
-def has_expired(builder: str, now_us: int) -> bool:
-    return int(builder.partition("-")[0]) < now_us
+def has_expired(job_id: str, now_us: int) -> bool:
+    return int(job_id.partition("-")[0]) < now_us
 
 
 def _staged_by(request: DdlRequest, entries: Catalog) -> list[TableDef]:
-    return [each for each in entries.named.values() if each.builder == request.builder]
+    return [each for each in entries.by_name.values() if each.job_id == request.job_id]
 
 
 def _has_new_limits(old: TableDef, new: TableDef) -> bool:
@@ -184,14 +190,14 @@ def _has_new_limits(old: TableDef, new: TableDef) -> bool:
 def _needs_staging(diff: SchemaDiff, id: str) -> bool:
     """Returns whether a pass has to write the rows of this entry, or it has to validate the writes beside a pass."""
     entry = diff.new[id]
-    checks_writes = bool(diff.after[id].using) and not diff.earlier(id) and diff.owner(id) not in diff.copied
+    checks_writes = bool(diff.after[id].using) and not diff.old_id(id) and diff.owner(id) not in diff.copied
     is_new_index = (entry.is_stored_index or checks_writes) and not entry.id
     return id in diff.copied or (is_new_index and diff.owner(id) in diff.old and not diff.truncates)
 
 
 def _hidden_name(request: DdlRequest, entry: TableDef) -> str:
     """A name that PostgreSQL chooses may belong to another index in the next plan, so this includes the definition."""
-    return f"#{request.builder}/{xxhash.xxh3_64_hexdigest(entry.script.encode())}/{entry.name}"
+    return f"#{request.job_id}/{xxhash.xxh3_64_hexdigest(entry.script.encode())}/{entry.name}"
 
 
 def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
@@ -201,15 +207,15 @@ def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
     name, detail = _hidden_name(request, entry), None if table in diff.copied else entry.detail
     old, using = diff.old[table], diff.after[id].using
     script = f"CREATE INDEX ON {old.sql_name} {using}" if detail and using else ""
-    needs = (old.name, *entry.needs[1:]) if script else (old.name,)
+    depends_on = (old.name, *entry.depends_on[1:]) if script else (old.name,)
     return replace(
-        entry, name=name, short_name=name, script=script, needs=needs, detail=detail, builder=request.builder
+        entry, name=name, short_name=name, script=script, depends_on=depends_on, detail=detail, job_id=request.job_id
     )
 
 
 def _tables_of(entries: Catalog, staged: Iterable[TableDef]) -> list[TableDef]:
     """Returns the tables that need a new version, so that their writers notice these entries."""
-    return [entries.named[name] for name in dict.fromkeys(each.needs[0] for each in staged)]
+    return [entries.by_name[name] for name in dict.fromkeys(each.depends_on[0] for each in staged)]
 
 
 def _abandoned(request: DdlRequest, entries: Catalog, diff: SchemaDiff) -> list[TableDef]:
@@ -218,7 +224,7 @@ def _abandoned(request: DdlRequest, entries: Catalog, diff: SchemaDiff) -> list[
     for id, table in diff.old.items():
         is_altered = id in diff.copied or diff.before[id] != diff.after.get(id)
         for each in entries.dependents(table):
-            is_foreign = each.builder not in ("", request.builder)
-            if is_foreign and each not in found and (is_altered or has_expired(each.builder, request.now_us)):
+            is_foreign = each.job_id not in ("", request.job_id)
+            if is_foreign and each not in found and (is_altered or has_expired(each.job_id, request.now_us)):
                 found.append(each)
     return found

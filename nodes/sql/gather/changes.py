@@ -42,34 +42,34 @@ def steps(context: ReadContext, changes: Sequence[TableDelta]) -> list[Fragments
     pieces = [_pieces(context, each.table, each.removed, is_added=False) for each in changes]
     pieces += [_pieces(context, each.table, each.added, is_added=True) for each in changes]
     for shard, fragment, count, size in (piece for each in pieces for piece in each):
-        own, (rows_so_far, size_so_far) = by_shard.setdefault(shard, [[]]), loads.get(shard, (0, 0))
-        if own[-1] and (rows_so_far + count > STEP_ROWS or size_so_far + size > STEP_BYTES):
-            own.append([])
+        batches, (rows_so_far, size_so_far) = by_shard.setdefault(shard, [[]]), loads.get(shard, (0, 0))
+        if batches[-1] and (rows_so_far + count > STEP_ROWS or size_so_far + size > STEP_BYTES):
+            batches.append([])
             rows_so_far = size_so_far = 0
-        own[-1].append(fragment)
+        batches[-1].append(fragment)
         loads[shard] = rows_so_far + count, size_so_far + size
-    together = zip_longest(*by_shard.values())
-    return [{shard: own for shard, own in zip(by_shard, step, strict=True) if own} for step in together]
+    rounds = zip_longest(*by_shard.values())
+    return [{shard: batches for shard, batches in zip(by_shard, step, strict=True) if batches} for step in rounds]
 
 
 def _pieces(
     context: ReadContext, table: TableDef, rows: list[Row], is_added: bool
 ) -> Iterator[tuple[str, Fragment, int, int]]:
     """Yields fragments with their shard, their number of rows, and their bytes."""
-    locator, above = KeyLocator(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
+    locator, table_lock = KeyLocator(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
     max_rows = max(1, min(FRAGMENT_ROWS, FRAGMENT_VALUES // len(table.columns)))
     waiting: dict[int, tuple[list[Row], dict[bytes, Lock], list[int]]] = {}
     for row in rows:
         path, shard = locator.locate(key_of(table, row), context.shards)
-        own, locks, sizes = waiting.get(shard) or waiting.setdefault(shard, ([], {}, []))
-        own.append(row)
-        locks.update([(lock.key, lock) for lock in locator.locks(above, path, "IX", "X")])
+        batch, locks, sizes = waiting.get(shard) or waiting.setdefault(shard, ([], {}, []))
+        batch.append(row)
+        locks.update([(lock.key, lock) for lock in locator.locks(table_lock, path, "IX", "X")])
         sizes.append(sum([len(value) for value in row if type(value) in (str, bytes)]))
-        if len(own) >= max_rows or sizes[-1] * max_rows > STEP_BYTES:
+        if len(batch) >= max_rows or sizes[-1] * max_rows > STEP_BYTES:
             del waiting[shard]
-            yield f"s{shard}", _fragment(context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
-    for shard, (own, locks, sizes) in waiting.items():
-        yield f"s{shard}", _fragment(context, table, own, list(locks.values()), is_added), len(own), sum(sizes)
+            yield f"s{shard}", _fragment(context, table, batch, list(locks.values()), is_added), len(batch), sum(sizes)
+    for shard, (batch, locks, sizes) in waiting.items():
+        yield f"s{shard}", _fragment(context, table, batch, list(locks.values()), is_added), len(batch), sum(sizes)
 
 
 def _fragment(context: ReadContext, table: TableDef, rows: list[Row], locks: list[Lock], is_added: bool) -> Fragment:
@@ -80,7 +80,7 @@ def _fragment(context: ReadContext, table: TableDef, rows: list[Row], locks: lis
             context.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True
         )
     # While a unique index is being built, the entry with these keys may belong to another row.
-    columns = range(len(table.columns)) if table.builder else table.primary_key
+    columns = range(len(table.columns)) if table.job_id else table.primary_key
     head = f"DELETE FROM {table.physical}"
     sql = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in columns], len(rows), 0)}"
     values = [row[at] for row in rows for at in columns]
@@ -95,7 +95,7 @@ def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> 
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         children, parents = sides_of(key, child, parent)
-        if key.acts and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
+        if key.has_action and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
             found.append(children.find(context, keys))
     return [read_plan for read_plan in found if read_plan.parts]
 
@@ -108,7 +108,7 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
-        if (plan.resolves_conflicts or not detail.is_exact) and not index.builder:
+        if (plan.resolves_conflicts or not detail.is_exact) and not index.job_id:
             yield with_same_keys(context, table, changes[index.id])
 
 
@@ -136,10 +136,10 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
     def identity(row: Row) -> str:
         return repr([row[at] for at in (*table.primary_key, *columns)])
 
-    is_own_key = bool(set(columns) & set(table.primary_key))  # then rows that exchange their keys look unchanged
-    is_sure = (not is_own_key or len(changed.removed) == 1) and not plan.may_replace_rows
-    kept = {identity(row) for row in changed.added if is_sure and not table.has_hidden_key}
-    keys = dict.fromkeys(parent.key_in(row) for row in changed.removed if identity(row) not in kept)
+    overlaps_pk = bool(set(columns) & set(table.primary_key))  # then rows that exchange their keys look unchanged
+    can_match = (not overlaps_pk or len(changed.removed) == 1) and not plan.may_replace_rows
+    unchanged = {identity(row) for row in changed.added if can_match and not table.has_hidden_key}
+    keys = dict.fromkeys(parent.key_in(row) for row in changed.removed if identity(row) not in unchanged)
     return [key for key in keys if None not in key]
 
 
@@ -148,7 +148,7 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
     found = []
     for stored in (plan.tables[at] for at in plan.written):
         for index in stored.indexes:
-            if indexes.detail_of(index).timing != IMMEDIATE and not index.builder:
+            if indexes.detail_of(index).timing != IMMEDIATE and not index.job_id:
                 found += ConstraintCheck(context, index, stored, stored, b"").with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
@@ -172,9 +172,9 @@ def new_children(check: ConstraintCheck, children: TableDelta) -> list[Constrain
 
 def _only_in(side: ForeignKeySide, rows: list[Row], others: list[Row]) -> Tuples:
     """Returns the keys without NULL that `rows` have and `others` do not."""
-    known = {side.key_in(row) for row in others}
+    excluded = {side.key_in(row) for row in others}
     keys = dict.fromkeys(side.key_in(row) for row in rows)
-    return [key for key in keys if None not in key and key not in known]
+    return [key for key in keys if None not in key and key not in excluded]
 
 
 def _parts_of(plan: GatherPlan, reference: ForeignKeyRef) -> tuple[ForeignKeyDef, IndexedTable, IndexedTable]:

@@ -22,7 +22,7 @@ from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
 
 KEYS_PER_CHECK = 1_000
-MERGED_BYTES, MERGE_WINDOW = 1_000, 200  # these keep `merged` short enough for the event loop
+MERGED_BYTES, MERGE_WINDOW = 1_000, 200  # these keep `merge_check` short enough for the event loop
 NEW_CHILDREN, REMOVED_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
 
 _decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
@@ -62,7 +62,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             return self._check_unique(keys)
         child, parent = sides_of(detail, self.child, self.parent)
         if self.step == 0:
-            return self._next(keys, parent.find(self.context, keys, only=detail.parent_columns))
+            return self._next(keys, parent.find(self.context, keys, projection=detail.parent_columns))
         if self.step == 1:
             present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.found)}
             missing = [key for key in keys if key not in present]
@@ -120,7 +120,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 ConstraintCheck.result_type = tuple[ConstraintCheck, ReadPlan] | None
 
 
-def merged(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:
+def merge_check(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:
     """Returns the checks with one more. A recent one of the same constraint takes its keys if both have few, so that
     many small statements need only few reads."""
     for at in reversed(range(len(checks))[-MERGE_WINDOW:]):
@@ -141,16 +141,18 @@ class ForeignKeySide(NamedTuple):
 
     def key_in(self, row: Row) -> tuple[Value, ...]:
         """Returns the values of a row in the form in which both sides are compared."""
-        own = self.stored.table.columns
-        return tuple([foreign_keys.key(own[at].type, parent, row[at]) for at, parent in self.columns])
+        columns = self.stored.table.columns
+        return tuple([foreign_keys.key(columns[at].type, parent, row[at]) for at, parent in self.columns])
 
-    def find(self, context: ReadContext, keys: Tuples, limit: int = 0, only: tuple[int, ...] = ()) -> ReadPlan:
-        own = self.stored.table.columns
-        compared = [foreign_keys.compared(own[at].sql, own[at].type, parent) for at, parent in self.columns]
-        return reads.find(context, self.stored, RowFilter([(compared, keys)], limit=limit, only=only))
+    def find(self, context: ReadContext, keys: Tuples, limit: int = 0, projection: tuple[int, ...] = ()) -> ReadPlan:
+        columns = self.stored.table.columns
+        compared = [foreign_keys.compared(columns[at].sql, columns[at].type, parent) for at, parent in self.columns]
+        return reads.find(context, self.stored, RowFilter([(compared, keys)], limit=limit, projection=projection))
 
 
 def sides_of(key: ForeignKeyDef, child: IndexedTable, parent: IndexedTable) -> tuple[ForeignKeySide, ForeignKeySide]:
     compared_as = key.compared_as or tuple([parent.table.columns[at].type for at in key.parent_columns])
-    own, theirs = (list(zip(each, compared_as, strict=True)) for each in (key.columns, key.parent_columns))
-    return ForeignKeySide(child, own), ForeignKeySide(parent, theirs)
+    child_columns, parent_columns = (
+        list(zip(each, compared_as, strict=True)) for each in (key.columns, key.parent_columns)
+    )
+    return ForeignKeySide(child, child_columns), ForeignKeySide(parent, parent_columns)

@@ -38,7 +38,7 @@ def encode(type: str, compared: Value) -> bytes:
     return NULL if compared is None else VALUE + keys.encode((type if type in keys.TYPES else TEXT,), (compared,))
 
 
-def shown(index: IndexDef, parts: Sequence[bytes]) -> list[Value]:
+def display_values(index: IndexDef, parts: Sequence[bytes]) -> list[Value]:
     """Returns the client's values of the first keys of an entry. A key that does not keep its value is shown as "?"."""
 
     def value(type: str, part: bytes) -> Value:
@@ -55,8 +55,8 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
     parts = [
         encode(key.type, types.comparable(key.type, value)) for key, value in zip(detail.keys, values, strict=True)
     ]
-    is_alone = is_unique(detail, parts) and detail.is_exact and detail.timing == IMMEDIATE
-    tie = b"" if is_alone else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
+    is_enforced = is_unique(detail, parts) and detail.is_exact and detail.timing == IMMEDIATE
+    tie = b"" if is_enforced else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
     return [*parts, tie, *row_key]
 
 

@@ -35,7 +35,7 @@ class GatherPlanner:
         self._entries = entries
         self._entry_of = entry_of
         self._names = names
-        self._numbers: dict[str, int] = {}
+        self._positions: dict[str, int] = {}
 
     def read(self, statement: Node, loaded: list[TableDef], in_pages: bool) -> None:
         """`statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to."""
@@ -49,31 +49,31 @@ class GatherPlanner:
         self._add_sequences(statement["planTree"], nodes, loaded)
         row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
-        if plan.skipping:
+        if plan.skip_locked_scans:
             for at, scan in enumerate(plan.scans):
                 if scan.wait == SKIP_LOCKED:
                     scans.cover(at, _unique_keys(plan.tables[scan.table]))
-            plan.first = scans.first_free(nodes)
+            plan.top_n = scans.top_n_skip_locked(nodes)
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
-            plan.first, plan.stream = scans.first(statement["planTree"]), scans.stream() if is_split else None
+            plan.top_n, plan.stream = scans.top_n(statement["planTree"]), scans.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
-            plan.paged = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
+            plan.paged_scan = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
         plan.rounds = _rounds(plan, scans.covered)
 
-    def _number(self, table: TableDef) -> int:
-        if table.name not in self._numbers:
-            self._numbers[table.name] = len(self.plan.tables)
+    def _table_index(self, table: TableDef) -> int:
+        if table.name not in self._positions:
+            self._positions[table.name] = len(self.plan.tables)
             indexes = [without_ddl(index) for index in self._entries.indexes(table)]
             self.plan.tables.append(IndexedTable(without_ddl(table), indexes))
-        return self._numbers[table.name]
+        return self._positions[table.name]
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
         entry = self._entry_of(id)
         if entry is not None and entry.kind == SEQUENCE:
             self.plan.sequences.append((without_ddl(entry), 0))
         self.reads_catalogs = self.reads_catalogs or entry is None
-        return (self._number(entry), entry) if entry is not None and entry.kind == TABLE else None
+        return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
 
     def _written(self, id: str) -> TableDef:
         table = self._entry_of(id)
@@ -85,9 +85,9 @@ class GatherPlanner:
     def _add_writes(self, ids: list[str]) -> None:
         entries, plan = self._entries, self.plan
         tables = [each for each in closure(map(self._written, ids), entries.cascades) if each.kind == TABLE]
-        plan.written = [self._number(table) for table in tables]
+        plan.written = [self._table_index(table) for table in tables]
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
-            child, parent = (self._number(entries.named[name]) for name in key.needs[:2])
+            child, parent = (self._table_index(entries.by_name[name]) for name in key.depends_on[:2])
             plan.references.append(ForeignKeyRef(without_ddl(key), child, parent))
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
@@ -102,10 +102,10 @@ class GatherPlanner:
         self.plan.sets_sequences = any(name == "setval" for name, _ in calls)
         if self.plan.sets_sequences and len(ids) > sum(name == "setval" for name, _ in calls):
             raise NotSupported("setval and nextval in one statement")
-        certain = _certain_values(top, self._names)
+        nextvals = _nextval_calls(top, self._names)
         found = loaded if "" in ids else [self._entry_of(id) for id in dict.fromkeys(ids)]
         found = list({each.name: each for each in [*found, *self._sequences_of_actions()] if each}.values())
-        counts = {entry.name: certain.count(id) for id in set(certain) if (entry := self._entry_of(id))}
+        counts = {entry.name: nextvals.count(id) for id in set(nextvals) if (entry := self._entry_of(id))}
         self.plan.sequences += [
             (without_ddl(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
         ]
@@ -115,9 +115,9 @@ class GatherPlanner:
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""
         entries, plan = self._entries, self.plan
-        keys = [entries.named[each.key.name] for each in plan.references if each.parent in plan.written]
-        children = [entries.named[key.needs[0]] for key in keys if "SET DEFAULT" in key.script]
-        related = [each for child in children for each in (*entries.needs(child), *entries.parts(child))]
+        keys = [entries.by_name[each.key.name] for each in plan.references if each.parent in plan.written]
+        children = [entries.by_name[key.depends_on[0]] for key in keys if "SET DEFAULT" in key.script]
+        related = [each for child in children for each in (*entries.dependencies(child), *entries.parts(child))]
         return [each for each in related if each.kind == SEQUENCE]
 
     def _is_repeatable(self, source: Node, subplans: list[Node] | None) -> bool:
@@ -132,7 +132,7 @@ class GatherPlanner:
         if not plan.written:  # a MERGE that does nothing may name any view
             return -1
         target = plan.tables[plan.written[0]].table
-        own = [at for at, scan in enumerate(plan.scans) if scan.table in plan.written]
+        target_scans = [at for at, scan in enumerate(plan.scans) if scan.table in plan.written]
         if (
             plan.sets_sequences
             or plan.resolves_conflicts
@@ -140,13 +140,13 @@ class GatherPlanner:
         ):
             return -1
         if write["operation"] == INSERT:
-            return drivers[0] if drivers and not own else -1
+            return drivers[0] if drivers and not target_scans else -1
         changed = {target.visible[at - 1] for each in write["updateColnosLists"] or () for at in tree.numbers(each)}
         is_moved = any(at in changed or target.columns[at].is_generated for at in target.primary_key)
         hashed = [each for each in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not each.is_exact]
         may_conflict = any(each.is_unique and changed.intersection(each.columns) for each in hashed)  # of other pages
-        is_usable = write["operation"] in (UPDATE, DELETE) and len(own) == 1 and own[0] in drivers
-        return own[0] if is_usable and not is_moved and not may_conflict else -1
+        is_usable = write["operation"] in (UPDATE, DELETE) and len(target_scans) == 1 and target_scans[0] in drivers
+        return target_scans[0] if is_usable and not is_moved and not may_conflict else -1
 
 
 def without_ddl(entry: TableDef) -> TableDef:
@@ -156,14 +156,14 @@ def without_ddl(entry: TableDef) -> TableDef:
 
 def _is_circular(plan: GatherPlan, reference: ForeignKeyRef) -> bool:
     """Returns whether an action of the foreign key may change the statement's own table."""
-    return reference.child == plan.written[0] and reference.parent in plan.written and reference.detail.acts
+    return reference.child == plan.written[0] and reference.parent in plan.written and reference.detail.has_action
 
 
 def _id_in(argument: Node) -> str:
     return str(int.from_bytes(argument["datum"][:4], "little")) if "datum" in argument else ""
 
 
-def _certain_values(top: Node, names: OidResolver) -> list[str]:
+def _nextval_calls(top: Node, names: OidResolver) -> list[str]:
     """Returns the id of a sequence once for each value that INSERT … VALUES takes from it."""
     source = top["lefttree"] if top[""] == "MODIFYTABLE" else top
     if (
@@ -185,48 +185,48 @@ def _certain_values(top: Node, names: OidResolver) -> list[str]:
 
 
 def _unique_keys(stored: IndexedTable) -> list[set[int]]:
-    details = [indexes.detail_of(each) for each in stored.indexes if not each.builder]
+    details = [indexes.detail_of(each) for each in stored.indexes if not each.job_id]
     unique = [each for each in details if each.is_unique and not each.condition and each.timing == IMMEDIATE]
     return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique)]
 
 
 def _rounds(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
     """Begins with the scans that find few rows, and continues with those that their rows restrict."""
-    left, done, rounds = [at for at in range(len(plan.scans)) if at not in covered], set[int](), []
-    ranks = {at: _rank(plan, at) for at in left}
-    while left:
-        linked = [at for at in left if any(each.source and each.source[0] in done for each in plan.scans[at].equal)]
-        now = [at for at in left if ranks[at] == 0] or linked or [min(left, key=ranks.__getitem__)]
+    pending, done, rounds = [at for at in range(len(plan.scans)) if at not in covered], set[int](), []
+    ranks = {at: _rank(plan, at) for at in pending}
+    while pending:
+        linked = [at for at in pending if any(each.source and each.source[0] in done for each in plan.scans[at].equal)]
+        ready = [at for at in pending if ranks[at] == 0] or linked or [min(pending, key=ranks.__getitem__)]
         if (
-            now is not linked
-            and plan.first is not None
-            and plan.first.scan not in now
+            ready is not linked
+            and plan.top_n is not None
+            and plan.top_n.scan not in ready
             and not done
-            and ranks[now[0]] > 2
+            and ranks[ready[0]] > 2
         ):
-            now = [plan.first.scan]
-        rounds.append(now)
-        done.update(now)
-        left = [at for at in left if at not in done]
+            ready = [plan.top_n.scan]
+        rounds.append(ready)
+        done.update(ready)
+        pending = [at for at in pending if at not in done]
     return rounds
 
 
 def _rank(plan: GatherPlan, at: int) -> int:
     """Returns 0 for a scan by a unique key, 1 for one by another key, and more for the others."""
     scan = plan.scans[at]
-    stored, known = plan.tables[scan.table], _known(scan)
+    stored, fixed = plan.tables[scan.table], _fixed_exprs(scan)
     table = stored.table
     keys = [([table.columns[each].sql for each in table.primary_key], True)]
     keys += [([key.compared for key in each.keys], each.is_unique) for each in map(indexes.detail_of, stored.indexes)]
-    if any(is_unique and known.issuperset(compared) for compared, is_unique in keys):
+    if any(is_unique and fixed.issuperset(compared) for compared, is_unique in keys):
         return 0
-    if any(compared[0] in known for compared, _ in keys):
+    if any(compared[0] in fixed for compared, _ in keys):
         return 1
-    is_paged = at == (plan.paged if plan.stream is None else plan.stream.scan)
-    return 2 if is_paged else 3 if known else 4 if scan.conjuncts else 5
+    is_paged = at == (plan.paged_scan if plan.stream is None else plan.stream.scan)
+    return 2 if is_paged else 3 if fixed else 4 if scan.conjuncts else 5
 
 
-def _known(scan: Scan) -> set[str]:
+def _fixed_exprs(scan: Scan) -> set[str]:
     return {each.compared for each in scan.equal if each.source is None}
 
 
@@ -234,8 +234,8 @@ def uses_index(plan: GatherPlan) -> bool:
     """Returns whether an index may find the rows of the plan's only scan better than the primary key."""
     if len(plan.scans) != 1:
         return False
-    (scan,), first = plan.scans, plan.first
-    row_filter = reads.RowFilter([([compared], [(None,)]) for compared in _known(scan)], scan.conjuncts)
+    (scan,), top_n = plan.scans, plan.top_n
+    row_filter = reads.RowFilter([([compared], [(None,)]) for compared in _fixed_exprs(scan)], scan.conjuncts)
     row_filter.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
-    row_filter.order, row_filter.limit = (first.order, 1) if first is not None else ((), 0)
+    row_filter.order, row_filter.limit = (top_n.order, 1) if top_n is not None else ((), 0)
     return reads.best_index(plan.tables[scan.table], row_filter) is not None

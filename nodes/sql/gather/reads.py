@@ -58,8 +58,8 @@ class ReadPlan(msgspec.Struct, array_like=True):
     fallback: ReadPlan | None = None
     limit: int = 0
     order: list[SortKey] = []
-    is_whole: bool = True  # see `TopN`
-    only: tuple[int, ...] = ()  # see `RowFilter`
+    is_full_order: bool = True  # see `TopN`
+    projection: tuple[int, ...] = ()  # see `RowFilter`
 
 
 @dataclass
@@ -70,7 +70,7 @@ class RowFilter:
     hold, and take `params`; `ranges` repeats some of them as (expression, operator, value). If `limit` is not 0, that
     many rows are enough, the first ones in `order`. `after` maps shards to the key after which their rows begin.
     For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
-    If `only` has positions, the rows need just these columns and their keys.
+    If `projection` has positions, the rows need just these columns and their keys.
     """
 
     equal: list[tuple[list[str], Tuples]] = field(default_factory=list)
@@ -79,25 +79,27 @@ class RowFilter:
     ranges: Sequence[tuple[str, str, Value]] = ()
     order: Sequence[SortKey] = ()
     limit: int = 0
-    is_whole: bool = True
+    is_full_order: bool = True
     after: dict[str, list[Value]] | None = None
     last: list[Value] | None = None
-    only: tuple[int, ...] = ()
+    projection: tuple[int, ...] = ()
 
     def max_bytes(self, shards: int) -> int:
         """The shards share the room of a page, unless it cannot become smaller."""
-        can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.only
+        can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.projection
         return MAX_ROW_BYTES // max(shards, 2) if can_shrink else MAX_MESSAGE_BYTES
 
     def keys(self, compared: Sequence[str]) -> Tuples:
         """Returns the possible values of as many leading expressions as have few of them."""
-        depth = next((at for at, each in enumerate(compared) if all(each not in own for own, _ in self.equal)), None)
-        for some in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
-            choices = self._choices(some)
+        depth = next(
+            (at for at, each in enumerate(compared) if all(each not in exprs for exprs, _ in self.equal)), None
+        )
+        for prefix in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
+            choices = self._choices(prefix)
             lists = [len(tuples) for _, tuples in choices if len(tuples) > 1]
             if prod(lists) <= (MAX_LOOKUP_KEYS if len(lists) < 2 else MAX_LOCKED_KEYS):
-                names = [name for own, _ in choices for name in own]
-                positions = [names.index(name) for name in some]
+                names = [name for exprs, _ in choices for name in exprs]
+                positions = [names.index(name) for name in prefix]
                 combined = (sum(parts, ()) for parts in product(*[tuples for _, tuples in choices]))
                 found = [tuple([values[at] for at in positions]) for values in combined]
                 check_copies(chain.from_iterable(found))
@@ -105,12 +107,12 @@ class RowFilter:
         return [()]
 
     def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
-        left, found = set(compared), []
-        for own, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
-            if positions := [at for at, name in enumerate(own) if name in left]:
+        pending, found = set(compared), []
+        for exprs, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
+            if positions := [at for at, name in enumerate(exprs) if name in pending]:
                 distinct = list(dict.fromkeys(tuple([t[at] for at in positions]) for t in tuples))
-                found.append(([own[at] for at in positions], distinct))
-                left -= set(own)
+                found.append(([exprs[at] for at in positions], distinct))
+                pending -= set(exprs)
         return found
 
 
@@ -124,14 +126,23 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
         keys = [()]  # a page is one fragment on each shard
     parts, access_path = read(context, table, keys, row_filter), "by key" if keys[0] else "scan"
     order = list(row_filter.order) if row_filter.last is None else []  # a page keeps more than the first `limit` rows
-    direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_whole)
+    direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_full_order)
     if context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
-    entries, own = _entries(index, table, row_filter)
-    parts, access_path = read(context, index, entries, own), f"by index {index.name}"
-    sort = list(own.order)
+    entries, index_filter = _entries(index, table, row_filter)
+    parts, access_path = read(context, index, entries, index_filter), f"by index {index.name}"
+    sort = list(index_filter.order)
     return ReadPlan(
-        context, table, parts, access_path, index, direct, own.limit, sort, row_filter.is_whole, row_filter.only
+        context,
+        table,
+        parts,
+        access_path,
+        index,
+        direct,
+        index_filter.limit,
+        sort,
+        row_filter.is_full_order,
+        row_filter.projection,
     )
 
 
@@ -141,10 +152,10 @@ def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
     depth = len(row_filter.keys([table.columns[at].sql for at in table.primary_key])[0])
     best = (False, depth, depth > 0 or _follows_key(table, row_filter))
     for index in stored.indexes if depth < len(table.primary_key) else ():
-        (entries, of_entries), detail = _entries(index, table, row_filter), indexes.detail_of(index)
+        (entries, index_filter), detail = _entries(index, table, row_filter), indexes.detail_of(index)
         is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
-        rank = (is_single, len(entries[0]), bool(of_entries.order or of_entries.conjuncts))
-        if rank > best and not index.builder and _is_covering(index, row_filter.conjuncts):
+        rank = (is_single, len(entries[0]), bool(index_filter.order or index_filter.conjuncts))
+        if rank > best and not index.job_id and _is_covering(index, row_filter.conjuncts):
             best, found = rank, index
     return found
 
@@ -191,31 +202,33 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
     depth = len(keys[0])
     locator = KeyLocator(table, table.primary_key[:depth], depth)
     is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
-    everywhere = [0] if table.id == CATALOG_TABLE else list(range(1, context.shards + 1))
+    all_shards = [0] if table.id == CATALOG_TABLE else list(range(1, context.shards + 1))
     by_shard: dict[int, Tuples] = {}
     for key in keys:
-        for shard in [locator.locate(key, context.shards)[1]] if is_routed and everywhere != [0] else everywhere:
+        for shard in [locator.locate(key, context.shards)[1]] if is_routed and all_shards != [0] else all_shards:
             by_shard.setdefault(shard, []).append(key)
     parts: FragmentsByShard = {}
-    for shard, own in by_shard.items():
-        name, locks, step = f"s{shard}", _locks(context, table, locator, own), MAX_VALUES // max(depth, 1)
+    for shard, shard_keys in by_shard.items():
+        name, locks, step = f"s{shard}", _locks(context, table, locator, shard_keys), MAX_VALUES // max(depth, 1)
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
-            chunks = [own[at : at + step] for at in range(0, len(own), step)]
+            chunks = [shard_keys[at : at + step] for at in range(0, len(shard_keys), step)]
             parts[name] = [_fragment(context, table, each, row_filter, after, locks) for each in chunks]
     return parts
 
 
 def _locks(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
-    intention, whole = ("IX", "SIX") if context.writes else ("IS", "S")
+    intention, range_mode = ("IX", "SIX") if context.writes else ("IS", "S")
     if context.wait == SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
     if not keys[0] or len(keys) > MAX_LOCKED_KEYS:
-        return [Lock(table.id, b"", whole)]
-    mode = "X" if context.writes and len(keys[0]) == len(table.primary_key) else whole
-    above = Lock(table.id, b"", intention)
+        return [Lock(table.id, b"", range_mode)]
+    mode = "X" if context.writes and len(keys[0]) == len(table.primary_key) else range_mode
+    table_lock = Lock(table.id, b"", intention)
     return list(
-        {lock.key: lock for key in keys for lock in locator.locks(above, locator.path(key), intention, mode)}.values()
+        {
+            lock.key: lock for key in keys for lock in locator.locks(table_lock, locator.path(key), intention, mode)
+        }.values()
     )
 
 
@@ -233,12 +246,12 @@ def _fragment(
         params += [row_filter.limit or -1, 0]
         row_locks = RowLocks(mode, SKIP_LOCKED, len(names), row_filter.limit or -1, context.peeks)
     else:
-        pack_sql = rows.pack_sql(table, row_filter.only, row_filter.max_bytes(context.shards))
+        pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
         last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
         packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
         head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
         tail += f" LIMIT {row_filter.limit}))" if row_filter.limit else "))"
-    start, is_few = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= MAX_KEYS_ON_LOOP
+    start, is_narrow = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= MAX_KEYS_ON_LOOP
     return Fragment(
         context.statement,
         f"{head}{table.physical}{condition}{tail}",
@@ -247,10 +260,10 @@ def _fragment(
         locks,
         writes=False,
         snapshot_sql=f"{head}{snapshot_of(table, len(params) + 1)}{condition}{tail}",
-        point=is_few and len(keys[0]) == len(names),
+        point=is_narrow and len(keys[0]) == len(names),
         rows=row_locks,
         condition=(start, start + len(condition)),
-        is_narrow=is_few,
+        is_narrow=is_narrow,
     )
 
 
@@ -259,9 +272,9 @@ def _condition(table: TableDef, keys: Tuples, row_filter: RowFilter, after: list
     names = [table.columns[at].sql for at in table.primary_key]
     conjuncts = [each for each in row_filter.conjuncts if last_parameter(each) <= MAX_VALUES]
     keyed = names[: len(keys[0])]
-    others = [(own, tuples) for own, tuples in row_filter.equal if not set(own) <= set(keyed)]
-    others = [(own, tuples) for own, tuples in others if last_parameter(",".join(own)) <= MAX_VALUES]
-    params = _used_values(" ".join([*conjuncts, *(each for own, _ in others for each in own)]), row_filter.params)
+    others = [(exprs, tuples) for exprs, tuples in row_filter.equal if not set(exprs) <= set(keyed)]
+    others = [(exprs, tuples) for exprs, tuples in others if last_parameter(",".join(exprs)) <= MAX_VALUES]
+    params = _used_values(" ".join([*conjuncts, *(each for exprs, _ in others for each in exprs)]), row_filter.params)
     for compared, tuples in [(keyed, keys), *others]:
         if compared and len(params) + len(compared) * len(tuples) <= 3 * MAX_VALUES:
             conjuncts.append(one_of(compared, len(tuples), len(params)))
@@ -288,8 +301,8 @@ def _keyset_condition(table: TableDef, order: Sequence[SortKey], last: list[Valu
         return f"({', '.join(compared)}) {'<' if order[0].is_descending else '>'} {placeholders(len(order), 1, before)}"
     cases = []
     for number, (each, name, value) in enumerate(zip(order, compared, last, strict=True), before + 1):
-        later = f"coalesce({name} {'<' if each.is_descending else '>'} ?{number}, {int(not each.nulls_first)})"
-        cases.append(f"WHEN {name} IS NOT ?{number} THEN {int(each.nulls_first) if value is None else later}")
+        is_after = f"coalesce({name} {'<' if each.is_descending else '>'} ?{number}, {int(not each.nulls_first)})"
+        cases.append(f"WHEN {name} IS NOT ?{number} THEN {int(each.nulls_first) if value is None else is_after}")
     return f"CASE {' '.join(cases)} ELSE 0 END"
 
 
@@ -313,6 +326,6 @@ def _sort_key(table: TableDef, order: SortKey) -> str:
     return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
 
 
-def by_keys(context: ReadContext, table: TableDef, keys: Tuples, only: tuple[int, ...] = ()) -> FragmentsByShard:
+def by_keys(context: ReadContext, table: TableDef, keys: Tuples, projection: tuple[int, ...] = ()) -> FragmentsByShard:
     """Returns fragments for the rows with these keys or key prefixes."""
-    return read(context, table, keys, RowFilter(only=only)) if keys else {}
+    return read(context, table, keys, RowFilter(projection=projection)) if keys else {}

@@ -23,12 +23,16 @@ PackedRows = list[bytes]
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 
-def pack_sql(table: TableDef, only: Sequence[int], max_bytes: int) -> str:
-    """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `only` has positions, the
-    other columns are NULL, except for the key."""
-    kept = {at: each for at, each in enumerate(table.columns) if not only or at in only or at in table.primary_key}
-    values = ", ".join([_packed(kept[at]) if at in kept else "NULL" for at in range(len(table.columns))])
-    return f"json_group_array(json_array({values})) FILTER (WHERE {sizes.byte_limit_sql(kept.values(), max_bytes)})"
+def pack_sql(table: TableDef, projection: Sequence[int], max_bytes: int) -> str:
+    """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `projection` has
+    positions, the other columns are NULL, except for the key."""
+    columns = {
+        at: each
+        for at, each in enumerate(table.columns)
+        if not projection or at in projection or at in table.primary_key
+    }
+    values = ", ".join([_packed(columns[at]) if at in columns else "NULL" for at in range(len(table.columns))])
+    return f"json_group_array(json_array({values})) FILTER (WHERE {sizes.byte_limit_sql(columns.values(), max_bytes)})"
 
 
 def last_key(table: TableDef, packed: str) -> str:

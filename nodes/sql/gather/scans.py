@@ -33,10 +33,10 @@ _DISCARDED = [(OUTER, INNER), (INNER,), (), (OUTER,), (OUTER, INNER), (INNER,), 
 _DRIVING = [(OUTER, INNER), (OUTER,), (), (INNER,), (OUTER,), (OUTER,), (INNER,), (INNER,)]
 """The rows of a driving side give their results one by one, independent of each other."""
 _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
-_PASSING = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
+_PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
-_GIVING_VALUES = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
+_VALUE_SUBLINKS = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
 
 
 @dataclass(frozen=True)
@@ -61,8 +61,8 @@ class ScanCollector:
     scans: list[Scan] = field(default_factory=list)
     covered: set[int] = field(default_factory=set)
     _tables: list[TableDef] = field(default_factory=list)
-    _numbers: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
-    _places: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
+    _positions: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
+    _rt_indexes: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
     _visited: set[int] = field(default_factory=set)
 
     def collect(self) -> None:
@@ -71,55 +71,55 @@ class ScanCollector:
             if plan is not None and number not in self._visited:
                 self._visit(plan, {})
 
-    def _visit(self, node: Node, known: dict[str, ColumnSource]) -> None:
-        """`known` holds the origins of the parameters that the node can see."""
+    def _visit(self, node: Node, params: dict[str, ColumnSource]) -> None:
+        """`params` holds the origins of the parameters that the node can see."""
         for initial in node["initPlan"] or ():
-            plan = self._visit_subplan(initial, known)
-            if initial["subLinkType"] in _GIVING_VALUES:
+            plan = self._visit_subplan(initial, params)
+            if initial["subLinkType"] in _VALUE_SUBLINKS:
                 origins = [self._origin(plan, each["expr"]) for each in plan["targetlist"]]
-                known = _with(known, initial["setParam"], origins)
-        self._add_scan(node, known)
+                params = _bind_params(params, initial["setParam"], origins)
+        self._add_scan(node, params)
         for name in ("lefttree", "righttree", "subplan", "appendplans", "mergeplans"):
-            if name == "righttree" and (given := node.get("nestParams")):
-                origins = [self._origin(node, each["paramval"]) for each in given]
-                known = _with(known, [each["paramno"] for each in given], origins)
+            if name == "righttree" and (nest_params := node.get("nestParams")):
+                origins = [self._origin(node, each["paramval"]) for each in nest_params]
+                params = _bind_params(params, [each["paramno"] for each in nest_params], origins)
             for child in [node[name]] if isinstance(node.get(name), dict) else node.get(name) or ():
-                self._visit(child, known)
+                self._visit(child, params)
         if node[""] in JOINS:
             self._add_join(node)
-        own = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
-        for sub in [each for each in tree.walk(own) if each[""] == "SUBPLAN"] if self.statement["subplans"] else ():
+        exprs = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
+        for sub in [each for each in tree.walk(exprs) if each[""] == "SUBPLAN"] if self.statement["subplans"] else ():
             origins = [self._origin(node, each) for each in sub["args"] or ()]
-            self._visit_subplan(sub, _with(known, sub["parParam"], origins))
+            self._visit_subplan(sub, _bind_params(params, sub["parParam"], origins))
 
-    def _visit_subplan(self, sub: Node, known: dict[str, ColumnSource]) -> Node:
+    def _visit_subplan(self, sub: Node, params: dict[str, ColumnSource]) -> Node:
         plan: Node = self.statement["subplans"][int(sub["plan_id"]) - 1]
         self._visited.add(int(sub["plan_id"]))
-        self._visit(plan, known)
+        self._visit(plan, params)
         return plan
 
     def _origin(self, node: Node, expression: Node) -> ColumnSource | None:
         """Follows a variable of `node` down to its scan."""
-        variable = _bare(expression)
+        variable = _strip_relabel(expression)
         if variable[""] != "VAR" or int(variable["varattno"]) < 1:
             return None
-        place = int(variable["varattno"]) - 1
-        if node[""] == "SEQSCAN" and id(node) in self._numbers:
-            number = self._numbers[id(node)]
-            return ColumnSource(number, self._tables[number].visible[place])
+        position = int(variable["varattno"]) - 1
+        if node[""] == "SEQSCAN" and id(node) in self._positions:
+            number = self._positions[id(node)]
+            return ColumnSource(number, self._tables[number].visible[position])
         below = node.get("subplan") or (variable["varno"] in SIDES and node[SIDES[variable["varno"]]])
         if node[""] == "CTESCAN":
             below = self.statement["subplans"][int(node["ctePlanId"]) - 1]
-        if not below or node[""] not in _PASSING or node.get("groupingSets"):
+        if not below or node[""] not in _PASS_THROUGH or node.get("groupingSets"):
             return None
-        found = self._origin(below, below["targetlist"][place]["expr"])
+        found = self._origin(below, below["targetlist"][position]["expr"])
         if found is None or node[""] in (*_ROW_BY_ROW, "AGG", "GROUP"):  # a grouped column takes whole groups with it
             return found
         return ColumnSource(found.scan, found.column, may_restrict=False)
 
     # -- rules 1 and 3
 
-    def _add_scan(self, node: Node, known: dict[str, ColumnSource]) -> None:
+    def _add_scan(self, node: Node, params: dict[str, ColumnSource]) -> None:
         at = node.get("scanrelid", "0")
         source = self.statement["rtable"][int(at) - 1] if at != "0" else {}
         found = self.table_of(source["relid"]) if source.get("rtekind") == "0" else None
@@ -129,32 +129,34 @@ class ScanCollector:
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == at and mark["strength"] != "0":
                 scan.writes, scan.wait = scan.writes or int(mark["strength"]) >= FOR_UPDATE, WAITS[mark["waitPolicy"]]
-        self._numbers[id(node)] = len(self.scans)
+        self._positions[id(node)] = len(self.scans)
         self.scans.append(scan)
         self._tables.append(found[1])
-        self._places.append(int(at))
+        self._rt_indexes.append(int(at))
         scope = expressions.Scope(self.names, found[1], self.parameters, at)
         for part in expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
             with suppress(expressions.Untranslatable):
-                self._add_parameter(scan, scope, part, known)
+                self._add_parameter(scan, scope, part, params)
             with suppress(expressions.Untranslatable):
                 self._add_filter(scan, scope, part)
 
-    def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, known: dict[str, ColumnSource]) -> None:
+    def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
         if not self._is_equality(part):
             return
         for one, other in (part["args"], part["args"][::-1]):
-            given = _bare(other["arg"] if other[""] == "ARRAYCOERCEEXPR" and _is_relabelled(other) else other)
-            if given[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and other is part["args"][1]:
+            operand = _strip_relabel(
+                other["arg"] if other[""] == "ARRAYCOERCEEXPR" and _is_relabelled(other) else other
+            )
+            if operand[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and other is part["args"][1]:
                 item = scope.translate(one)
-                if given["paramkind"] == "0" and item.uses_row and not item.may_fail:
-                    parameter = int(given["paramid"]) - 1
+                if operand["paramkind"] == "0" and item.uses_row and not item.may_fail:
+                    parameter = int(operand["paramid"]) - 1
                     scan.equal.append(EqualityFilter(item.compared, item.type, item.column, array=parameter))
-                elif given["paramkind"] == "1":
-                    self._link(scan, item, known.get(given["paramid"]))
-            elif given[""] == "PARAM" and given["paramkind"] == "1" and part[""] == "OPEXPR":
-                self._link(scan, scope.translate(one), known.get(given["paramid"]))
+                elif operand["paramkind"] == "1":
+                    self._link(scan, item, params.get(operand["paramid"]))
+            elif operand[""] == "PARAM" and operand["paramkind"] == "1" and part[""] == "OPEXPR":
+                self._link(scan, scope.translate(one), params.get(operand["paramid"]))
 
     def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
         """A condition that can fail stays with PostgreSQL, which may never evaluate it."""
@@ -181,8 +183,8 @@ class ScanCollector:
             for one, other in (
                 (part["args"], part["args"][::-1]) if part[""] == "OPEXPR" and self._is_equality(part) else ()
             ):
-                side, target = _bare(one).get("varno"), self._origin(node, one)
-                is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _bare(other).get("varno")
+                side, target = _strip_relabel(one).get("varno"), self._origin(node, one)
+                is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _strip_relabel(other).get("varno")
                 if is_discarded and target is not None and target.may_restrict:
                     item = expressions.Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
                     self._link(self.scans[target.scan], item, self._origin(node, other))
@@ -220,18 +222,18 @@ class ScanCollector:
             if equal.source is not None and equal.source[0] in self.covered:
                 equal.source = (skipping, equal.source[1])
 
-    def first_free(self, nodes: list[Node]) -> TopN | None:
-        """Works like `first` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row,
+    def top_n_skip_locked(self, nodes: list[Node]) -> TopN | None:
+        """Works like `top_n` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row,
         or a subquery locks more rows than the LIMIT gets."""
         for node in [each for each in nodes if each[""] == "LIMIT" and each["lefttree"][""] == "LOCKROWS"]:
             below = [each for each in tree.walk(node) if each is not node["lefttree"]]
             if not any(each[""] == "LOCKROWS" or each.get("paramkind") == "1" for each in below):
-                first = self.first(node)
-                if first is not None and self.scans[first.scan].wait == SKIP_LOCKED:
-                    return first
+                top_n = self.top_n(node)
+                if top_n is not None and self.scans[top_n.scan].wait == SKIP_LOCKED:
+                    return top_n
         return None
 
-    def first(self, top: Node) -> TopN | None:
+    def top_n(self, top: Node) -> TopN | None:
         """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`."""
         if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == "1":
             return None
@@ -240,18 +242,18 @@ class ScanCollector:
             bounds = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
         except expressions.Untranslatable:
             return None
-        scans, order, is_whole = self._ordered_scans(top["lefttree"], top)
-        return TopN(scans[0], order, is_whole, expressions.shard_sql(", ".join(bounds))) if scans else None
+        scans, order, is_full_order = self._ordered_scans(top["lefttree"], top)
+        return TopN(scans[0], order, is_full_order, expressions.shard_sql(", ".join(bounds))) if scans else None
 
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages. The choice must be the same for each page, so it depends on
         the text rather than on the plan: it is the table that gives the order, or else the first one that can serve."""
-        scans, order, is_whole = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
+        scans, order, is_full_order = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
         if not scans:
             return None
-        scan, named = min(scans, key=self._places.__getitem__), [each.column for each in order]
+        scan, named = min(scans, key=self._rt_indexes.__getitem__), [each.column for each in order]
         rest = [SortKey(at, False, False) for at in self._tables[scan].primary_key if at not in named]
-        return PagedScan(scan, order + rest) if is_whole or not rest else None
+        return PagedScan(scan, order + rest) if is_full_order or not rest else None
 
     def _ordered_scans(self, top: Node, query: Node) -> tuple[list[int], list[SortKey], bool]:
         """Returns the scans whose first rows in an order give the first results of `top`, that order, and whether it
@@ -275,8 +277,8 @@ class ScanCollector:
         """Returns the leading sort keys that are columns of one scan."""
         scan, order = -1, []
         fields = (sort[name] for name in ("sortColIdx", "sortOperators", "collations", "nullsFirst"))
-        for place, operator, collation, nulls_first in zip(*fields, strict=True):
-            origin = self._origin(sort, sort["targetlist"][int(place) - 1]["expr"])
+        for position, operator, collation, nulls_first in zip(*fields, strict=True):
+            origin = self._origin(sort, sort["targetlist"][int(position) - 1]["expr"])
             if origin is not None and scan not in (-1, origin.scan):
                 origin = self._as_column_of(scan, origin)
             if origin is None or scan not in (-1, origin.scan) or collation not in expressions.BYTEWISE:
@@ -290,8 +292,8 @@ class ScanCollector:
 
     def drivers(self, node: Node) -> list[int]:
         """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result."""
-        if node[""] == "SEQSCAN" and id(node) in self._numbers:
-            number = self._numbers[id(node)]
+        if node[""] == "SEQSCAN" and id(node) in self._positions:
+            number = self._positions[id(node)]
             same = {at for at, scan in enumerate(self.scans) if scan.table == self.scans[number].table}
             return [number] if same - self.covered == {number} else []
         if node[""] in JOINS:
@@ -303,7 +305,7 @@ class ScanCollector:
 _CHILDREN = frozenset(("lefttree", "righttree", "subplan", "appendplans", "mergeplans", "initPlan"))
 
 
-def _bare(expression: Node) -> Node:
+def _strip_relabel(expression: Node) -> Node:
     """Skips the casts that change nothing. One to CHAR or OID changes how values compare."""
     while expression[""] == "RELABELTYPE" and int(expression["resulttype"]) in types.NATIVE:
         expression = expression["arg"]
@@ -316,7 +318,7 @@ def _has_one_value(equal: EqualityFilter) -> bool:
 
 
 def _is_relabelled(coercion: Node) -> bool:
-    return bool(_bare(coercion["elemexpr"])[""] == "CASETESTEXPR")
+    return bool(_strip_relabel(coercion["elemexpr"])[""] == "CASETESTEXPR")
 
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
@@ -325,8 +327,8 @@ def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
     return bool(items) and not any(item.may_fail and item.uses_row for item in items)
 
 
-def _with(
-    known: dict[str, ColumnSource], ids: list[str] | None, origins: list[ColumnSource | None]
+def _bind_params(
+    params: dict[str, ColumnSource], ids: list[str] | None, origins: list[ColumnSource | None]
 ) -> dict[str, ColumnSource]:
-    given = dict(zip(map(str, tree.numbers(ids)), origins, strict=False))
-    return {id: origin for id, origin in {**known, **given}.items() if origin is not None}
+    added = dict(zip(map(str, tree.numbers(ids)), origins, strict=False))
+    return {id: origin for id, origin in {**params, **added}.items() if origin is not None}

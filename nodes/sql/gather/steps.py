@@ -39,10 +39,10 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     sources: dict[int, tuple[TableDef, PackedRows]] = {}
     order: list[SortKey] = []
     limit: int = 0
-    is_whole: bool = True
+    is_full_order: bool = True
     after: dict[str, list[Any]] | None = None
     last: list[Any] | None = None
-    only: tuple[int, ...] = ()
+    projection: tuple[int, ...] = ()
     shard: str = ""
 
     @property
@@ -59,9 +59,9 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
                 equal.append(([each.compared], [(value,) for value in found]))
         ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
         row_filter = RowFilter(
-            equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_whole, self.after
+            equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_full_order, self.after
         )
-        row_filter.last, row_filter.only = self.last, self.only
+        row_filter.last, row_filter.projection = self.last, self.projection
         if not self.shard:
             return reads.find(self.context, self.stored, row_filter)
         read_plan = reads.find(self.context, IndexedTable(self.stored.table), row_filter)
@@ -74,11 +74,10 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
             source = self.sources.get(equal.source[0])
             return None if source is None else [row[equal.source[1]] for row in rows.unpack(*source)]
         if equal.array >= 0:
-            given = self.values[equal.array]
-            is_flat = isinstance(given, list) and not any(isinstance(each, list) for each in given)
-            if is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type):
-                return given
-            return None
+            values = self.values[equal.array]
+            is_flat = isinstance(values, list) and not any(isinstance(each, list) for each in values)
+            is_usable = is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type)
+            return values if is_usable else None
         if equal.computed is not None and equal.computed.current.count(",") > MAX_LOCKED_KEYS:
             return None
         return equal.constants + (self._compute(equal.computed) if equal.computed is not None else [])
@@ -113,7 +112,7 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
     table: TableDef
     index: TableDef
     entries: PackedRows
-    only: tuple[int, ...] = ()  # see `RowFilter`
+    projection: tuple[int, ...] = ()  # see `RowFilter`
 
     @property
     def size(self) -> int:
@@ -121,7 +120,7 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
     def run(self, _: object = None) -> FragmentsByShard:
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
-        return reads.by_keys(self.context, self.table, keys, self.only)
+        return reads.by_keys(self.context, self.table, keys, self.projection)
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
@@ -145,14 +144,14 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
 
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
     """Keeps only the rows that certainly come first, when each shard has sent its first `limit` rows. Unless the order
-    `is_whole`, the rows that equal the last one are dropped too, because others like them may be missing."""
+    `is_full_order`, the rows that equal the last one are dropped too, because others like them may be missing."""
 
     result_type: ClassVar[Any] = bytes
 
     table: TableDef
     packed: PackedRows
     order: list[SortKey]
-    is_whole: bool
+    is_full_order: bool
     limit: int
 
     @property
@@ -164,7 +163,7 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
         for order in reversed(self.order):
             found.sort(key=lambda row, order=order: self._sort_key(order, row), reverse=order.is_descending)  # type: ignore[misc]
         found = found[: self.limit]
-        if not self.is_whole and found:
+        if not self.is_full_order and found:
             last = [self._sort_key(order, found[-1]) for order in self.order]
             found = [row for row in found if [self._sort_key(order, row) for order in self.order] != last]
         return rows.pack(found)

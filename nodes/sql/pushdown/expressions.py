@@ -123,14 +123,14 @@ def conjuncts(node: Node | list[Node] | None) -> list[Node]:
 
 class Scope:
     """Translates expressions over the range table entry `source`, which is `table`. The transaction's time follows the
-    `parameters`; it is not available if that is -1. `special` may translate a node before the usual rules do."""
+    `parameters`; it is not available if that is -1. `override` may translate a node before the usual rules do."""
 
     def __init__(self, names: OidResolver, table: TableDef | None, parameters: int, source: str = "1") -> None:
         self.names = names
         self.times = names.times
         self.table = table
         self.parameters = parameters
-        self.special: Callable[[Node], TypedExpr | None] = lambda node: None
+        self.override: Callable[[Node], TypedExpr | None] = lambda node: None
         self._source = source
         self.visible = [] if table is None else table.visible
         self._subjects: list[TypedExpr] = []  # the operands of the enclosing `CASE x WHEN`
@@ -142,7 +142,7 @@ class Scope:
             raise Untranslatable
         self._depth += 1
         try:
-            found = self.special(node) or (rule and rule(self, node))
+            found = self.override(node) or (rule and rule(self, node))
         finally:
             self._depth -= 1
         if not found:

@@ -91,34 +91,34 @@ def route(
     pool: ConstantPool,
     writes: bool,
     changed: Sequence[int] = (),
-    skips: bool = False,
+    skip_locked: bool = False,
 ) -> KeyRoute:
     """The statement locks the deepest nodes that it names, or their ancestors if there are too many.
 
     If a `changed` column belongs to the key, the row moves, so the lock covers both its old and its new key. A
-    statement that `skips` locked rows does not lock the range that it searches, only each row that it finds.
+    statement with `skip_locked` does not lock the range that it searches, only each row that it finds.
     """
     key = table.primary_key
     reach = min((key.index(column) for column in changed if column in key), default=len(key))
     depth = next((at for at, column in enumerate(key[:reach]) if column not in equalities), reach)
-    while not _are_few(key[:depth], equalities):
+    while not _within_key_limit(key[:depth], equalities):
         depth -= 1
-    named = list(key[:depth])
+    key_columns = list(key[:depth])
     if all(column in equalities for column in table.shard_by):
-        with_shard = [*named, *(column for column in table.shard_by if column not in named)]
-        named = with_shard if _are_few(with_shard, equalities) else named
-    parts = [[pool.position(source) for source in equalities[column]] for column in named]
-    intention, whole = ("IX", "SIX") if writes else ("IS", "S")
+        with_shard = [*key_columns, *(column for column in table.shard_by if column not in key_columns)]
+        key_columns = with_shard if _within_key_limit(with_shard, equalities) else key_columns
+    parts = [[pool.position(source) for source in equalities[column]] for column in key_columns]
+    intention, range_mode = ("IX", "SIX") if writes else ("IS", "S")
     if depth == len(key):
         mode = "X" if writes else "S"
     else:
-        mode = intention if skips else whole
-    return KeyRoute(named, depth, parts, intention, mode)
+        mode = intention if skip_locked else range_mode
+    return KeyRoute(key_columns, depth, parts, intention, mode)
 
 
-def _are_few(named: Sequence[int], equalities: Equalities) -> bool:
+def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> bool:
     """Limits the combinations of values, because every bind enumerates them on the node's event loop."""
-    lists = [len(equalities[column]) for column in named if len(equalities[column]) > 1]
+    lists = [len(equalities[column]) for column in key_columns if len(equalities[column]) > 1]
     return prod(lists) <= (MAX_LOCKED_KEYS if len(lists) < 2 else min(MAX_LOCKED_KEYS, MAX_KEY_COMBINATIONS))
 
 
@@ -142,7 +142,7 @@ class _Select:
         self.keys = (
             [self._rows.translate(key) for key in query["rtable"][-1]["groupexprs"]] if self._group_source else []
         )
-        scope.special = self._grouped
+        scope.override = self._grouped
         targets = query["targetList"] or []
         self.outputs = [scope.translate(each["expr"]) for each in targets if each["resjunk"] == "false"]
         self.is_grouped = bool(self.keys or query["hasAggs"] == "true" or query["havingQual"])
@@ -194,7 +194,7 @@ class _Select:
             return TypedExpr(type, merged.format(*columns), uses_row=True, may_fail=True)
         return TypedExpr(type, whole.format(value), uses_row=True, may_fail=True)
 
-    def listed(self, *more: str) -> str:
+    def select_list(self, *more: str) -> str:
         return self.head + ", ".join([*(item.sql for item in self.outputs), *more])
 
     def groups(self) -> str:
@@ -225,20 +225,23 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     select = _Select(scope, query)
     tail = condition + select.groups() + select.sorts() + limits
     if table is None:
-        whole = shard_sql(select.listed() + tail)
+        whole = shard_sql(select.select_list() + tail)
         whole.snapshot = whole.current
         return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
-    is_exclusive, skips = bool(locking and locking.mode == "X"), bool(locking and locking.wait == schema.SKIP_LOCKED)
+    is_exclusive, skip_locked = (
+        bool(locking and locking.mode == "X"),
+        bool(locking and locking.wait == schema.SKIP_LOCKED),
+    )
     is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
-    if skips and bounds and (query["limitOffset"] or not is_on_one_shard):
+    if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
-    key_route = route(table, equalities, pool, is_exclusive, skips=skips)
+    key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
-    if locking and (skips or (is_exclusive and key_route.depth < len(table.primary_key))):
+    if locking and (skip_locked or (is_exclusive and key_route.depth < len(table.primary_key))):
         keys = [table.columns[at].sql for at in table.primary_key]
         locking = schema.RowLocks(locking.mode, locking.wait, len(keys))
-    whole = _over(table, select.listed(*keys), tail, condition)
+    whole = _table_query(table, select.select_list(*keys), tail, condition)
     plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
     if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
         _merge_groups(plan, table, _Select(scope, query, is_merged=True), condition, limits)
@@ -250,10 +253,10 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
 def _merge_rows(
     plan: SearchPlan, table: schema.TableDef, select: _Select, condition: str, limits: str, keys: list[str]
 ) -> None:
-    head = select.listed(*[key for key, _ in select.order], *keys)
+    head = select.select_list(*[key for key, _ in select.order], *keys)
     tail = condition + select.groups() + (select.sorts() + limits if limits else "")
     width = len(select.outputs)
-    plan.partial, plan.names = _over(table, head, tail, condition), _names("c", width + len(select.order))
+    plan.partial, plan.names = _table_query(table, head, tail, condition), _names("c", width + len(select.order))
     by = _clause(" ORDER BY ", [f"c{width + at}{direction}" for at, (_, direction) in enumerate(select.order)])
     plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{by}{limits}")
 
@@ -263,16 +266,16 @@ def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: _Select, con
     distinct = [f"coalesce({each}, NULL)" for each in merged.distinct]
     head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials])
     tail = condition + _clause(" GROUP BY ", [*map(_as_key, merged.keys), *distinct])
-    plan.partial = _over(table, head, tail, condition)
+    plan.partial = _table_query(table, head, tail, condition)
     plan.names = (*_names("k", len(merged.keys)), *_names("d", len(distinct)), *_names("c", len(partials)))
-    plan.merged = shard_sql(f"{merged.listed()} FROM {GATHERED}{merged.groups()}{merged.sorts()}{limits}")
+    plan.merged = shard_sql(f"{merged.select_list()} FROM {GATHERED}{merged.groups()}{merged.sorts()}{limits}")
 
 
 def _names(letter: str, count: int) -> tuple[str, ...]:
     return tuple([f"{letter}{at}" for at in range(count)])
 
 
-def _over(table: schema.TableDef, head: str, tail: str, condition: str) -> ShardSql:
+def _table_query(table: schema.TableDef, head: str, tail: str, condition: str) -> ShardSql:
     start, values = f"{head} FROM {table.physical}", last_parameter(head + tail)
     place = (len(start), len(start) + len(condition)) if condition else (0, 0)
     return ShardSql(start + tail, f"{head} FROM {snapshot_of(table, values + 1)}{tail}", place, values)
@@ -322,7 +325,7 @@ def plan_pushdown(
         raise Untranslatable
     if kind == "insert":
         # A domain also validates the NULL of an omitted column, which the tree does not show.
-        if table.has_hidden_key or any(each.kind == schema.DOMAIN for each in entries.needs(table)):
+        if table.has_hidden_key or any(each.kind == schema.DOMAIN for each in entries.dependencies(table)):
             raise Untranslatable
         _refuse_dependents(entries, table, table.visible, as_parent=False)
         return _insert(scope, query, table, shard_sql(returning))
@@ -355,7 +358,7 @@ def _refuse_dependents(
         ):
             raise Untranslatable
         if isinstance(detail, schema.ForeignKeyDef):
-            sides = zip(entry.needs, (detail.columns, detail.parent_columns), (as_child, as_parent), strict=True)
+            sides = zip(entry.depends_on, (detail.columns, detail.parent_columns), (as_child, as_parent), strict=True)
             if any(counts and name == table.name and set(columns) & set(changed) for name, columns, counts in sides):
                 raise Untranslatable
 
@@ -406,11 +409,11 @@ def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardS
 
     rows, null = [], constant("", None)
     for values in query["rtable"][1]["values_lists"] if len(query["rtable"]) > 1 else [[]]:
-        scope.special = lambda node, row=values: (
+        scope.override = lambda node, row=values: (
             scope.translate(row[int(node["varattno"]) - 1]) if node[""] == "VAR" else None
         )  # type: ignore[misc]
-        given = _targets(scope, query, table)
-        rows.append([place(given.get(at, null)) for at in range(len(table.columns))])
+        targets = _targets(scope, query, table)
+        rows.append([place(targets.get(at, null)) for at in range(len(table.columns))])
     first = pool.first + len(pool.constants)
     rows = [[first - at - 1 if at < 0 else at for at in row] for row in rows] if computed else rows
     groups = [computed[at : at + EXPRESSIONS_PER_QUERY] for at in range(0, len(computed), EXPRESSIONS_PER_QUERY)]

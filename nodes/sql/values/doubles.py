@@ -165,16 +165,16 @@ def double_to_int8(value: Double | None) -> int | None:
 
 
 class ExactSum:
-    """Sums finite values in `units` of 2**-1074, and collects the texts of the other values in `others`.
+    """Sums finite values in `units` of 2**-1074, and collects the texts of the other values in `non_finite`.
 
     `is_wide` means that the variance, which PostgreSQL computes with every average, might overflow.
     """
 
-    __slots__ = ("is_wide", "others", "seen", "units")
+    __slots__ = ("is_wide", "non_finite", "seen", "units")
 
     def __init__(self) -> None:
         self.units = 0
-        self.others: set[str] = set()
+        self.non_finite: set[str] = set()
         self.seen = self.is_wide = False
 
     def add(self, value: Any) -> None:
@@ -187,28 +187,28 @@ class ExactSum:
             self.units += numerator << (_UNIT_BITS + 1 - denominator.bit_length())
             self.is_wide = self.is_wide or abs(number) > _MAX_AVERAGED
         else:
-            self.others.add(str(double_to_text(stored(number))))
+            self.non_finite.add(str(double_to_text(stored(number))))
 
     def add_parts(self, parts: str | None) -> None:
         """Adds the result of another sum's `parts()`."""
         if parts is not None:
-            units, width, *others = parts.split()
+            units, width, *non_finite = parts.split()
             self.units += int(units, 16)
             self.is_wide = self.is_wide or width == "wide"
-            self.others.update(others)
+            self.non_finite.update(non_finite)
             self.seen = True
 
     def parts(self) -> str | None:
         width = "wide" if self.is_wide else "narrow"
-        return " ".join([f"{self.units:x}", width, *sorted(self.others)]) if self.seen else None
+        return " ".join([f"{self.units:x}", width, *sorted(self.non_finite)]) if self.seen else None
 
     def total(self) -> Double | None:
         if not self.seen:
             return None
-        if NAN in self.others or len(self.others) == 2:
+        if NAN in self.non_finite or len(self.non_finite) == 2:
             return NAN
-        if self.others:
-            return NAMES[self.others.pop()]
+        if self.non_finite:
+            return NAMES[self.non_finite.pop()]
         try:
             return float(self.units / (1 << _UNIT_BITS))  # Python rounds a quotient of integers correctly
         except OverflowError as error:

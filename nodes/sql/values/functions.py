@@ -33,7 +33,7 @@ _local = threading.local()
 
 
 def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Callable[..., Any] = lambda: False) -> None:
-    """Registers all functions. Except for the QUICK ones, each checks the time budget `budget` before it runs.
+    """Registers all functions. Except for the CONSTANT_TIME ones, each checks the time budget `budget` before it runs.
 
     TRUSTED returns `skips_checks()`, which is true while rows are written that have already been checked. A CHECK
     constraint that may be slow tests TRUSTED first (nodes/storage/sqlite/layout.py).

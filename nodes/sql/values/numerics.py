@@ -84,8 +84,8 @@ def constant_text(text: str) -> str:
     return stored(Number(units * 10 ** max(-scale, 0), max(scale, 0)))
 
 
-def _operation(function: Callable[[Number, Number], Number], beyond: Any) -> Callable[[Any, Any], str | None]:
-    """`beyond` is the same operation on Decimals, which serves if an operand is NaN or infinite."""
+def _operation(function: Callable[[Number, Number], Number], on_special: Any) -> Callable[[Any, Any], str | None]:
+    """`on_special` is the same operation on Decimals, which serves if an operand is NaN or infinite."""
 
     def applied(left: Any, right: Any) -> str | None:
         if left is None or right is None:
@@ -94,7 +94,7 @@ def _operation(function: Callable[[Number, Number], Number], beyond: Any) -> Cal
             return stored(function(number(left), number(right)))
         if function in (_quotient, _remainder) and left != NAN and key(str(right)) == "0":
             raise SqlError("22012", "division by zero")
-        found = beyond(Decimal(left), Decimal(right))
+        found = on_special(Decimal(left), Decimal(right))
         return "0" if function is _quotient and found.is_zero() else f"{found:f}"
 
     return applied

@@ -80,8 +80,10 @@ class Pattern(NamedTuple):
 
 def _run(pieces: list[str]) -> PatternRun:
     anchor = max(pieces, key=len)
-    place = pieces.index(anchor)
-    return PatternRun(pieces, sum(map(len, pieces)) + len(pieces) - 1, anchor, sum(map(len, pieces[:place])) + place)
+    position = pieces.index(anchor)
+    return PatternRun(
+        pieces, sum(map(len, pieces)) + len(pieces) - 1, anchor, sum(map(len, pieces[:position])) + position
+    )
 
 
 def _pieces(pattern: str, escape: str) -> list[list[str]]:

@@ -105,6 +105,6 @@ _WRITERS: dict[str, Converter] = {
 
 def format_rows(rows: list[list[Value]], column_types: list[str], zone: str) -> list[list[Value]]:
     """Returns a copy of the engine's rows, in which each value is a text or None."""
-    known = _WRITERS | {schema.TIMESTAMPTZ: partial(datetimes.local_text, zone=zone)} if zone else _WRITERS
-    writers = [known.get(type, str) for type in column_types]
+    by_type = _WRITERS | {schema.TIMESTAMPTZ: partial(datetimes.local_text, zone=zone)} if zone else _WRITERS
+    writers = [by_type.get(type, str) for type in column_types]
     return [[None if each is None else write(each) for write, each in zip(writers, row, strict=True)] for row in rows]

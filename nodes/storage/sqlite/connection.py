@@ -31,7 +31,7 @@ import apsw.sqlite_extra
 from nodes.sql.sizes import COUNT_BYTES
 from nodes.sql.time_budget import BudgetExceeded, TimeBudget
 from nodes.sql.values import functions
-from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, failure
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, storage_error
 from txstore.errors import ReplicaStopped, StoreDamaged, TooLarge, internal_error
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
@@ -44,7 +44,7 @@ _CURRENT = re.compile(r"t(\d+)_\d+")
 _READABLE = re.compile(r"t\d+_\d+(__history|__seen)?")  # the last one exists only in a worker's memory
 _RESERVED = re.compile(r"(sqlite|engine|pragma)_", re.IGNORECASE)
 _WRITES = frozenset((apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE))
-_HARMLESS = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION))
+_ALWAYS_ALLOWED = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION))
 
 
 class Sandbox:
@@ -71,7 +71,7 @@ class Sandbox:
     def _authorize(
         self, action: int, first: str | None, second: str | None, database: str | None, inner: str | None
     ) -> int:
-        if not self.closed or action in _HARMLESS:
+        if not self.closed or action in _ALWAYS_ALLOWED:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_READ and _readable(first or "", second or ""):
             return apsw.SQLITE_OK
@@ -145,7 +145,7 @@ class SqliteConnection:
         try:
             return list(self.execute(sql, params))
         except STORAGE_ERRORS as error:
-            raise failure(error) from error
+            raise storage_error(error) from error
 
     def read_within_budget(self, sql: str, params: Sequence[Any]) -> list[Any]:
         """Runs one of the engine's own queries over users' rows. Like `run`, it raises BudgetExceeded if it exceeds
@@ -193,7 +193,7 @@ def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = F
     try:
         db = apsw.Connection(str(path or ":memory:"), flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
     except STORAGE_ERRORS as error:
-        raise failure(error, path) from error
+        raise storage_error(error, path) from error
     try:
         if not reader:
             if path is not None:
@@ -208,7 +208,7 @@ def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = F
             require_checksums(db)
     except (*STORAGE_ERRORS, ReplicaStopped) as error:
         db.close(True)
-        raise failure(error, path) from error
+        raise storage_error(error, path) from error
     return SqliteConnection(db, clock)
 
 

@@ -58,13 +58,13 @@ class SqliteDecisions(SqliteStore):
     def put(
         self,
         decided: Iterable[tuple[bytes, bytes]],
-        begun: Iterable[bytes],
+        unacked: Iterable[bytes],
         done: Iterable[bytes],
         watermarks: CoordinatorWatermarks,
     ) -> None:
-        """Writes new decisions. `begun` lists the unacknowledged ones, and `done` older ones now acknowledged."""
+        """Writes new decisions. `unacked` lists the unacknowledged ones, and `done` older ones now acknowledged."""
         self._apply_many("INSERT INTO decision VALUES (?, ?)", decided)
-        self._apply_many("INSERT INTO undone VALUES (?)", ((txn,) for txn in begun))
+        self._apply_many("INSERT INTO undone VALUES (?)", ((txn,) for txn in unacked))
         self._apply_many("DELETE FROM undone WHERE txn = ?", ((txn,) for txn in done))
         self._apply("UPDATE marks SET reserved = ?, forgotten = ?", (watermarks.reserved, watermarks.outcome_horizon))
 

@@ -35,29 +35,29 @@ def digest_at(connection: SqliteConnection, tables: Sequence[TableRange], ts: in
 
 
 def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
-    found, rows, size = hashlib.blake2b(digest_size=16), 0, 0
+    hasher, rows, size = hashlib.blake2b(digest_size=16), 0, 0
     for index, table in enumerate(tables):
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
         width, at = len(table.keys), read_timestamp(connection, table.table, ts)
         for row in connection.execute(_rows_of(table), (at, PART_ROWS - rows, *table.after)):
             encoded = _encode((table.table, row))
-            found.update(encoded)
+            hasher.update(encoded)
             rows, size = rows + 1, size + len(encoded)
             if rows >= PART_ROWS or size >= PART_BYTES:
-                return Digest(found.digest(), index, tuple(row[:width]))
-    return Digest(found.digest(), len(tables))
+                return Digest(hasher.digest(), index, tuple(row[:width]))
+    return Digest(hasher.digest(), len(tables))
 
 
 def _rows_of(table: TableRange) -> str:
     """Returns a query whose rows begin with their key. It takes the timestamp, a row limit, and `table.after`."""
     keys = ", ".join(map(quote, table.keys))
-    listed = ", ".join([keys, "_ts", *map(quote, table.columns)])
+    columns = ", ".join([keys, "_ts", *map(quote, table.columns)])
     placeholders = ", ".join(f"?{number + 3}" for number in range(len(table.after)))
-    behind = f" AND ({keys}) > ({placeholders})" if placeholders else ""
+    after_key = f" AND ({keys}) > ({placeholders})" if placeholders else ""
     order = ", ".join(str(number + 1) for number in range(len(table.keys)))
     return (
-        f"SELECT {listed} FROM {quote(table.physical)} WHERE _ts <= ?1{behind} UNION ALL "
-        f"SELECT {listed} FROM {quote(table.physical + '__history')} WHERE _ts <= ?1 AND ?1 < _end{behind} "
+        f"SELECT {columns} FROM {quote(table.physical)} WHERE _ts <= ?1{after_key} UNION ALL "
+        f"SELECT {columns} FROM {quote(table.physical + '__history')} WHERE _ts <= ?1 AND ?1 < _end{after_key} "
         f"ORDER BY {order} LIMIT ?2"
     )

@@ -26,7 +26,7 @@ from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection, open_file
 from nodes.storage.sqlite.digest import digest_at
-from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, failure
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
 from nodes.storage.sqlite.layout import Layout
@@ -64,7 +64,7 @@ class SqliteEngine(SqliteStore):
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         self._reader: SqliteConnection | None = None  # opened by the first read
         self._changes: list[PreUpdate] = []
-        self._touched = 0  # rows changed in the evaluations' current local transaction
+        self._dirty_rows = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
 
     def _load(self) -> None:
@@ -169,7 +169,7 @@ class SqliteEngine(SqliteStore):
         rarely_changed = (watermarks.txn_horizon, watermarks.outcome_horizon, watermarks.horizon)
         if rarely_changed != (self._watermarks.txn_horizon, self._watermarks.outcome_horizon, self._watermarks.horizon):
             self._apply("UPDATE engine_marks SET late = ?, home = ?, horizon = ?", rarely_changed)
-        self._newest_ts = watermarks.largest_ts  # written with the applied slot
+        self._pending_ts = watermarks.largest_ts  # written with the applied slot
         self._watermarks = watermarks
 
     # -- spills
@@ -239,7 +239,7 @@ class SqliteEngine(SqliteStore):
             if not main.db.in_transaction:
                 main.execute("BEGIN")
                 list(main.execute(READS_SCHEMA))
-                self._touched = 0
+                self._dirty_rows = 0
             main.execute("SAVEPOINT evaluation")
             if staged:
                 stage(main, self._tables.layouts, staged)
@@ -251,12 +251,12 @@ class SqliteEngine(SqliteStore):
             return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, staged))
         except STORAGE_ERRORS as error:
             self.rollback()  # the savepoint may no longer exist
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
         except STATEMENT_ERRORS as error:
             return Evaluation([], [], describe(error, self._tables.by_name, statement))
         finally:
             main.db.preupdate_hook(None)
-            self._touched += len(changes) + len(staged)
+            self._dirty_rows += len(changes) + len(staged)
             changes.clear()
             main.budget.end()
             main.sandbox.open()
@@ -273,7 +273,7 @@ class SqliteEngine(SqliteStore):
 
     def _end_evaluation(self) -> None:
         """Undoes the evaluation. Some errors have already rolled back the whole local transaction."""
-        if self._touched >= MAX_DIRTY_ROWS:
+        if self._dirty_rows >= MAX_DIRTY_ROWS:
             self._roll_back()
         elif self._main.db.in_transaction:
             self._main.execute("ROLLBACK TO evaluation; RELEASE evaluation")
@@ -310,7 +310,7 @@ class SqliteEngine(SqliteStore):
                 self._reader = self._main if self.path is None else open_file(self.path, self._clock, reader=True)
             return read_at(self._reader, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
         except STATEMENT_ERRORS as error:
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
 
@@ -321,7 +321,7 @@ class SqliteEngine(SqliteStore):
         try:
             return digest_at(self._main, tables, ts)
         except STORAGE_ERRORS as error:
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
 
     def close(self) -> None:
         """Closes all connections. Closing the last one checkpoints the WAL."""

@@ -61,7 +61,7 @@ def is_blocked(error: Exception) -> bool:
     return isinstance(error, _BLOCKED) or getattr(error, "extendedresult", 0) in _BLOCKED_IO
 
 
-def failure(error: Exception, path: Path | None = None) -> StoreBlocked | ReplicaStopped:
+def storage_error(error: Exception, path: Path | None = None) -> StoreBlocked | ReplicaStopped:
     """Classifies a SQLite error that a user's statement did not cause."""
     if isinstance(error, ReplicaStopped):
         return error
@@ -112,12 +112,12 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
     """Parses messages such as `UNIQUE constraint failed: t7_1.id`, `NOT NULL constraint failed: t7_1.x`, `CHECK
     constraint failed: t7_1/2` and `cannot store REAL value in INTEGER column t7_1.x`."""
     message = str(error)
-    place = message.partition(" column " if message.startswith("cannot store") else ": ")[2]
-    layout = layouts.get(place.partition("/")[0].partition(".")[0])
+    target = message.partition(" column " if message.startswith("cannot store") else ": ")[2]
+    layout = layouts.get(target.partition("/")[0].partition(".")[0])
     if layout is None:
         return StoreError(f"an unknown constraint failed: {message}", sqlstate="XX000")
     table = layout.table
-    column = next((each.name for each in table.columns if each.physical == place.partition(".")[2]), "")
+    column = next((each.name for each in table.columns if each.physical == target.partition(".")[2]), "")
     if message.startswith("UNIQUE"):
         name = table.key_name or _primary_key_name(table.name)
         return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
@@ -125,7 +125,7 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
         message = f'null value in column "{column}" of relation "{table.name}" violates not-null constraint'
         return _violation(table, "23502", message, column=column)
     if message.startswith("CHECK"):
-        return _check(layout, place)
+        return _check(layout, target)
     return _wrong_type(table, column, message.split()[2])
 
 
@@ -145,14 +145,16 @@ def _wrong_type(table: TableDef, column: str, stored: str) -> BadRequest:
     expected = next((display_name(each.type) for each in table.columns if each.name == column), "")
     if stored == "REAL" and expected in (display_name(INT), display_name(BIGINT)):
         return BadRequest(f"{expected} out of range", sqlstate="22003")
-    given = {"INTEGER": "integer", "TEXT": "text", "REAL": "double precision", "BLOB": "bytea"}.get(stored, stored)
-    message = f'column "{column}" is of type {expected} but expression is of type {given}'
+    actual = {"INTEGER": "integer", "TEXT": "text", "REAL": "double precision", "BLOB": "bytea"}.get(stored, stored)
+    message = f'column "{column}" is of type {expected} but expression is of type {actual}'
     return BadRequest(message, sqlstate="42804")
 
 
 def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> ConstraintViolation:
     return ConstraintViolation(
-        message, sqlstate=sqlstate, detail={"table": (table.needs[0] if table.kind == INDEX else table.name), **detail}
+        message,
+        sqlstate=sqlstate,
+        detail={"table": (table.depends_on[0] if table.kind == INDEX else table.name), **detail},
     )
 
 

@@ -24,13 +24,13 @@ ChangedKey = tuple[int, int, list[Any]]
 class ChangeScanner:
     """Works within a local transaction that has read the horizon, on a table that is materialized."""
 
-    def __init__(self, connection: SqliteConnection, table: int, since: FeedScan) -> None:
-        self._connection, self._table, self._since = connection, table, since
-        self._keys, self._history = ", ".join(since.keys), f"{since.table}__history"
-        columns = ", ".join(["_ts", *since.columns])
-        same = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(since.keys, 2)])
+    def __init__(self, connection: SqliteConnection, table: int, scan: FeedScan) -> None:
+        self._connection, self._table, self._scan = connection, table, scan
+        self._keys, self._history = ", ".join(scan.keys), f"{scan.table}__history"
+        columns = ", ".join(["_ts", *scan.columns])
+        same = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(scan.keys, 2)])
         newest = f"SELECT _end, {columns} FROM {self._history} WHERE {same} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1"
-        current = f"SELECT {columns} FROM {since.table} WHERE {same} AND _ts <= ?1"
+        current = f"SELECT {columns} FROM {scan.table} WHERE {same} AND _ts <= ?1"
         self._version = f"{current} UNION ALL SELECT {columns} FROM ({newest}) WHERE _end > ?1"
 
     def read(self, ts: int) -> tuple[list[list[Any]], int]:
@@ -38,10 +38,10 @@ class ChangeScanner:
         timestamp of the next one, or 0. Raises BudgetExceeded."""
         found: list[list[Any]] = []
         total, budget = 0, self._connection.budget
-        versions = self._all(ts) if self._since.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
+        versions = self._all(ts) if self._scan.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
         for earlier, commit_ts, key in versions:
             is_first = not found or commit_ts == found[0][0]
-            if len(found) == self._since.limit or total >= (PAGE_BYTES if is_first else self._since.max_bytes):
+            if len(found) == self._scan.limit or total >= (PAGE_BYTES if is_first else self._scan.max_bytes):
                 return found, commit_ts
             before, after = self._change(earlier, commit_ts, key)
             size = _size(key) + _size(before or ()) + _size(after or ())
@@ -53,30 +53,30 @@ class ChangeScanner:
 
     def _change(self, earlier: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
         """Returns as much of a change as belongs to the part. A new identity makes it a delete and an insert."""
-        part = self._since.part
+        part = self._scan.part
         before = None if part == FIRST_ROWS else self._row_at(earlier, key)
         after = None if part == LAST_ROWS else self._row_at(commit_ts, key)
         if part in (ALL_CHANGES, FIRST_ROWS, LAST_ROWS):
             return before, after
-        if before is not None and after is not None and all(before[at] == after[at] for at in self._since.identity):
+        if before is not None and after is not None and all(before[at] == after[at] for at in self._scan.identity):
             return (None, None) if part == DELETES else (before, after)
         return (before, None) if part == DELETES else (None, after)
 
     def _all(self, ts: int) -> Iterator[ChangedKey]:
         """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
-        since, keys = self._since, self._keys
-        commit_ts = ts if since.part == FIRST_ROWS else ts + 1
-        rest = f" AND ({keys}) > ({self._placeholders()})" if since.key else ""
+        scan, keys = self._scan, self._keys
+        commit_ts = ts if scan.part == FIRST_ROWS else ts + 1
+        rest = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
         parts = [
-            f"SELECT {keys} FROM {since.table} WHERE _ts <= ?1{rest}",
+            f"SELECT {keys} FROM {scan.table} WHERE _ts <= ?1{rest}",
             f"SELECT {keys} FROM {self._history} WHERE _ts <= ?1 AND +_end > ?2{rest}",
         ]
-        if since.ts < commit_ts:
-            for row in self._first(parts, len(since.keys), [ts, ts, *since.key]):
+        if scan.ts < commit_ts:
+            for row in self._first(parts, len(scan.keys), [ts, ts, *scan.key]):
                 yield ts, commit_ts, list(row)
 
     def _changed(self, ts: int) -> Iterator[ChangedKey]:
-        after = self._since.ts
+        after = self._scan.ts
         for begin, end in hidden_between(self._connection, self._table, after, ts):
             yield from self._committed(after, begin - 1)
             if end > ts:
@@ -87,39 +87,39 @@ class ChangeScanner:
 
     def _committed(self, after: int, until: int) -> list[ChangedKey]:
         """Finds the keys through the indexes of the timestamps."""
-        since, keys = self._since, self._keys
+        scan, keys = self._scan, self._keys
         sources = [
-            ("_ts", f"{since.table} WHERE {COMMITTED}"),
+            ("_ts", f"{scan.table} WHERE {COMMITTED}"),
             ("_ts", f"{self._history} WHERE _end > ?1"),
             ("_end", f"{self._history} WHERE true"),
         ]
         parts = []
-        for ts, source in sources[-1:] if since.part == DELETES else sources:
-            rest = f" AND ({ts}, {keys}) > ({since.ts + 1}, {self._placeholders()})" if since.key else ""
+        for ts, source in sources[-1:] if scan.part == DELETES else sources:
+            rest = f" AND ({ts}, {keys}) > ({scan.ts + 1}, {self._placeholders()})" if scan.key else ""
             parts.append(f"SELECT {ts}, {keys} FROM {source} AND {ts} > ?1 AND {ts} <= ?2{rest}")
-        rows = self._first(parts, 1 + len(since.keys), [after, until, *since.key])
+        rows = self._first(parts, 1 + len(scan.keys), [after, until, *scan.key])
         return [(row[0] - 1, row[0], list(row[1:])) for row in rows]
 
     def _spilled(self, begin: int, end: int) -> list[ChangedKey]:
         """Each page reads the index entries of the whole transaction, but never the rest of the table."""
-        since = self._since
-        keys = ", ".join([f"+{key}" for key in since.keys])  # this keeps SQLite from walking along the primary key
-        key = since.key if end == since.ts + 1 else []
+        scan = self._scan
+        keys = ", ".join([f"+{key}" for key in scan.keys])  # this keeps SQLite from walking along the primary key
+        key = scan.key if end == scan.ts + 1 else []
         rest = f" AND ({keys}) > ({self._placeholders()})" if key else ""
         superseded = "_end >= ?1 AND _ts <= ?2 AND (_ts >= ?1 OR _end <= ?2)"
         parts = [
-            f"SELECT {keys} FROM {since.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{rest}",
+            f"SELECT {keys} FROM {scan.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{rest}",
             f"SELECT DISTINCT {keys} FROM {self._history} WHERE {superseded}{rest}",
         ]
-        parts = parts[-1:] if since.part == DELETES else parts
-        return [(begin - 1, end, list(row)) for row in self._first(parts, len(since.keys), [begin, end, *key])]
+        parts = parts[-1:] if scan.part == DELETES else parts
+        return [(begin - 1, end, list(row)) for row in self._first(parts, len(scan.keys), [begin, end, *key])]
 
     def _placeholders(self) -> str:
-        return ", ".join([f"?{number}" for number in range(3, 3 + len(self._since.key))])
+        return ", ".join([f"?{number}" for number in range(3, 3 + len(self._scan.key))])
 
     def _first(self, parts: list[str], width: int, params: list[Any]) -> list[Any]:
         """Returns the first distinct rows of these queries, one more than a page has."""
-        first = f"ORDER BY {', '.join(map(str, range(1, width + 1)))} LIMIT {self._since.limit + 1}"
+        first = f"ORDER BY {', '.join(map(str, range(1, width + 1)))} LIMIT {self._scan.limit + 1}"
         return self._connection.read_within_budget(
             " UNION ".join([f"SELECT * FROM ({part} {first})" for part in parts]) + f" {first}", params
         )

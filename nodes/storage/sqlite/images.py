@@ -47,19 +47,19 @@ def net_images(
         Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in staged
     ]
     live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
-    gone: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
+    deleted: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
     for before in images:
         name = tables[before.table].table.physical
         if before.row is not None:
             live[name, layouts[name].stored_key_of((0, *before.row))] = before
         elif before.old_key is not None:
-            gone[name, tuple(before.old_key)] = before
+            deleted[name, tuple(before.old_key)] = before
     for name, old, new in changes:
         layout = layouts[name]
         image: Image | None
         if old is None:
             assert new is not None, "a change has an old row or a new one"
-            image = gone.pop((name, layout.stored_key_of(new)), None)
+            image = deleted.pop((name, layout.stored_key_of(new)), None)
         else:
             image = live.pop((name, layout.stored_key_of(old)), None)
         if image is None:
@@ -70,7 +70,7 @@ def net_images(
         if new is not None:
             live[name, layout.stored_key_of(new)] = image
         elif image.old_key is not None:
-            gone[name, tuple(image.old_key)] = image
+            deleted[name, tuple(image.old_key)] = image
     return [image for image in images if image.old_key is not None or image.row is not None]
 
 
@@ -94,7 +94,7 @@ def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:
 
 
 # A malformed image raises these through constraints, our functions, unbindable values, or a row that is too short.
-_REFUSALS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError, IndexError)
+_IMAGE_ERRORS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError, IndexError)
 
 
 def install(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int) -> None:
@@ -116,16 +116,16 @@ def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images
                 _supersede(connection, layouts[image.table], image, image.old_key, at)
         except STORAGE_ERRORS:
             raise  # the image is not at fault
-        except _REFUSALS as error:
-            raise _stopped(connection, layouts[image.table], image, str(error)) from error
+        except _IMAGE_ERRORS as error:
+            raise _mismatch_error(connection, layouts[image.table], image, str(error)) from error
     for image in images:
         try:
             if image.row is not None:
                 _write(connection, layouts[image.table], image, image.row, at)
         except STORAGE_ERRORS:
             raise  # the image is not at fault
-        except _REFUSALS as error:
-            raise _stopped(connection, layouts[image.table], image, str(error)) from error
+        except _IMAGE_ERRORS as error:
+            raise _mismatch_error(connection, layouts[image.table], image, str(error)) from error
 
 
 def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image]) -> None:
@@ -142,10 +142,10 @@ def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: S
 def _supersede(connection: SqliteConnection, layout: Layout, image: Image, old_key: list[Any], at: int) -> None:
     """The first pass copies the old version to the history, and deletes it unless it is updated in place."""
     if at <= image.old_ts:
-        raise _stopped(connection, layout, image, f"the new timestamp {at} is not above the old one")
+        raise _mismatch_error(connection, layout, image, f"the new timestamp {at} is not above the old one")
     connection.execute(layout.archive, (at, *old_key, image.old_ts))
     if connection.db.changes() != 1:
-        raise _stopped(connection, layout, image, "")
+        raise _mismatch_error(connection, layout, image, "")
     if not _keeps_key(layout, image):
         connection.execute(layout.remove, (*old_key, image.old_ts))
 
@@ -157,14 +157,14 @@ def _write(connection: SqliteConnection, layout: Layout, image: Image, row: list
     else:
         connection.execute(layout.insert, (*row, at))
     if connection.db.changes() != 1:
-        raise _stopped(connection, layout, image, f"its history reaches past {at}")
+        raise _mismatch_error(connection, layout, image, f"its history reaches past {at}")
 
 
 def _keeps_key(layout: Layout, image: Image) -> bool:
     return image.row is not None and layout.key_of(image.row) == tuple(image.old_key or ())
 
 
-def _stopped(connection: SqliteConnection, layout: Layout, image: Image, reason: str) -> ReplicaStopped:
+def _mismatch_error(connection: SqliteConnection, layout: Layout, image: Image, reason: str) -> ReplicaStopped:
     """Returns an error that names the table, the key, and the expected and actual versions."""
     if image.old_key is not None:
         key, expected = tuple(image.old_key), f"version {image.old_ts}"

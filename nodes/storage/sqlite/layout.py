@@ -35,9 +35,9 @@ class Layout:
     """Describes one table in SQLite. `constraints` maps a physical constraint name to (kind, the user's name). `key_of`
     extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
 
-    __slots__ = ("archive", "clear", "constraints", "create", "create_begins", "create_ends", "create_history", "find",
-                 "insert", "key_of", "prune", "remove", "replace", "restore", "stage", "stored_key_of", "table",
-                 "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
+    __slots__ = ("archive", "clear", "constraints", "create", "create_ts_index", "create_end_index",
+                 "create_history", "find", "insert", "key_of", "prune", "remove", "replace", "restore", "stage",
+                 "stored_key_of", "table", "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
         self.table = table
@@ -46,9 +46,9 @@ class Layout:
         self.constraints: dict[str, tuple[str, str]] = {}
         self.create, self.create_history = self._current_ddl(), self._history_ddl()
         history, ends = quote(f"{table.physical}__history"), quote(f"{table.physical}__ends")
-        self.create_ends = f"CREATE INDEX {ends} ON {history} (_end)"
+        self.create_end_index = f"CREATE INDEX {ends} ON {history} (_end)"
         begins = quote(f"{table.physical}__begins")
-        self.create_begins = f"CREATE INDEX {begins} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
+        self.create_ts_index = f"CREATE INDEX {begins} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
         self._build_statements()
 
     def _build_statements(self) -> None:
@@ -65,7 +65,7 @@ class Layout:
         names = [column.sql for column in table.columns]
         keys = [names[at] for at in table.primary_key]
         by_key = " AND ".join(f"{key} = ?" for key in keys)
-        own_key = " AND ".join(f"{names[at]} = ?{at + 1}" for at in table.primary_key)
+        by_row_key = " AND ".join(f"{names[at]} = ?{at + 1}" for at in table.primary_key)
         fixed = [at for at in table.primary_key if table.columns[at].type not in FLOATS]  # the key -0 may become 0
         values = [f"{name} = ?{at + 1}" for at, name in enumerate(names) if at not in fixed]
         version = ", ".join([*keys, "_ts"])
@@ -77,16 +77,16 @@ class Layout:
         self.pruned_sizes = f"SELECT {size} FROM {history} WHERE _end <= ? ORDER BY _end LIMIT ?"
         self.cleared_sizes = f"SELECT {size} FROM {current} WHERE _ts <= ? LIMIT ?"
         self.find = f"SELECT _ts FROM {current} WHERE {by_key}"
-        listed = ", ".join(names)
+        columns = ", ".join(names)
         self.archive = (
-            f"INSERT OR FAIL INTO {history} SELECT _ts, ?, {listed} FROM {current} WHERE {by_key} AND _ts = ?"
+            f"INSERT OR FAIL INTO {history} SELECT _ts, ?, {columns} FROM {current} WHERE {by_key} AND _ts = ?"
         )
-        self.restore = f"INSERT INTO {current} SELECT _ts, {listed} FROM {history} WHERE _end = ?"
+        self.restore = f"INSERT INTO {current} SELECT _ts, {columns} FROM {history} WHERE _end = ?"
         self.unarchive = f"DELETE FROM {history} WHERE _end = ?"
         self.remove = f"DELETE FROM {current} WHERE {by_key} AND _ts = ?"
         assigned = ", ".join([*values, f"_ts = ?{width + 1}"])
-        self.replace = f"UPDATE {current} SET {assigned} WHERE {own_key} AND _ts = ?{width + 2}"
-        last_end = f"(SELECT _end FROM {history} WHERE {own_key} ORDER BY _ts DESC LIMIT 1)"
+        self.replace = f"UPDATE {current} SET {assigned} WHERE {by_row_key} AND _ts = ?{width + 2}"
+        last_end = f"(SELECT _end FROM {history} WHERE {by_row_key} ORDER BY _ts DESC LIMIT 1)"
         row = ", ".join(f"?{at + 1}" for at in range(width))
         self.stage = f"INSERT INTO {current} SELECT ?{width + 1}, {row}"
         self.insert = f"INSERT INTO {current} SELECT ?{width + 1}, {row} WHERE coalesce({last_end}, 0) <= ?{width + 1}"

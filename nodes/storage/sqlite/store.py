@@ -22,7 +22,7 @@ import apsw
 from nodes.core.engine import StoreBlocked
 from nodes.core.membership import Configuration, Members, decode_members, encode_members
 from nodes.storage.sqlite.connection import enable_checksums, open_file, require_checksums
-from nodes.storage.sqlite.errors import STORAGE_ERRORS, failure
+from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
 FORMAT = 7
@@ -60,7 +60,7 @@ class SqliteStore:
             self._load()
         except (*STORAGE_ERRORS, ReplicaStopped) as error:
             self._main.close()
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
 
     def _bootstrap(self, tables: str) -> None:
         execute = self._main.execute
@@ -82,9 +82,9 @@ class SqliteStore:
         self._largest_ts: int  # a shard's largest applied commit_ts, which changes with nearly every commit
         state = self._main.execute("SELECT applied, epoch, largest_ts FROM engine_state")
         ((self._applied, self._epoch, self._largest_ts),) = state
-        self._slot, self._newest = self._applied, self._epoch  # as of the last `advance`
-        self._newest_ts = self._largest_ts
-        self._configuration = self._changed = self._read_members()
+        self._pending_slot, self._pending_epoch = self._applied, self._epoch  # as of the last `advance`
+        self._pending_ts = self._largest_ts
+        self._configuration = self._pending_config = self._read_members()
 
     def _read_members(self) -> Configuration | None:
         if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'group_members'")):
@@ -109,7 +109,7 @@ class SqliteStore:
         try:
             ((slot,),) = self._main.execute("SELECT applied FROM engine_state")
         except STORAGE_ERRORS as error:
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
         if slot != self._applied:
             raise self._fail(f"the file is not at the applied slot {self._applied}, but at {slot}")
 
@@ -126,7 +126,7 @@ class SqliteStore:
                     if size >= PAGE_BYTES:
                         break
         except STORAGE_ERRORS as error:
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
         return page
 
     # -- apply
@@ -142,35 +142,35 @@ class SqliteStore:
         assert self._applying, "there is no local transaction to commit"
         if self._failed:
             raise ReplicaStopped(f"nothing can be committed after: {self._failed}")
-        if self._slot != self._applied or self._newest_ts != self._largest_ts:
-            moved = (self._slot, self._newest, self._newest_ts, self._applied)
+        if self._pending_slot != self._applied or self._pending_ts != self._largest_ts:
+            moved = (self._pending_slot, self._pending_epoch, self._pending_ts, self._applied)
             self._apply("UPDATE engine_state SET applied = ?, epoch = ?, largest_ts = ? WHERE applied = ?", moved)
             if self._main.db.changes() != 1:
                 raise self._fail(f"the file is not at the applied slot {self._applied}")
         self._apply("COMMIT")
         self.write_error = ""
-        self._applied, self._epoch, self._largest_ts = self._slot, self._newest, self._newest_ts
-        self._configuration = self._changed
+        self._applied, self._epoch, self._largest_ts = self._pending_slot, self._pending_epoch, self._pending_ts
+        self._configuration = self._pending_config
         self._applying = False
 
     def rollback(self) -> None:
         """Restores the last commit, including cached values. This is harmless if SQLite has already rolled back."""
         self._roll_back()
-        self._slot, self._newest, self._newest_ts = self._applied, self._epoch, self._largest_ts
-        self._changed = self._configuration
+        self._pending_slot, self._pending_epoch, self._pending_ts = self._applied, self._epoch, self._largest_ts
+        self._pending_config = self._configuration
         self._applying, self._failed = False, ""
 
     def advance(self, slot: int, epoch: int) -> None:
         assert self._applying, "an entry is applied between begin and commit"
-        if slot != self._slot + 1:
-            raise self._fail(f"slot {slot} cannot follow the applied slot {self._slot}")
-        self._slot, self._newest = slot, max(self._newest, epoch)
+        if slot != self._pending_slot + 1:
+            raise self._fail(f"slot {slot} cannot follow the applied slot {self._pending_slot}")
+        self._pending_slot, self._pending_epoch = slot, max(self._pending_epoch, epoch)
 
     def set_members(self, slot: int, members: Members) -> None:
         assert self._applying, "an entry is applied between begin and commit"
         self._apply(_MEMBERS_TABLE)
         self._apply("INSERT OR REPLACE INTO group_members VALUES (1, ?, ?)", (slot, encode_members(members)))
-        self._changed = Configuration(slot, members)
+        self._pending_config = Configuration(slot, members)
 
     def _apply(self, sql: str, params: Sequence[Any] = ()) -> None:
         try:
@@ -187,7 +187,7 @@ class SqliteStore:
             raise self._fail(error) from error
 
     def _fail(self, reason: str | Exception) -> ReplicaStopped | StoreBlocked:
-        error = ReplicaStopped(reason) if isinstance(reason, str) else failure(reason, self.path)
+        error = ReplicaStopped(reason) if isinstance(reason, str) else storage_error(reason, self.path)
         self._failed = self._failed or str(error)
         if isinstance(error, StoreBlocked):
             self.write_error = f"{reason} ({self.path})"
@@ -212,7 +212,7 @@ class SqliteStore:
         except STORAGE_ERRORS as error:
             if getattr(error, "extendedresult", 0) in (apsw.SQLITE_IOERR_FSYNC, apsw.SQLITE_IOERR_DIR_FSYNC):
                 raise SyncFailed(f"{self.path}: {error}") from error
-            raise failure(error, self.path) from error
+            raise storage_error(error, self.path) from error
         finally:
             checkpointer.close()
         return applied if 0 <= frames == moved else 0  # a reader of an older state may hold back some frames
@@ -235,7 +235,7 @@ class SqliteStore:
         except BaseException as error:
             target.unlink(missing_ok=True)  # a partial copy would waste space on a full disk
             if isinstance(error, STORAGE_ERRORS):
-                raise failure(error, self.path) from error
+                raise storage_error(error, self.path) from error
             raise
         finally:
             copied.close()

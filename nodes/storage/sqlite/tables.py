@@ -87,7 +87,7 @@ class SqliteTables:
         self.named: dict[str, TableDef] = {}
         self._dropped: dict[int, None] = {}
         self._pruned_at: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
-        self._before: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
+        self._undo: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
         self._pruned_at_before: dict[int, int | None] = {}  # the same for the entries of `_pruned_at`
         self.version = 0
         self._load()
@@ -98,37 +98,37 @@ class SqliteTables:
         for id, version, since in execute("SELECT * FROM engine_versions ORDER BY table_id, version"):
             versions.setdefault(id, []).append((version, since))
         for table, definition, dropped, is_materialized in execute("SELECT * FROM engine_tables ORDER BY id"):
-            self._place(table, _Table(layout_of(definition), tuple(versions[table]), dropped, bool(is_materialized)))
+            self._cache(table, _Table(layout_of(definition), tuple(versions[table]), dropped, bool(is_materialized)))
             if is_materialized:
                 self._pruned_at[table] = -1
         ((self.version,),) = execute("SELECT version FROM engine_catalog")
         self._committed_version = self.version
 
-    def _place(self, table: int, known: _Table | None) -> None:
+    def _cache(self, table: int, cached: _Table | None) -> None:
         """Updates the cache. Entries that remain are overwritten in place, because other threads may be reading."""
-        before, is_live = self._tables.get(table), known is not None and not known.dropped
-        if known is not None:
-            self._tables[table] = known
-            self.by_name[known.layout.table.physical] = known.layout
+        before, is_live = self._tables.get(table), cached is not None and not cached.dropped
+        if cached is not None:
+            self._tables[table] = cached
+            self.by_name[cached.layout.table.physical] = cached.layout
         elif before is not None:
             del self._tables[table], self.by_name[before.layout.table.physical]
         old = None if before is None else before.layout.table
-        is_gone = known is None or not is_live or (old is not None and old.name != known.layout.table.name)
+        is_gone = cached is None or not is_live or (old is not None and old.name != cached.layout.table.name)
         if old is not None and is_gone and old.name in self.named and self.named[old.name].id == table:
             del self.named[old.name]  # otherwise another table has taken the name
-        if known is not None and is_live:
-            self.layouts[table] = known.layout
-            self.named[known.layout.table.name] = known.layout.table
+        if cached is not None and is_live:
+            self.layouts[table] = cached.layout
+            self.named[cached.layout.table.name] = cached.layout.table
         else:
             self.layouts.pop(table, None)
-        if known is not None and known.dropped:
+        if cached is not None and cached.dropped:
             self._dropped[table] = None
         else:
             self._dropped.pop(table, None)
 
-    def _change(self, table: int, known: _Table | None) -> None:
-        self._before.setdefault(table, self._tables.get(table))
-        self._place(table, known)
+    def _change(self, table: int, cached: _Table | None) -> None:
+        self._undo.setdefault(table, self._tables.get(table))
+        self._cache(table, cached)
 
     def _set_pruned_at(self, table: int, pruned: int | None) -> None:
         """Changes an entry of `_pruned_at` so that `restore` can undo it. None removes the entry."""
@@ -141,19 +141,19 @@ class SqliteTables:
     def commit(self) -> None:
         """Keeps the cached changes after a commit."""
         self._committed_version = self.version
-        self._before.clear()
+        self._undo.clear()
         self._pruned_at_before.clear()
 
     def restore(self) -> None:
         """Resets the cache to the last commit."""
-        for table in self._before:
-            self._place(table, None)
-        for table, known in self._before.items():
-            self._place(table, known)
+        for table in self._undo:
+            self._cache(table, None)
+        for table, cached in self._undo.items():
+            self._cache(table, cached)
         for table, pruned in self._pruned_at_before.items():
             self._set_pruned_at(table, pruned)
         self.version = self._committed_version
-        self._before.clear()
+        self._undo.clear()
         self._pruned_at_before.clear()
 
     # -- versions
@@ -161,18 +161,18 @@ class SqliteTables:
     def check_version(self, table: int, version: int, ts: int) -> bool:
         """Returns whether a plan for this version may read at `ts`. It may if the version is that of `ts` or later,
         because columns are only added and old rows get their defaults. Raises SnapshotTooOld for a younger table."""
-        known = self._tables.get(table)
-        if known is None or version not in dict(known.versions):
+        cached = self._tables.get(table)
+        if cached is None or version not in dict(cached.versions):
             return False
-        held = [held for held, begins in known.versions if begins <= ts]
-        if not held or held[-1] < known.layout.table.complete_at:
-            message = f"table {known.layout.table.name} was created at {known.completed}, after the snapshot's {ts}"
+        existing = [existing for existing, begins in cached.versions if begins <= ts]
+        if not existing or existing[-1] < cached.layout.table.complete_at:
+            message = f"table {cached.layout.table.name} was created at {cached.completed}, after the snapshot's {ts}"
             raise SnapshotTooOld(message)
-        return version >= held[-1] and not 0 < known.dropped <= ts
+        return version >= existing[-1] and not 0 < cached.dropped <= ts
 
     def defined_at(self, table: int) -> int:
-        known = self._tables.get(table)
-        return 0 if known is None else known.versions[-1][1]
+        cached = self._tables.get(table)
+        return 0 if cached is None else cached.versions[-1][1]
 
     def lifetimes(self) -> list[TableLifetime]:
         return [TableLifetime(each.layout.table, each.completed, each.dropped) for each in self._tables.values()]
@@ -181,8 +181,8 @@ class SqliteTables:
 
     def is_materialized(self, table: int) -> bool:
         """Returns whether the table's layout is committed, and so visible to every connection. This is thread-safe."""
-        known = self._tables.get(table)
-        return known is not None and known.is_materialized and table not in self._before
+        cached = self._tables.get(table)
+        return cached is not None and cached.is_materialized and table not in self._undo
 
     def unmaterialized(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> dict[int, None]:
         """Returns the tables that are not materialized, although the fragments use them or a worker process has
@@ -191,21 +191,25 @@ class SqliteTables:
         found = {table: None for table in written if table in self._tables and not self._tables[table].is_materialized}
         for fragment in fragments:
             for table, _ in fragment.tables:
-                known = self._tables.get(table)
-                if known is not None and not known.is_materialized and (fragment.ddl is None or table == CATALOG_TABLE):
+                cached = self._tables.get(table)
+                if (
+                    cached is not None
+                    and not cached.is_materialized
+                    and (fragment.ddl is None or table == CATALOG_TABLE)
+                ):
                     found[table] = None
         return found
 
     def materialize(self, tables: Iterable[int]) -> None:
         """Creates the SQLite tables. Raises apsw.Error if SQLite refuses a definition."""
         for table in tables:
-            known = self._tables[table]
-            for sql in (known.layout.create, known.layout.create_history, known.layout.create_ends):
+            cached = self._tables[table]
+            for sql in (cached.layout.create, cached.layout.create_history, cached.layout.create_end_index):
                 self._connection.execute(sql)
-            if known.layout.table.kind == TABLE:  # the others have no change feed
-                self._connection.execute(known.layout.create_begins)
+            if cached.layout.table.kind == TABLE:  # the others have no change feed
+                self._connection.execute(cached.layout.create_ts_index)
             self._connection.execute("UPDATE engine_tables SET laid_out = 1 WHERE id = ?", (table,))
-            self._change(table, known._replace(is_materialized=True))
+            self._change(table, cached._replace(is_materialized=True))
 
     def before_install(self, images: Sequence[Image]) -> None:
         """Prepares to install images: materializes their tables, and marks those that get history for pruning."""
@@ -233,24 +237,24 @@ class SqliteTables:
         execute("UPDATE engine_catalog SET version = ?", (self.version,))
 
     def _live(self, ddl: Ddl, table: int) -> _Table:
-        known = self._tables.get(table)
-        if known is None or known.dropped:
-            message = f"{type(ddl).__name__}: table {table} is {'not there' if known is None else 'dropped'}"
+        cached = self._tables.get(table)
+        if cached is None or cached.dropped:
+            message = f"{type(ddl).__name__}: table {table} is {'not there' if cached is None else 'dropped'}"
             raise ReplicaStopped(message)
-        return known
+        return cached
 
-    def _put(self, table: TableDef, known: _Table | None, at: int) -> None:
+    def _put(self, table: TableDef, cached: _Table | None, at: int) -> None:
         execute, definition = self._connection.execute, msgspec.msgpack.encode(table)
-        layout, is_materialized = layout_of(definition), known is not None and known.is_materialized
-        if known is not None and is_materialized and known.layout.create != layout.create:
+        layout, is_materialized = layout_of(definition), cached is not None and cached.is_materialized
+        if cached is not None and is_materialized and cached.layout.create != layout.create:
             self._rewrite(layout)
-        if known is not None:
-            _archive_definition(self._connection, known.layout.table, at)
+        if cached is not None:
+            _archive_definition(self._connection, cached.layout.table, at)
         execute(
             "INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table.id, definition, int(is_materialized))
         )
         execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table.id, table.version, at))
-        versions = () if known is None else known.versions
+        versions = () if cached is None else cached.versions
         self._change(table.id, _Table(layout, (*versions, (table.version, at)), 0, is_materialized))
 
     def _rewrite(self, layout: Layout) -> None:
@@ -311,13 +315,13 @@ class SqliteTables:
 
     def _remove(self, table: int, horizon: int, limit: int) -> int:
         """Deletes rows of a dropped table and returns their number. Removes the table once it is empty."""
-        known, removed = self._tables[table], 0
-        if known.is_materialized:
-            removed = self._delete(known.layout.clear, known.layout.cleared_sizes, horizon, limit)
+        cached, removed = self._tables[table], 0
+        if cached.is_materialized:
+            removed = self._delete(cached.layout.clear, cached.layout.cleared_sizes, horizon, limit)
             if removed >= limit:
                 return removed
-            self._run(f"DROP TABLE {known.layout.table.physical}")
-            self._run(f"DROP TABLE {known.layout.table.physical}__history")
+            self._run(f"DROP TABLE {cached.layout.table.physical}")
+            self._run(f"DROP TABLE {cached.layout.table.physical}__history")
         self._run("DELETE FROM engine_versions WHERE table_id = ?", (table,))
         self._run("DELETE FROM engine_tables WHERE id = ?", (table,))
         self._change(table, None)
@@ -393,16 +397,20 @@ _local = threading.local()
 
 def connection_with_empty(layout: Layout) -> SqliteConnection:
     """Returns this thread's connection with the table in it. Raises apsw.Error if SQLite refuses the definition."""
-    held: dict[str, str] | None = getattr(_local, "held", None)
-    if held is None or len(held) >= MAX_EMPTY_TABLES or held.get(layout.table.physical, layout.create) != layout.create:
+    existing: dict[str, str] | None = getattr(_local, "existing", None)
+    if (
+        existing is None
+        or len(existing) >= MAX_EMPTY_TABLES
+        or existing.get(layout.table.physical, layout.create) != layout.create
+    ):
         close_empty_tables()
-        held = _local.held = {}
+        existing = _local.existing = {}
         _local.connection = open_file(None, time.thread_time)
     connection: SqliteConnection = _local.connection
-    if layout.table.physical not in held:
+    if layout.table.physical not in existing:
         connection.execute(layout.create)
         connection.execute(layout.create_history)
-        held[layout.table.physical] = layout.create
+        existing[layout.table.physical] = layout.create
     return connection
 
 
@@ -418,6 +426,6 @@ def connection_for(fragment: Fragment, reader: SqliteConnection) -> SqliteConnec
 
 def close_empty_tables() -> None:
     """Closes this thread's connection, if it has one."""
-    if getattr(_local, "held", None) is not None:
-        _local.held = None
+    if getattr(_local, "existing", None) is not None:
+        _local.existing = None
         _local.connection.close()

@@ -32,7 +32,7 @@ from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, as_chang
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.engine import check_counts, read_at
-from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, failure
+from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.images import PreUpdate, net_images, set_old_bytes, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.tables import catalog_at
@@ -67,10 +67,10 @@ class StoreView:
 
     def tables(self) -> list[TableDef]:
         """Decodes only the definitions that are new since the last call."""
-        execute, known = self._connection.execute, self._entries
+        execute, cached = self._connection.execute, self._entries
         newest = "SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id) FROM engine_tables"
         keys = list(execute(f"{newest} WHERE dropped = 0"))
-        self._entries = {key: known.get(key) or self._definition(key[0]) for key in keys}
+        self._entries = {key: cached.get(key) or self._definition(key[0]) for key in keys}
         return list(self._entries.values())
 
     def _definition(self, table: int) -> TableDef:
@@ -88,7 +88,7 @@ class StoreView:
         except apsw.NoMemError as error:
             raise too_many_bytes() from error
         except STORAGE_ERRORS as error:
-            raise failure(error) from error
+            raise storage_error(error) from error
         except STATEMENT_ERRORS as error:
             raise StoreError.of(self._describe(error, fragment)) from error
 
@@ -96,7 +96,7 @@ class StoreView:
         try:
             return digest_at(self._connection, tables, ts)
         except STORAGE_ERRORS as error:
-            raise failure(error) from error
+            raise storage_error(error) from error
 
     def size_of(self, table: TableDef) -> tuple[int, int, int]:
         """Returns rows, bytes, and bytes of old versions. A table without row ids has one cell for each row."""
@@ -105,7 +105,7 @@ class StoreView:
             ((rows, size),) = self._connection.execute(sql, (table.physical,))
             ((_, history),) = self._connection.execute(sql, (f"{table.physical}__history",))
         except STORAGE_ERRORS as error:
-            raise failure(error) from error
+            raise storage_error(error) from error
         return int(rows), int(size), int(history)
 
     # -- evaluate
@@ -125,7 +125,7 @@ class StoreView:
         except apsw.NoMemError:
             return Evaluation([], [], self._describe(too_many_bytes(), fragment))
         except STORAGE_ERRORS as error:
-            raise failure(error) from error
+            raise storage_error(error) from error
         except STATEMENT_ERRORS as error:
             return Evaluation([], [], self._describe(error, fragment))
         finally:
@@ -136,7 +136,7 @@ class StoreView:
 
     def _run(self, fragment: Fragment) -> ShardRows:
         if fragment.ddl is not None:
-            self._try(fragment.ddl)
+            self._validate_ddl(fragment.ddl)
         if not fragment.sql:
             return ShardRows([], 0)
         rows = self._search(fragment)
@@ -150,7 +150,7 @@ class StoreView:
     def _fetch_for(self, fragment: Fragment) -> None:
         for table, version in fragment.tables:
             if not self._is_materialized(table):
-                self._make(self._layout(table, version))  # the table has no rows yet
+                self._create_overlay(self._layout(table, version))  # the table has no rows yet
             elif fragment.writes or table in self._fetched:
                 self._fetch(self._layout(table, version), fragment)
 
@@ -189,7 +189,7 @@ class StoreView:
             except STATEMENT_ERRORS as raised:
                 error = raised
             connection.db.preupdate_hook(None)
-            taken = self._taken_keys(self._changes[begun_at:])
+            taken = self._colliding_keys(self._changes[begun_at:])
             if not taken and error is not None:
                 raise error
             if not taken:
@@ -205,7 +205,7 @@ class StoreView:
 
     # -- tables in memory
 
-    def _make(self, layout: Layout) -> None:
+    def _create_overlay(self, layout: Layout) -> None:
         """Creates the empty in-memory table, and a second one that lists the fetched keys."""
         table = layout.table
         if table.id not in self._fetched:
@@ -221,7 +221,7 @@ class StoreView:
     def _stage(self, staged: Sequence[Image]) -> None:
         """Restores the rows that an earlier evaluation of the same transaction wrote."""
         for table in dict.fromkeys(image.table for image in staged):
-            self._make(self._newest_layout(table))
+            self._create_overlay(self._newest_layout(table))
         for image in staged:
             if image.old_key is not None:
                 self._mark_fetched(self._fetched[image.table].table, image.old_key)
@@ -233,7 +233,7 @@ class StoreView:
 
     def _fetch(self, layout: Layout, fragment: Fragment) -> None:
         """Copies the rows that match the fragment's condition from the store, unless they were fetched before."""
-        self._make(layout)
+        self._create_overlay(layout)
         begin, end = fragment.condition
         condition = fragment.sql[begin:end]
         if not condition and fragment.writes and fragment.point:
@@ -266,7 +266,7 @@ class StoreView:
     def _has_seen(self, table: TableDef) -> bool:
         return bool(list(self._connection.execute(f"SELECT 1 FROM {_seen(table)} LIMIT 1")))
 
-    def _taken_keys(self, changes: Sequence[PreUpdate]) -> list[tuple[Layout, tuple[Any, ...]]]:
+    def _colliding_keys(self, changes: Sequence[PreUpdate]) -> list[tuple[Layout, tuple[Any, ...]]]:
         """Returns the new keys that collide with unfetched rows of the store."""
         found = []
         for layout in self._fetched.values():
@@ -282,7 +282,7 @@ class StoreView:
 
     # -- definitions
 
-    def _try(self, ddl: Ddl) -> None:
+    def _validate_ddl(self, ddl: Ddl) -> None:
         """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
         for table in as_change(ddl).put:
             self._connection.execute("SAVEPOINT trial")
@@ -302,8 +302,8 @@ class StoreView:
                     sizes.check_row([*row[1:], *added])
 
     def _layout(self, table: int, version: int) -> Layout:
-        known = self._layouts.get((table, version))
-        return known or self._newest_layout(table)
+        cached = self._layouts.get((table, version))
+        return cached or self._newest_layout(table)
 
     def _newest_layout(self, table: int) -> Layout:
         ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))

@@ -138,10 +138,16 @@ def test_the_records_rebuild_an_acceptor_exactly() -> None:
             for node in cluster.nodes:
                 core = cluster[node]
                 assert isinstance(core, PaxosReplica)
-                live, again = core._acceptor, Acceptor(records_of(cluster, node), 1 << 20)
-                assert (again.promised, again.last_slot, again.entries) == (live.promised, live.last_slot, live.entries)
-                assert again.chosen <= live.chosen
-                assert {slot: ballot for slot, ballot in again.ballots.items() if slot > live.chosen} == live.ballots
+                live, recovered = core._acceptor, Acceptor(records_of(cluster, node), 1 << 20)
+                assert (recovered.promised, recovered.last_slot, recovered.entries) == (
+                    live.promised,
+                    live.last_slot,
+                    live.entries,
+                )
+                assert recovered.chosen <= live.chosen
+                assert {
+                    slot: ballot for slot, ballot in recovered.ballots.items() if slot > live.chosen
+                } == live.ballots
             cluster.crash(leader, noticed=True)
             cluster.start(leader)
 
@@ -162,9 +168,9 @@ def test_an_appended_entry_is_recorded_before_the_learnt_one_that_replaces_it() 
     acceptor.append(Entry(1, 257, b"own"))
     acceptor.learn([Entry(1, 514, b"chosen")])
     acceptor.write_records(0)
-    again = Acceptor(acceptor.outbox.records, 1000)
-    assert again.entries[1].data == b"chosen"
-    assert again.chosen == 1
+    recovered = Acceptor(acceptor.outbox.records, 1000)
+    assert recovered.entries[1].data == b"chosen"
+    assert recovered.chosen == 1
 
 
 def test_a_group_of_one_leads_only_when_its_own_promise_is_durable() -> None:
@@ -172,7 +178,7 @@ def test_a_group_of_one_leads_only_when_its_own_promise_is_durable() -> None:
     cluster.stall_disk(1)
     cluster.start(1)
     cluster.run(10)
-    assert not cluster[1].leads
+    assert not cluster[1].is_leader
     cluster.release_disk(1)
     assert cluster.serving(1)
 
@@ -193,7 +199,7 @@ def test_a_removed_leader_asks_a_voter_to_take_over() -> None:
         cluster.tick(2)  # n1 gets no ticks, so it never starts an election by itself
         cluster.deliver_all()
     assert cluster.serving(1)
-    assert not cluster[1].handed_over, "this handover was not deliberate"
+    assert not cluster[1].was_transferred, "this handover was not deliberate"
 
 
 # -- flow control

@@ -115,63 +115,63 @@ class Transcript:
     def do_cluster(self, *members: str) -> None:
         nodes = tuple(map(int, members))
         self.cluster = LogCluster(PaxosReplica, nodes, timing=Timing(max_batch_bytes=80), preferred=None, started=False)
-        self.cluster.watch = self.on_effects
+        self.cluster.effects_hook = self.on_effects
 
     def do_disk(self, node: str, *record: str) -> None:
-        self.cluster.members[number(node)].journal.append(msgspec.msgpack.encode(read(list(record))))
+        self.cluster.members[node_id(node)].journal.append(msgspec.msgpack.encode(read(list(record))))
 
     def do_start(self, *nodes: str) -> None:
-        for node in [number(each) for each in nodes] or self.cluster.nodes:
+        for node in [node_id(each) for each in nodes] or self.cluster.nodes:
             self.cluster.start(node)
 
     def do_crash(self, node: str) -> None:
-        self.cluster.crash(number(node))
-        self.cluster.members[number(node)].is_disk_stalled = False
+        self.cluster.crash(node_id(node))
+        self.cluster.members[node_id(node)].is_disk_stalled = False
 
     def do_stall(self, node: str) -> None:
-        self.cluster.stall_disk(number(node))
+        self.cluster.stall_disk(node_id(node))
 
     def do_sync(self, node: str) -> None:
-        self.cluster.release_disk(number(node))
+        self.cluster.release_disk(node_id(node))
 
     # -- the store
     def do_store(self, node: str) -> None:
-        self.cluster.store(number(node))
+        self.cluster.store(node_id(node))
 
     def do_compact(self, node: str, slot: str) -> None:
-        self.cluster.compact(number(node), int(slot))
+        self.cluster.compact(node_id(node), int(slot))
 
-    def do_copy(self, between: str) -> None:
-        sender, to = map(number, between.split("->"))
-        taken = self.cluster.install(to, self.cluster.copy(sender))
-        self.lines.append(f"n{to} {'takes over the store of' if taken else 'needs no store of'} n{sender}")
+    def do_copy(self, link: str) -> None:
+        sender, to = map(node_id, link.split("->"))
+        installed = self.cluster.install(to, self.cluster.copy(sender))
+        self.lines.append(f"n{to} {'takes over the store of' if installed else 'needs no store of'} n{sender}")
 
     def do_lagging(self, node: str) -> None:
-        names = [f"n{peer}" for peer in self.cluster[number(node)].lagging_peers()]
+        names = [f"n{peer}" for peer in self.cluster[node_id(node)].lagging_peers()]
         self.lines.append(f"{node} has lagging peers {' '.join(names)}" if names else f"{node} has no lagging peers")
 
     # -- requests
     def do_propose(self, node: str, *values: str) -> None:
         try:
-            self.cluster.propose_many(number(node), [value.encode() for value in values])
+            self.cluster.propose_many(node_id(node), [value.encode() for value in values])
         except NotLeader as refusal:
             self.lines.append(f"{node} refuses: {refusal}")
 
     def do_confirm(self, node: str, *tokens: str) -> None:
-        self.cluster.confirm(number(node), *map(int, tokens))
+        self.cluster.read_index(node_id(node), *map(int, tokens))
 
     def do_transfer(self, node: str, to: str) -> None:
-        self.cluster[number(node)].transfer(number(to))
-        self.cluster.pump(number(node))
+        self.cluster[node_id(node)].transfer(node_id(to))
+        self.cluster.pump(node_id(node))
 
     def do_lost(self, node: str, peer: str) -> None:
-        self.cluster[number(node)].on_peer_lost(number(peer))
-        self.cluster.pump(number(node))
+        self.cluster[node_id(node)].on_peer_lost(node_id(peer))
+        self.cluster.pump(node_id(node))
 
     # -- time
     def do_tick(self, node: str, count: str = "1") -> None:
         for _ in range(int(count)):
-            self.cluster.tick(number(node))
+            self.cluster.tick(node_id(node))
 
     def do_campaign(self, node: str) -> None:
         before = len(self.lines)
@@ -182,14 +182,14 @@ class Transcript:
 
     def do_elect(self, node: str, *others: str) -> None:
         self.do_campaign(node)
-        among = {number(each) for each in (node, *others) if each != "with"}
+        among = {node_id(each) for each in (node, *others) if each != "with"}
         while waiting := [each for each in self.cluster.queue if {each.sender, each.to} <= among]:
             self.cluster.deliver(self.cluster.queue.index(waiting[0]))
         self.cluster.queue.clear()
 
     # -- the network
     def matching(self, *tokens: str) -> list[Envelope]:
-        links = [tuple(map(number, token.split("->"))) for token in tokens if "->" in token]
+        links = [tuple(map(node_id, token.split("->"))) for token in tokens if "->" in token]
         types = [token for token in tokens if "->" not in token]
         return [
             each
@@ -221,15 +221,15 @@ class Transcript:
             self.cluster.queue = [each for each in self.cluster.queue if each is not envelope]
             self.lines.append(f"lost: {link_name(envelope)} {show(envelope.message)}")
 
-    def do_inject(self, between: str, *message: str) -> None:
-        sender, to = map(number, between.split("->"))
+    def do_inject(self, link: str, *message: str) -> None:
+        sender, to = map(node_id, link.split("->"))
         self.cluster.queue.append(Envelope(sender, to, read(list(message))))
         self.cluster.deliver(-1)
 
     # -- output
     def do_show(self, node: str) -> None:
-        core = self.cluster[number(node)]
-        role = "leads" if core.leads else f"follows n{core.leader}" if core.leader else "has no leader"
+        core = self.cluster[node_id(node)]
+        role = "leads" if core.is_leader else f"follows n{core.leader}" if core.leader else "has no leader"
         self.lines.append(
             f"{node} {role}, epoch {show_ballot(core.epoch)}, chosen {core.chosen_slot} of {core.last_slot}"
         )
@@ -239,10 +239,12 @@ class Transcript:
         self.lines += [f"n{node} -> n{to} {show(message)}" for to, message in effects.sends]
         self.lines += [f"n{node} => n{to} {show(message)}" for to, message in effects.sends_after_sync]
         self.lines += [f"n{node} applies {show_entry(entry)}" for entry in effects.entries]
-        self.lines += [f"n{node} read {token} {'confirmed' if good else 'refused'}" for token, good in effects.reads]
+        self.lines += [
+            f"n{node} read {token} {'confirmed' if confirmed else 'refused'}" for token, confirmed in effects.reads
+        ]
 
 
-def number(node: str) -> int:
+def node_id(node: str) -> int:
     return int(node.removeprefix("n"))
 
 

@@ -53,7 +53,7 @@ class Disk:
                 self.log = [*self.log[: record.entries[0].slot - 1], *record.entries]
                 assert [entry.slot for entry in self.log] == list(range(1, len(self.log) + 1))
 
-    def take_over(self, store: list[Entry]) -> None:
+    def install_snapshot(self, store: list[Entry]) -> None:
         """Treats the entries of an installed store as durable, in place of any conflicting ones."""
         follows = self.log[: len(store)] == store
         self.log = self.log if follows else [*store, *self.log[len(store) :]]
@@ -69,8 +69,8 @@ class Invariants:
         self.terms: dict[int, int] = {}  # node -> highest term seen there since it was built
         self.commits: dict[int, int] = {}
         self.has_injected_messages = False  # This is set once the test has injected a handmade message.
-        self.known_chosen = 0  # This is the highest commit index that any node ever had.
-        self.asked: dict[int, int] = {}  # token -> known_chosen when it was asked for
+        self.max_commit_index = 0  # This is the highest commit index that any node ever had.
+        self.read_indexes: dict[int, int] = {}  # token -> known_chosen when it was asked for
 
     def on_restart(self, node: Node) -> None:
         assert node.replica.epoch >= node.disk.term, "a restart keeps the term"
@@ -84,18 +84,18 @@ class Invariants:
         assert replica.chosen_slot >= self.commits.get(node.name, 0), "the commit index rises"
         assert replica.chosen_slot <= replica.last_slot
         self.terms[node.name], self.commits[node.name] = replica.epoch, replica.chosen_slot
-        self.known_chosen = max(self.known_chosen, replica.chosen_slot)
-        if replica.leads and replica.epoch not in self.leaders:
+        self.max_commit_index = max(self.max_commit_index, replica.chosen_slot)
+        if replica.is_leader and replica.epoch not in self.leaders:
             self._on_new_leader(node)
-        if replica.leads:
+        if replica.is_leader:
             assert self.leaders[replica.epoch] == node.name, "a term has one leader"
 
     def _on_new_leader(self, node: Node) -> None:
         self.leaders[node.replica.epoch] = node.name
         log = node.replica.log
         assert log.last_slot >= len(self.chosen), "a leader has every chosen entry"
-        held = self.chosen[log.first_slot - 1 :]
-        assert log.between(log.first_slot, len(self.chosen)) == held, "a leader has every chosen entry"
+        retained = self.chosen[log.first_slot - 1 :]
+        assert log.between(log.first_slot, len(self.chosen)) == retained, "a leader has every chosen entry"
 
     def on_delivered(self, node: Node, entries: list[Entry]) -> None:
         for entry in entries:
@@ -114,13 +114,15 @@ class Invariants:
         is_on_majority = len(holders) * 2 > len(self.cluster.nodes)
         assert is_on_majority or self.has_injected_messages, "a chosen entry is durable on a majority"
 
-    def on_asked(self, token: int) -> None:
-        self.asked[token] = self.known_chosen
+    def on_read_request(self, token: int) -> None:
+        self.read_indexes[token] = self.max_commit_index
 
     def on_read(self, node: Node, token: int, confirmed: bool) -> None:
-        known = self.asked.pop(token)
+        read_index = self.read_indexes.pop(token)
         if confirmed:
-            assert len(node.delivered) >= known, "a confirmed read sees all that was chosen before it was asked for"
+            assert len(node.delivered) >= read_index, (
+                "a confirmed read sees all that was chosen before it was asked for"
+            )
 
     def on_sent(self, node: Node, to: int, message: Any) -> None:
         """Checks that everything that a message promises is on disk before it is sent."""
@@ -162,7 +164,7 @@ class Node:
         self.unsynced: deque[Batch] = deque()
         self.delivered: list[Entry] = []
         self.stored = 0  # This many delivered entries are durable in the store.
-        self.asked: list[int] = []  # These read tokens were requested since the last start.
+        self.requested_reads: list[int] = []  # These read tokens were requested since the last start.
         self.reads: list[tuple[int, bool]] = []
         self.is_up = True
 
@@ -196,10 +198,10 @@ class Cluster:
 
     def drain(self, name: int) -> LogEffects:
         node = self.nodes[name]
-        expects = node.replica.needs_drain()
+        needs_drain = node.replica.needs_drain()
         effects = node.replica.drain()
-        gave = effects.records or effects.sends or effects.sends_after_sync or effects.entries or effects.reads
-        assert expects or not gave, "needs_drain must predict whether drain returns effects"
+        has_effects = effects.records or effects.sends or effects.sends_after_sync or effects.entries or effects.reads
+        assert needs_drain or not has_effects, "needs_drain must predict whether drain returns effects"
         assert not node.replica.needs_drain(), "one drain must return all effects"
         assert bool(effects.write_seq) == bool(effects.records)
         self._send(node, effects.sends)
@@ -262,7 +264,7 @@ class Cluster:
         node = self.nodes[name]
         node.delivered = self.invariants.chosen[: node.stored]
         node.replica = self._build(name, node.disk.records, applied=_position(node.delivered))
-        node.asked, node.reads, node.is_up = [], [], True
+        node.requested_reads, node.reads, node.is_up = [], [], True
         self.invariants.on_restart(node)
 
     # -- the store
@@ -273,10 +275,10 @@ class Cluster:
     def install(self, name: int, slot: int, epoch: int) -> bool:
         """Installs a store up to `slot` from the leader of `epoch`. Returns False if the node does not need it."""
         node = self.nodes[name]
-        if slot <= len(node.delivered) or node.replica.leads:
+        if slot <= len(node.delivered) or node.replica.is_leader:
             return False
         node.delivered, node.stored = self.invariants.chosen[:slot], slot
-        node.disk.take_over(node.delivered)
+        node.disk.install_snapshot(node.delivered)
         node.replica.install(_position(node.delivered), epoch)
         self.invariants.on_step(node)
         return True
@@ -288,17 +290,17 @@ class Cluster:
         self.invariants.on_step(self.nodes[name])
         return slot
 
-    def confirm(self, name: int, token: int) -> None:
-        self.invariants.on_asked(token)
-        self.nodes[name].asked.append(token)
-        self.nodes[name].replica.confirm(token)
+    def read_index(self, name: int, token: int) -> None:
+        self.invariants.on_read_request(token)
+        self.nodes[name].requested_reads.append(token)
+        self.nodes[name].replica.read_index(token)
 
     # -- sequences of steps
     def pending(self) -> list[Link]:
         """Returns the links that have messages, in a fixed order."""
         return sorted(link for link, messages in self.links.items() if messages)
 
-    def work(self, names: list[int]) -> bool:
+    def drain_and_sync(self, names: list[int]) -> bool:
         """Drains and syncs these nodes, and returns whether any had work."""
         busy = False
         for name in names:
@@ -315,7 +317,7 @@ class Cluster:
         names = only or list(self.members)
         delivered: list[tuple[int, int, Any]] = []
         for _ in range(10_000):
-            busy = self.work(names)
+            busy = self.drain_and_sync(names)
             for link in self.pending():
                 if link[0] in names and link[1] in names:
                     busy = True
@@ -333,7 +335,7 @@ class Cluster:
 
     def leader(self) -> Node | None:
         """Returns the running leader with the highest term, if there is one."""
-        leaders = [node for node in self.nodes.values() if node.is_up and node.replica.leads]
+        leaders = [node for node in self.nodes.values() if node.is_up and node.replica.is_leader]
         return max(leaders, key=lambda node: node.replica.epoch, default=None)
 
 

@@ -31,10 +31,10 @@ def test_truncated_entries_count_for_the_highest_slot_even_after_a_restart() -> 
     log.extend(entries_of([1, 1], first=10))
     log.truncate(5)
     assert (log.last_slot, log.highest_slot) == (4, 11)
-    again = RaftLog()
+    recovered = RaftLog()
     for suffix in (entries_of([1] * 11), entries_of([2], first=5)):
-        again.replay(LogSuffix(suffix))
-    assert (again.last_slot, again.highest_slot) == (5, 11)
+        recovered.replay(LogSuffix(suffix))
+    assert (recovered.last_slot, recovered.highest_slot) == (5, 11)
     assert RaftLog(highest_slot=11).highest_slot == 11
 
 

@@ -52,15 +52,15 @@ def test_refusals_of_messages_that_are_no_longer_outstanding_are_stale() -> None
     progress = replicating()
     progress.sent(7, 10, now=1)
     progress.sent(9, 10, now=1)
-    assert progress.is_stale_refusal(5)
-    assert not progress.is_stale_refusal(7)
-    assert not progress.is_stale_refusal(9)
-    assert progress.is_stale_refusal(10)
+    assert progress.is_stale_rejection(5)
+    assert not progress.is_stale_rejection(7)
+    assert not progress.is_stale_rejection(9)
+    assert progress.is_stale_rejection(10)
     progress.probe(6)
-    assert progress.is_stale_refusal(5)
+    assert progress.is_stale_rejection(5)
     progress.sent(9, 10, now=2)
-    assert not progress.is_stale_refusal(5)
-    assert progress.is_stale_refusal(7)
+    assert not progress.is_stale_rejection(5)
+    assert progress.is_stale_rejection(7)
 
 
 def test_a_probe_forgets_what_was_in_flight() -> None:

@@ -15,7 +15,7 @@ from nodes.core.replicated_log import NotLeader, Timing
 from tests.core.raft.cluster import Cluster
 
 STEPS = 1500
-SEEDS_A_TEST = 10
+SEEDS_PER_TEST = 10
 FAST = Timing(heartbeat=1, election_min=4, election_max=8, retransmit=2, max_batch_bytes=12, max_inflight_bytes=30)
 
 
@@ -28,15 +28,15 @@ class Schedule:
             self.random.choice([1, 2, 3, 3, 3, 5, 5]), FAST, seed, preferred=self.random.choice([0, 1])
         )
         self.token = 0
-        self.loss = self.random.choice([0.0, 0.05, 0.2])
-        self.repeats = self.random.choice([0.0, 0.1, 0.3])
+        self.loss_rate = self.random.choice([0.0, 0.05, 0.2])
+        self.duplicate_rate = self.random.choice([0.0, 0.1, 0.3])
         self.slow_disk = self.random.choice([0, *self.cluster.members])
-        self.disorder = self.random.choice([0.0, 0.3])
+        self.reorder_rate = self.random.choice([0.0, 0.3])
 
     def run(self) -> None:
         actions: list[tuple[int, Callable[[], None]]] = [
             (100, self.deliver), (40, self.drain), (40, self.sync), (3, self.tick),
-            (4, self.tick_all), (12, self.propose), (4, self.confirm), (self.random.choice([0, 1, 2]), self.crash),
+            (4, self.tick_all), (12, self.propose), (4, self.read_index), (self.random.choice([0, 1, 2]), self.crash),
             (4, self.restart), (self.random.choice([0, 1, 2]), self.cut), (2, self.heal), (1, self.transfer),
             (1, self.lose_peer),
         ]  # fmt: skip
@@ -54,11 +54,11 @@ class Schedule:
             return self.drain_all()
         link = self.random.choice(links)
         messages = self.cluster.links[link]
-        position = self.random.randrange(len(messages)) if self.random.random() < self.disorder else 0
-        if self.random.random() < self.loss:
+        position = self.random.randrange(len(messages)) if self.random.random() < self.reorder_rate else 0
+        if self.random.random() < self.loss_rate:
             del messages[position]
             return None
-        self.cluster.deliver(*link, position, keep=self.random.random() < self.repeats)
+        self.cluster.deliver(*link, position, keep=self.random.random() < self.duplicate_rate)
         return None
 
     def drain_all(self) -> None:
@@ -83,27 +83,27 @@ class Schedule:
         for name in self.cluster.members:
             self.cluster.tick(name)
 
-    def asked(self) -> int | None:
+    def pick_node(self) -> int | None:
         """Picks the node that a client asks, which is usually one that believes that it leads."""
-        leading = [name for name, node in self.cluster.nodes.items() if node.is_up and node.replica.leads]
+        leading = [name for name, node in self.cluster.nodes.items() if node.is_up and node.replica.is_leader]
         return self.random.choice(leading) if leading and self.random.random() < 0.9 else self.any_up()
 
     def propose(self) -> None:
-        if (name := self.asked()) is None:
+        if (name := self.pick_node()) is None:
             return
         for _ in range(self.random.randint(1, 4)):
             try:
                 self.cluster.propose(name, b"%d" % self.random.randrange(10 ** self.random.choice([1, 5, 15])))
             except NotLeader:
-                assert not self.cluster.nodes[name].replica.leads or self.transferring(name)
+                assert not self.cluster.nodes[name].replica.is_leader or self.transferring(name)
 
     def transferring(self, name: int) -> bool:
         return self.cluster.nodes[name].replica.role._transfer_to is not None  # type: ignore[attr-defined]
 
-    def confirm(self) -> None:
-        if (name := self.asked()) is not None:
+    def read_index(self) -> None:
+        if (name := self.pick_node()) is not None:
             self.token += 1
-            self.cluster.confirm(name, self.token)
+            self.cluster.read_index(name, self.token)
 
     def crash(self) -> None:
         if (name := self.any_up()) is not None:
@@ -117,11 +117,11 @@ class Schedule:
 
     def cut(self) -> None:
         """Cuts a node's outgoing links, its incoming links, or both."""
-        lost = self.asked() or self.cluster.members[0]
-        how = self.random.choice(["both", "outgoing", "incoming"])
+        isolated = self.pick_node() or self.cluster.members[0]
+        direction = self.random.choice(["both", "outgoing", "incoming"])
         for peer in self.cluster.members:
-            self.cluster.cut[lost, peer] = how != "incoming"
-            self.cluster.cut[peer, lost] = how != "outgoing"
+            self.cluster.cut[isolated, peer] = direction != "incoming"
+            self.cluster.cut[peer, isolated] = direction != "outgoing"
 
     def heal(self) -> None:
         self.cluster.cut.clear()
@@ -148,19 +148,21 @@ class Schedule:
         leader = cluster.leader()
         assert leader is not None, "with all nodes up there is a leader"
         cluster.propose(leader.name, b"last")
-        cluster.confirm(leader.name, 0)
+        cluster.read_index(leader.name, 0)
         cluster.run(3)
         assert (0, True) in leader.reads
         assert cluster.invariants.chosen[-1].data == b"last"
         for node in cluster.nodes.values():
             assert node.delivered == cluster.invariants.chosen
-            assert sorted(token for token, _ in node.reads) == sorted(node.asked), "every read is answered once"
+            assert sorted(token for token, _ in node.reads) == sorted(node.requested_reads), (
+                "every read is answered once"
+            )
 
 
 @pytest.mark.fuzz
-@pytest.mark.parametrize("first", range(0, 120, SEEDS_A_TEST))
+@pytest.mark.parametrize("first", range(0, 120, SEEDS_PER_TEST))
 def test_every_schedule_keeps_the_invariants_and_heals(seed: int, first: int) -> None:
-    for each in range(seed + first, seed + first + SEEDS_A_TEST):
+    for each in range(seed + first, seed + first + SEEDS_PER_TEST):
         schedule = Schedule(each)
         try:
             schedule.run()

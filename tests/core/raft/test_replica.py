@@ -21,7 +21,7 @@ def led_by_n1(size: int = 3, timing: Timing | None = None) -> Cluster:
     cluster = Cluster(size, timing)
     cluster.nodes[1].replica.election_at = 0
     cluster.run(3)
-    assert cluster.nodes[1].replica.leads
+    assert cluster.nodes[1].replica.is_leader
     return cluster
 
 
@@ -50,10 +50,10 @@ def test_a_truncation_just_before_a_store_is_installed_survives_a_restart(old: i
     replica.receive(3, Append(5, 60, 1, entries(61, 80, new), 60))
     replica.install(LogPosition(80, new), 5)
     drain()
-    again = RaftReplica(
+    recovered = RaftReplica(
         1, initial_configuration(1, 2, 3), disk, random.Random(1), Timing(), False, LogPosition(80, new)
     )
-    assert (again.first_slot, again.last_slot, again.log.last_epoch) == (81, 80, new)
+    assert (recovered.first_slot, recovered.last_slot, recovered.log.last_epoch) == (81, 80, new)
 
 
 def test_a_probe_leaves_out_a_huge_entry_which_follows_its_answer() -> None:
@@ -198,7 +198,7 @@ def test_a_leader_that_loses_a_connection_goes_on_leading_and_asks_that_peer_aga
     cluster = led_by_n1()
     replica = cluster.nodes[1].replica
     replica.on_peer_lost(2)
-    assert replica.leads
+    assert replica.is_leader
     assert [(to, type(message)) for to, message in cluster.drain(1).sends] == [(2, Append)]
 
 
@@ -208,16 +208,16 @@ def test_a_candidate_does_not_lead_before_its_own_vote_is_durable() -> None:
     replica.become_candidate(transfer=False)
     replica.receive(2, messages.Vote(1, True))
     replica.receive(3, messages.Vote(1, True))
-    assert not replica.leads
+    assert not replica.is_leader
     cluster.drain(1)
-    assert not replica.leads
+    assert not replica.is_leader
     cluster.sync(1)
-    assert replica.leads
+    assert replica.is_leader
 
 
 def test_reads_at_a_follower_fail_at_once() -> None:
     cluster = led_by_n1()
-    cluster.confirm(2, 7)
+    cluster.read_index(2, 7)
     assert cluster.drain(2).reads == [(7, False)]
 
 
@@ -229,5 +229,5 @@ def test_simultaneous_candidates_do_not_split_the_vote() -> None:
         replica.on_peer_lost(1)
         replica.election_at = replica.now + 1
     cluster.run(1)
-    assert [cluster.nodes[name].replica.leads for name in (2, 3)] == [True, False]
+    assert [cluster.nodes[name].replica.is_leader for name in (2, 3)] == [True, False]
     assert cluster.nodes[2].replica.epoch == 2

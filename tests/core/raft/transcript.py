@@ -151,10 +151,10 @@ class ScriptRunner:
         node = self.cluster.nodes[parse_node(tokens[0])]
         if len(tokens) == 1:
             return [show_entries(node.replica.log.between(node.replica.first_slot, node.replica.last_slot))]
-        given = dict(token.split("=") for token in tokens[1:] if "=" in token)
+        options = dict(token.split("=") for token in tokens[1:] if "=" in token)
         epochs = [int(token) for token in tokens[1:] if "=" not in token]
-        vote = parse_node(given["vote"]) if "vote" in given else 0
-        records: list[Any] = [messages.HardState(int(given.get("term", epochs[-1] if epochs else 0)), vote)]
+        vote = parse_node(options["vote"]) if "vote" in options else 0
+        records: list[Any] = [messages.HardState(int(options.get("term", epochs[-1] if epochs else 0)), vote)]
         if epochs:
             records.append(messages.LogSuffix([Entry(slot, epoch, b"") for slot, epoch in enumerate(epochs, 1)]))
         node.disk.write(records)
@@ -178,13 +178,13 @@ class ScriptRunner:
     def do_run(self, tokens: list[str]) -> list[str]:
         lines: list[str] = []
         for _ in range(int(tokens[0]) if tokens else 1):
-            before = self.positions()
+            before = self.roles()
             self.cluster.run(1)
-            after = self.positions()
+            after = self.roles()
             lines += [now for was, now in zip(before, after, strict=True) if was != now]
         return lines
 
-    def positions(self) -> list[str]:
+    def roles(self) -> list[str]:
         return [" ".join(show_state(node).split()[:3]) for node in self.cluster.nodes.values()]
 
     def do_settle(self, tokens: list[str]) -> None:
@@ -217,9 +217,9 @@ class ScriptRunner:
         return [f"{tokens[0]} -> {tokens[1]} {show_message(self.cluster.deliver(*link))}" for _ in range(count)]
 
     def do_drop(self, tokens: list[str]) -> None:
-        messages_there = self.cluster.links[parse_node(tokens[0]), parse_node(tokens[1])]
-        for _ in range(int(tokens[2]) if len(tokens) > 2 else len(messages_there)):
-            messages_there.popleft()
+        queue = self.cluster.links[parse_node(tokens[0]), parse_node(tokens[1])]
+        for _ in range(int(tokens[2]) if len(tokens) > 2 else len(queue)):
+            queue.popleft()
 
     def do_send(self, tokens: list[str]) -> None:
         message = parse_message(tokens[2], tokens[3:])
@@ -231,9 +231,9 @@ class ScriptRunner:
         if len(tokens) == 2:
             cut[parse_node(tokens[0]), parse_node(tokens[1])] = True
             return
-        lost = parse_node(tokens[0])
+        isolated = parse_node(tokens[0])
         for peer in self.cluster.members:
-            cut[lost, peer] = cut[peer, lost] = True
+            cut[isolated, peer] = cut[peer, isolated] = True
 
     def do_heal(self, tokens: list[str]) -> None:
         self.cluster.cut.clear()
@@ -256,8 +256,8 @@ class ScriptRunner:
         node.replica.compact(int(tokens[1]))
 
     def do_install(self, tokens: list[str]) -> list[str]:
-        taken = self.cluster.install(parse_node(tokens[0]), int(tokens[1]), self.replica(tokens[2]).epoch)
-        return [] if taken else [f"{tokens[0]} has as much"]
+        installed = self.cluster.install(parse_node(tokens[0]), int(tokens[1]), self.replica(tokens[2]).epoch)
+        return [] if installed else [f"{tokens[0]} has as much"]
 
     def do_lagging(self, tokens: list[str]) -> list[str]:
         return [" ".join(map(node_name, self.replica(tokens[0]).lagging_peers())) or "none"]
@@ -271,7 +271,7 @@ class ScriptRunner:
 
     def do_confirm(self, tokens: list[str]) -> None:
         for token in tokens[1:]:
-            self.cluster.confirm(parse_node(tokens[0]), int(token))
+            self.cluster.read_index(parse_node(tokens[0]), int(token))
 
     def do_transfer(self, tokens: list[str]) -> None:
         self.replica(tokens[0]).transfer(parse_node(tokens[1]) if len(tokens) > 1 else None)

@@ -15,7 +15,7 @@ from nodes.core.txn.messages import (
 from nodes.sql.schema import ShardRows
 from tests.core.txn.fakes import GATEWAY_NODE, new_id, update
 
-TXN, ONE, OLD = new_id(2), new_id(2, "s1"), new_id(1)
+TXN, ONE_SHARD_TXN, OLD = new_id(2), new_id(2, "s1"), new_id(1)
 ROWS = [ShardRows([], 1)]
 DEADLINE = 100
 
@@ -31,7 +31,7 @@ class FakeGateway:
         self.sent: list[tuple[str, int, Any]] = []
         self.results: list[Any] = []
         self.traced: list[tuple[str, str, Any]] = []
-        shards = ["s1"] if txn == ONE else ["s1", "s2"]
+        shards = ["s1"] if txn == ONE_SHARD_TXN else ["s1", "s2"]
         parts = {shard: [update(1, 1)] for shard in shards}
         self.attempt = Attempt(
             txn, txn[:20], parts, DEADLINE, self, lambda rows, callback: callback(refusal), self.results.append

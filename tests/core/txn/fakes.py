@@ -16,7 +16,7 @@ from nodes.sql import keys
 from nodes.sql.schema import Fragment, Lock
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.storage.bank import ROWS_AT, opened, stopped_clock
+from tests.storage.bank import ROWS_AT, stopped_clock, with_accounts
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol import ids
 
@@ -49,7 +49,7 @@ class FakeHost:
         self.proposed.append(data)
         return True
 
-    def confirm(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
+    def read_index(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
         self.confirms.append(callback)
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
@@ -61,7 +61,7 @@ class FakeHost:
     def to_leader(self, group: str, message: Any) -> None:
         self.to_leaders.append((group, message))
 
-    def read(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
+    def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         def run() -> None:
             try:
                 found = job()
@@ -135,10 +135,10 @@ class Replica:
         self.slot = slot
         self.log: list[Entry] = []
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Applies a new leader's no-op, and starts serving."""
         self.append(b"")
-        self.machine.lead()
+        self.machine.become_leader()
 
     def append(self, *entries: bytes) -> None:
         """Applies these entries as chosen, in one batch."""
@@ -179,19 +179,19 @@ class ShardReplica(Replica):
     machine: Shard
 
     def __init__(
-        self, engine: SqliteEngine | None = None, node: int = 1, lead: bool = True, log: Sequence[Entry] = ()
+        self, engine: SqliteEngine | None = None, node: int = 1, become_leader: bool = True, log: Sequence[Entry] = ()
     ) -> None:
-        self.engine = engine or opened(SqliteEngine(None, clock=stopped_clock), (1, 100), (2, 200))
+        self.engine = engine or with_accounts(SqliteEngine(None, clock=stopped_clock), (1, 100), (2, 200))
         host = FakeHost("s1", node)
         host.store = self.engine
         super().__init__(Shard(self.engine, host), host, decode_shard_entry, self.engine.applied)
         for entry in [entry for entry in log if entry.slot > self.engine.applied]:
             self.append(entry.data)
-        if lead:
-            self.lead()
+        if become_leader:
+            self.become_leader()
 
-    def restarted(self, lead: bool = True) -> ShardReplica:
-        return ShardReplica(self.engine, self.host.node, lead, self.log)
+    def restarted(self, become_leader: bool = True) -> ShardReplica:
+        return ShardReplica(self.engine, self.host.node, become_leader, self.log)
 
     @property
     def locks(self) -> Any:
@@ -212,7 +212,7 @@ class CoordinatorReplica(Replica):
         super().__init__(Coordinator(store, host, has_oracle), host, decode_coordinator_entry, 0)
         for entry in log or []:
             self.append(entry.data)
-        self.lead()
+        self.become_leader()
 
     def successor(self) -> CoordinatorReplica:
         """Returns a new leader that has only the chosen entries."""

@@ -33,8 +33,8 @@ class RandomTable:
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.table: Table = draw_table(rng, "drawn", 1)
-        self.author = SqlGenerator(rng, [self.table])
-        (rows,) = self.author.rows()
+        self.generator = SqlGenerator(rng, [self.table])
+        (rows,) = self.generator.rows()
         self.rows = rows.sql
         self.shard = SqlShard(self.table.sql, self.rows)
         self.engine = self.shard.engine
@@ -43,15 +43,15 @@ class RandomTable:
     def statement(self, part: str) -> str:
         """Returns a random statement that contains `part`."""
         while True:
-            found = [each.sql for several in self.author.transactions(2) for each in several if part in each.sql]
+            found = [each.sql for several in self.generator.transactions(2) for each in several if part in each.sql]
             if found:
                 return self.rng.choice(found)
 
-    def answer(self, sql: str) -> StatementResult:
+    def evaluate(self, sql: str) -> StatementResult:
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
         result = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
-        planned = dict(locks_to_acquire({}, joined(fragment)))
+        planned = dict(locks_to_acquire({}, planned_modes(fragment)))
         return StatementResult(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
 
     def _snapshot(self, fragment: Fragment) -> str:
@@ -76,7 +76,7 @@ class RandomTable:
             return {}
         self.ts += 1
         apply(self.engine, found.images, self.ts)
-        return self.locked(dict(locks_to_acquire({}, joined(fragment))), found.images)
+        return self.locked(dict(locks_to_acquire({}, planned_modes(fragment))), found.images)
 
     def writes(self) -> list[str]:
         """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""
@@ -94,9 +94,9 @@ class RandomTable:
         return found
 
 
-def joined(fragment: Fragment) -> HeldLocks:
-    need: HeldLocks = {}
+def planned_modes(fragment: Fragment) -> HeldLocks:
+    modes: HeldLocks = {}
     for lock in fragment.locks:
         resource, mode = (lock.table, lock.key), MODES[lock.mode]
-        need[resource] = JOIN[need.get(resource, mode)][mode]
-    return need
+        modes[resource] = JOIN[modes.get(resource, mode)][mode]
+    return modes

@@ -46,7 +46,7 @@ class SqlShard(ShardReplica):
         assert plan.pushdown is not None, f"{sql} is gathered"
         return Binder(plan).bind(number, [], 1).fragments[1]
 
-    def ask(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
+    def run_sql(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
         """Runs these statements as one transaction, with locks."""
         fragments = [self.fragment(one, number=number) for number, one in enumerate(sql)]
         message: Execute = execute(txn, *fragments, finish=finish, timeout_ms=timeout_ms)

@@ -33,7 +33,7 @@ from nodes.core.txn.messages import (
     Refused,
     Wound,
 )
-from tests.core.txn.fake_gateway import DEADLINE, OLD, ONE, ROWS, TXN, FakeGateway
+from tests.core.txn.fake_gateway import DEADLINE, OLD, ONE_SHARD_TXN, ROWS, TXN, FakeGateway
 from tests.core.txn.fakes import GATEWAY_NODE
 
 
@@ -197,7 +197,7 @@ def test_a_gateway_answers_deciding_only_until_the_deadline_or_the_decision() ->
     gateway.attempt.on_in_doubt(request)
     answers = gateway.take_sent(InDoubtResponse)
     assert {(target, node) for target, node, _ in answers} == {("s1", 4)}
-    assert [answer.known for _, _, answer in answers] == [True, True, False, False]
+    assert [answer.is_active for _, _, answer in answers] == [True, True, False, False]
 
 
 # -- timeouts
@@ -232,16 +232,16 @@ def test_a_shard_that_got_no_execute_gets_no_abort() -> None:
 
 
 def test_one_shard_commits_without_a_coordinator() -> None:
-    gateway = FakeGateway(ONE)
+    gateway = FakeGateway(ONE_SHARD_TXN)
     assert [message.finish for _, _, message in gateway.take_sent(Execute)] == [COMMIT]
-    gateway.attempt.on_finished(Finished(ONE, "s1", 50, ROWS, 50))
+    gateway.attempt.on_finished(Finished(ONE_SHARD_TXN, "s1", 50, ROWS, 50))
     assert isinstance(gateway.end, Committed)
     assert (gateway.end.commit_ts, gateway.sent) == (50, [])
 
 
 def test_a_refusal_by_the_committing_shard_is_final() -> None:
-    gateway = FakeGateway(ONE)
-    gateway.attempt.on_refused(Refused(ONE, "s1", WOUNDED, winner=OLD))
+    gateway = FakeGateway(ONE_SHARD_TXN)
+    gateway.attempt.on_refused(Refused(ONE_SHARD_TXN, "s1", WOUNDED, winner=OLD))
     assert isinstance(gateway.end, Aborted)
     assert gateway.take_sent(Outcome) == []
 
@@ -249,16 +249,16 @@ def test_a_refusal_by_the_committing_shard_is_final() -> None:
 @pytest.mark.parametrize("refused", [False, True])
 def test_a_one_shard_timeout_is_unknown_once_a_message_was_sent(refused: bool) -> None:
     """After NOT_LEADER, a duplicate may still run elsewhere."""
-    gateway = FakeGateway(ONE)
+    gateway = FakeGateway(ONE_SHARD_TXN)
     if refused:
         gateway.leaders["s1"] = 0
-        gateway.attempt.on_refused(Refused(ONE, "s1", NOT_LEADER))
+        gateway.attempt.on_refused(Refused(ONE_SHARD_TXN, "s1", NOT_LEADER))
     gateway.advance(DEADLINE)
     assert isinstance(gateway.end, Unknown)
 
 
 def test_an_attempt_that_never_reached_its_only_shard_did_not_happen() -> None:
-    gateway = FakeGateway(ONE, leaders=(0, 0, 0))
+    gateway = FakeGateway(ONE_SHARD_TXN, leaders=(0, 0, 0))
     gateway.advance(DEADLINE)
     assert isinstance(gateway.end, Unreachable)
     assert gateway.sent == []

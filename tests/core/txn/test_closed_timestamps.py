@@ -29,12 +29,12 @@ from tests.storage.bank import ACCOUNTS
 FIRST, TXN, NEXT = new_id(1, "s1"), new_id(2), new_id(3)
 
 
-def ask(leader: ShardReplica, ts: int) -> None:
+def request_closed(leader: ShardReplica, ts: int) -> None:
     leader.receive(ClosedTimestampRequest(GATEWAY_NODE, ts))
 
 
 def closed(leader: ShardReplica, ts: int) -> ClosedTimestampResponse:
-    ask(leader, ts)
+    request_closed(leader, ts)
     leader.host.answer_confirm()
     (answer,) = leader.host.take_sent(ClosedTimestampResponse)
     return answer
@@ -42,7 +42,7 @@ def closed(leader: ShardReplica, ts: int) -> ClosedTimestampResponse:
 
 def follower_of(leader: ShardReplica, slot: int) -> ShardReplica:
     """Returns a follower that has applied the leader's log up to `slot`."""
-    follower = ShardReplica(node=2, lead=False)
+    follower = ShardReplica(node=2, become_leader=False)
     follower.append(*[entry.data for entry in leader.log if entry.slot <= slot])
     return follower
 
@@ -109,7 +109,7 @@ def test_o12_a_min_commit_ts_outlives_the_leader() -> None:
 def test_closing_a_timestamp_raises_the_min_commit_ts_of_later_transactions() -> None:
     """The oracle issued the requested timestamp, so any transaction that prepares later commits above it."""
     shard = ShardReplica()
-    ask(shard, 95)
+    request_closed(shard, 95)
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
     assert shard.machine.state.prepared[TXN].min_commit_ts == 95
@@ -120,7 +120,7 @@ def test_closing_a_timestamp_raises_the_min_commit_ts_of_later_transactions() ->
 
 def test_a_closed_timestamp_is_reported_unchanged_after_a_new_round() -> None:
     shard = ShardReplica()
-    ask(shard, 50)
+    request_closed(shard, 50)
     assert shard.host.take_sent(ClosedTimestampResponse) == []
     taken_at = shard.slot
     shard.append(encode(CommitTxn(FIRST, [], [], [], 0)))
@@ -130,11 +130,11 @@ def test_a_closed_timestamp_is_reported_unchanged_after_a_new_round() -> None:
 
 def test_a_deposed_leader_closes_nothing() -> None:
     shard = ShardReplica()
-    ask(shard, 50)
+    request_closed(shard, 50)
     shard.host.answer_confirm(False)
     shard.machine.step_down()
     assert shard.host.take_sent(ClosedTimestampResponse) == []
-    ask(shard, 60)
+    request_closed(shard, 60)
     assert shard.host.confirms == []
     assert [refusal.group for refusal in shard.host.take_sent(LeaderRedirect)] == ["s1"]
 
@@ -145,7 +145,7 @@ def test_a_deposed_leader_closes_nothing() -> None:
 def test_any_replica_that_has_applied_the_slot_answers_without_a_round() -> None:
     leader = prepared(min_commit_ts=80)
     slot = closed(leader, 70).slot
-    for replica in (leader, follower_of(leader, slot), follower_of(leader, slot).restarted(lead=False)):
+    for replica in (leader, follower_of(leader, slot), follower_of(leader, slot).restarted(become_leader=False)):
         assert read(replica, 70, slot) == [[[1, 100]]]
 
 
@@ -190,8 +190,8 @@ def test_a_read_whose_history_is_pruned_while_it_waits_for_a_worker_is_refused()
     leader.apply()
     follower = follower_of(leader, leader.slot)
     follower.host.is_slow = True
-    long_one = msgspec.structs.replace(select(1), point=False)
-    follower.receive(SnapshotRead(1, GATEWAY_NODE, 80, [long_one], 10_000, slot))
+    scan = msgspec.structs.replace(select(1), point=False)
+    follower.receive(SnapshotRead(1, GATEWAY_NODE, 80, [scan], 10_000, slot))
     follower.append(encode(AdvanceWatermarks(0, 0, 120)))
     follower.advance(3)
     follower.host.run_queued_work()

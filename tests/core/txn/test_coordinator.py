@@ -69,8 +69,8 @@ def expirations(coordinator: CoordinatorReplica, after_ms: int, jump_ms: int = 0
 
 def test_a_decision_is_kept_until_all_participants_have_it_however_old() -> None:
     coordinator = committed()
-    kept_ms = coordinator.host.constants.outcomes_kept_ms
-    assert all(entry.until < ids.time_of(TXN) for entry in expirations(coordinator, 2 * kept_ms))
+    retention_ms = coordinator.host.constants.outcomes_kept_ms
+    assert all(entry.until < ids.time_of(TXN) for entry in expirations(coordinator, 2 * retention_ms))
     coordinator.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s2"))
     coordinator.advance(1)
     assert [type(entry) for entry in coordinator.apply()] == [DoneTxns]
@@ -80,8 +80,8 @@ def test_a_decision_is_kept_until_all_participants_have_it_however_old() -> None
 def test_a_clock_that_jumps_ahead_makes_nothing_older() -> None:
     coordinator = committed()
     coordinator.receive(Acknowledge([TXN], "s1"), Acknowledge([TXN], "s2"))
-    kept_ms = coordinator.host.constants.outcomes_kept_ms
-    assert expirations(coordinator, kept_ms - 60_000, jump_ms=100 * kept_ms) == []
+    retention_ms = coordinator.host.constants.outcomes_kept_ms
+    assert expirations(coordinator, retention_ms - 60_000, jump_ms=100 * retention_ms) == []
     assert max(entry.until for entry in expirations(coordinator, 70_000)) > ids.time_of(TXN)
 
 
@@ -90,7 +90,7 @@ def test_a_follower_tracks_elapsed_time_so_that_it_can_expire_decisions_as_leade
     coordinator.machine.step_down()
     coordinator.append(encode(DecideTxn(TXN, True, 50, [], "")), encode(DoneTxns([TXN])))
     coordinator.advance((coordinator.host.constants.outcomes_kept_ms + 20_000) // TICK_MS)
-    coordinator.machine.lead()
+    coordinator.machine.become_leader()
     assert [entry.until for entry in expirations(coordinator, 0)] == [50]
 
 
@@ -243,7 +243,7 @@ def test_a_timestamp_that_comes_after_the_leadership_proposes_nothing() -> None:
     coordinator = CoordinatorReplica()
     coordinator.receive(DECIDE)
     coordinator.machine.step_down()
-    coordinator.lead()
+    coordinator.become_leader()
     coordinator.host.answer_timestamp(50)
     assert coordinator.proposals == []
 
@@ -264,7 +264,7 @@ def test_a_follower_answers_only_with_a_leader_hint() -> None:
 
 def test_a_request_without_fence_decides_nothing() -> None:
     coordinator = CoordinatorReplica()
-    assert [known.state for known in txn_status(coordinator)] == [UNDECIDED]
+    assert [status.state for status in txn_status(coordinator)] == [UNDECIDED]
     assert coordinator.proposals == []
 
 
@@ -291,7 +291,7 @@ def test_a_status_is_reported_only_after_a_quorum_round() -> None:
     coordinator.receive(TxnStatusRequest(1, TXN, GATEWAY_NODE, False))
     assert coordinator.host.is_silent
     coordinator.host.answer_confirm(False)
-    assert [known.state for known in coordinator.host.take_sent(TxnStatusResponse)] == [""]
+    assert [status.state for status in coordinator.host.take_sent(TxnStatusResponse)] == [""]
 
 
 # -- the oracle
@@ -315,7 +315,7 @@ def test_o04_a_round_from_an_earlier_leadership_answers_nothing() -> None:
     coordinator = oracle()
     coordinator.receive(TimestampRequest(4, 1, 9, 1))
     coordinator.machine.step_down()
-    coordinator.lead()
+    coordinator.become_leader()
     coordinator.apply()
     coordinator.host.answer_confirm()
     assert coordinator.host.is_silent
@@ -325,12 +325,12 @@ def test_o02_the_next_leader_starts_above_all_reservations() -> None:
     """O02: its clock is five seconds behind."""
     coordinator = oracle()
     reserved = coordinator.machine.state.reserved
-    following = coordinator.successor()
-    following.host.clock_ms -= 5_000
-    following.receive(TimestampRequest(4, 1, 9, 1))
-    following.host.answer_confirm()
-    following.apply()
-    assert following.host.take_sent(TimestampResponse)[0].first > reserved
+    successor = coordinator.successor()
+    successor.host.clock_ms -= 5_000
+    successor.receive(TimestampRequest(4, 1, 9, 1))
+    successor.host.answer_confirm()
+    successor.apply()
+    assert successor.host.take_sent(TimestampResponse)[0].first > reserved
 
 
 def test_o05_a_request_waits_until_a_reservation_is_applied() -> None:

@@ -70,12 +70,12 @@ class Model:
                 )
 
     def _fence(self, entry: FenceKey) -> None:
-        known = self.key(entry.key)
+        record = self.key(entry.key)
         if 0 < entry.since <= self.outcome_horizon:
             return
-        if known is None or not known.txn:
+        if record is None or not record.txn:
             self.keys[entry.key] = KeyRecord(
-                b"", 0, max(known.created_ts, entry.created_ts) if known else entry.created_ts
+                b"", 0, max(record.created_ts, entry.created_ts) if record else entry.created_ts
             )
 
 
@@ -109,12 +109,12 @@ def assert_agree(coordinator: DurableState, model: Model) -> None:
     for key in KEYS:
         assert state.key(key) == model.key(key)
     for txn in TXNS:
-        known, expected = state.decision(txn), model.decision(txn)
-        if known is None or expected is None:  # only an expired decision may be missing
-            assert known is None
+        record, expected = state.decision(txn), model.decision(txn)
+        if record is None or expected is None:  # only an expired decision may be missing
+            assert record is None
             assert expected is None or state.is_expired(txn)
         else:
-            assert (known.commit, known.commit_ts) == (expected.commit, expected.commit_ts)
+            assert (record.commit, record.commit_ts) == (expected.commit, expected.commit_ts)
 
 
 @settings(max_examples=300, deadline=None)

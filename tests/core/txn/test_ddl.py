@@ -12,7 +12,7 @@ from tests.core.txn.shard_cases import COMMITTED, OLD, TXN, YOUNG, prepared
 from tests.storage.bank import ACCOUNTS
 
 
-def widen(version: int = 2, catalog: int = -1) -> Fragment:
+def add_column(version: int = 2, catalog: int = -1) -> Fragment:
     """Returns ALTER TABLE accounts ADD COLUMN credit, planned with version 1."""
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT", has_default=True, default=5))
     ddl = AddColumns(msgspec.structs.replace(ACCOUNTS, version=version, columns=columns), 1)
@@ -22,7 +22,7 @@ def widen(version: int = 2, catalog: int = -1) -> Fragment:
 def test_an_image_of_the_old_definition_cannot_follow_the_ddl() -> None:
     """An earlier writer ends before the DDL. A later one is evaluated after it, and finds its plan stale."""
     shard = prepared()
-    shard.receive(execute(OLD, widen()))
+    shard.receive(execute(OLD, add_column()))
     shard.receive(execute(YOUNG, update(2, 1)))
     shard.apply()
     assert shard.host.take_sent(Voted) == []
@@ -39,7 +39,7 @@ def test_an_image_of_the_old_definition_cannot_follow_the_ddl() -> None:
 
 
 def test_a_definition_planned_with_another_catalog_is_refused() -> None:
-    for fragment in (widen(version=1), widen(catalog=7)):
+    for fragment in (add_column(version=1), add_column(catalog=7)):
         shard = ShardReplica()
         shard.receive(execute(TXN, fragment))
         shard.host.answer_confirm()
@@ -48,15 +48,15 @@ def test_a_definition_planned_with_another_catalog_is_refused() -> None:
 
 def test_a_new_leader_applies_ddl_that_the_old_one_prepared() -> None:
     shard = ShardReplica()
-    shard.receive(execute(TXN, widen()))
+    shard.receive(execute(TXN, add_column()))
     shard.apply()
-    again = shard.restarted()
-    assert again.locks.held_by(TXN) == {(2, b""): X}
-    again.receive(COMMITTED)
-    again.apply()
-    assert (again.engine.catalog_version, len(again.locks)) == (2, 0)
-    again.receive(execute(YOUNG, Fragment(0, "", [], [(2, 2)], [Lock(2, b"", "X")], True, ddl=DropTable(2, 3))))
-    again.apply()
-    again.receive(Outcome(YOUNG, True, 90, "c2"))
-    again.apply()
-    assert again.engine.tables() == []
+    recovered = shard.restarted()
+    assert recovered.locks.held_by(TXN) == {(2, b""): X}
+    recovered.receive(COMMITTED)
+    recovered.apply()
+    assert (recovered.engine.catalog_version, len(recovered.locks)) == (2, 0)
+    recovered.receive(execute(YOUNG, Fragment(0, "", [], [(2, 2)], [Lock(2, b"", "X")], True, ddl=DropTable(2, 3))))
+    recovered.apply()
+    recovered.receive(Outcome(YOUNG, True, 90, "c2"))
+    recovered.apply()
+    assert recovered.engine.tables() == []

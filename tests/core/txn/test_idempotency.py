@@ -40,7 +40,7 @@ def decide(coordinator: CoordinatorReplica, txn: bytes, ts: int, binding: KeyBin
     return coordinator.host.take_sent(Decided)
 
 
-def ask(coordinator: CoordinatorReplica, fence: int = 0, since: int = 0) -> list[KeyStatusResponse]:
+def key_status(coordinator: CoordinatorReplica, fence: int = 0, since: int = 0) -> list[KeyStatusResponse]:
     """Asks for the key. A nonzero `fence` requests a fence with that timestamp."""
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, fence > 0, since))
     coordinator.host.answer_confirm()
@@ -54,7 +54,7 @@ def expire(coordinator: CoordinatorReplica, until: int) -> None:
     coordinator.append(encode(DoneTxns([TXN, OTHER, THIRD])), encode(ExpireDecisions(until)))
 
 
-def bound() -> CoordinatorReplica:
+def with_bound_key() -> CoordinatorReplica:
     coordinator = CoordinatorReplica()
     assert decide(coordinator, TXN, 50) == [Decided(TXN, True, 50, "")]
     return coordinator
@@ -64,14 +64,14 @@ def bound() -> CoordinatorReplica:
 
 
 def test_a_commit_binds_its_key_and_result() -> None:
-    coordinator = bound()
-    assert ask(coordinator) == [KeyStatusResponse(1, BOUND, 0)]
-    assert ask(coordinator.successor()) == [KeyStatusResponse(1, BOUND, 0)]
+    coordinator = with_bound_key()
+    assert key_status(coordinator) == [KeyStatusResponse(1, BOUND, 0)]
+    assert key_status(coordinator.successor()) == [KeyStatusResponse(1, BOUND, 0)]
 
 
 def test_a_second_commit_under_a_key_gets_the_first_record() -> None:
-    coordinator = bound()
-    assert [(d.commit, d.bound) for d in decide(coordinator, OTHER, 60)] == [(False, BOUND)]
+    coordinator = with_bound_key()
+    assert [(d.commit, d.key_record) for d in decide(coordinator, OTHER, 60)] == [(False, BOUND)]
 
 
 def test_only_the_first_of_two_concurrent_commits_under_a_key_succeeds() -> None:
@@ -80,21 +80,21 @@ def test_only_the_first_of_two_concurrent_commits_under_a_key_succeeds() -> None
     coordinator.host.answer_timestamp(50)
     coordinator.host.answer_timestamp(60)
     coordinator.apply()
-    assert [(d.txn, d.commit, d.bound) for d in coordinator.host.take_sent(Decided)] == [
+    assert [(d.txn, d.commit, d.key_record) for d in coordinator.host.take_sent(Decided)] == [
         (TXN, True, None),
         (OTHER, False, BOUND),
     ]
 
 
 def test_a_refused_commit_stays_refused_after_its_id_expires() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     decide(coordinator, OTHER, 60)
     expire(coordinator, 50)  # the key is free again: the refused commit must not come through now
     coordinator = coordinator.successor()
     coordinator.advance(2 * FLUSH_TICKS)
     coordinator.receive(TxnStatusRequest(2, OTHER, GATEWAY_NODE, False), InDoubt(OTHER, "s1", 4))
     coordinator.host.answer_confirm()
-    assert [known.state for known in coordinator.host.take_sent(TxnStatusResponse)] == [EXPIRED]
+    assert [status.state for status in coordinator.host.take_sent(TxnStatusResponse)] == [EXPIRED]
     assert coordinator.host.take_sent(Outcome) == [Outcome(OTHER, False, 0, "c2")]
     coordinator.receive(Decide(OTHER, GATEWAY_NODE, ["s1"], BINDING))
     assert [(d.commit, d.expired) for d in coordinator.host.take_sent(Decided)] == [(False, True)]
@@ -102,11 +102,11 @@ def test_a_refused_commit_stays_refused_after_its_id_expires() -> None:
 
 def test_a_refused_commit_stays_refused_when_its_key_becomes_free_before_its_id_is_forgotten() -> None:
     """The key has expired and the id has not, so only the recorded abort stops a late duplicate."""
-    coordinator = bound()
+    coordinator = with_bound_key()
     late = ids.new_txn_id(70, GATEWAY_NODE, 1, 4, "c2", b"cluster")
-    assert [d.bound for d in decide(coordinator, late, 80)] == [BOUND]
+    assert [d.key_record for d in decide(coordinator, late, 80)] == [BOUND]
     expire(coordinator, 60)
-    assert ask(coordinator) == [KeyStatusResponse(1, None, 60)]
+    assert key_status(coordinator) == [KeyStatusResponse(1, None, 60)]
     coordinator = coordinator.successor()
     coordinator.receive(Decide(late, GATEWAY_NODE, ["s1"], BINDING))
     assert [(d.commit, d.expired) for d in coordinator.host.take_sent(Decided)] == [(False, False)]
@@ -114,25 +114,25 @@ def test_a_refused_commit_stays_refused_when_its_key_becomes_free_before_its_id_
 
 
 def test_a_repeated_decide_of_the_keys_owner_gets_its_own_commit() -> None:
-    coordinator = bound().successor()
+    coordinator = with_bound_key().successor()
     coordinator.receive(Decide(TXN, GATEWAY_NODE, ["s1"], BINDING))
     assert coordinator.host.take_sent(Decided) == [Decided(TXN, True, 50, "")]
 
 
 def test_the_next_leader_reports_the_keys_owner_to_a_refused_transaction() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     decide(coordinator, OTHER, 60)
     coordinator = coordinator.successor()
     coordinator.receive(Decide(OTHER, GATEWAY_NODE, ["s1"], BINDING))
-    assert [d.bound for d in coordinator.host.take_sent(Decided)] == [BOUND]
+    assert [d.key_record for d in coordinator.host.take_sent(Decided)] == [BOUND]
 
 
 def test_an_abort_binds_nothing() -> None:
     coordinator = CoordinatorReplica()
     coordinator.receive(InDoubt(TXN, "s1", 4))
     coordinator.apply()
-    assert [(d.commit, d.bound) for d in decide_again(coordinator)] == [(False, None)]
-    assert ask(coordinator) == [KeyStatusResponse(1, None, 0)]
+    assert [(d.commit, d.key_record) for d in decide_again(coordinator)] == [(False, None)]
+    assert key_status(coordinator) == [KeyStatusResponse(1, None, 0)]
     assert [d.commit for d in decide(coordinator, OTHER, 60)] == [True]
 
 
@@ -142,13 +142,13 @@ def decide_again(coordinator: CoordinatorReplica) -> list[Decided]:
 
 
 def test_a_refused_commit_needs_no_acknowledgements() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     decide(coordinator, OTHER, 60)
     assert list(coordinator.machine.state.unacknowledged) == [TXN]
 
 
 def test_different_keys_do_not_conflict() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     other = KeyBinding(b"o" * 16, DIGEST, b"")
     assert [d.commit for d in decide(coordinator, OTHER, 60, other)] == [True]
 
@@ -158,24 +158,24 @@ def test_different_keys_do_not_conflict() -> None:
 
 def test_a_key_is_timestamped_by_its_commit_and_not_by_its_id() -> None:
     """The id may be much older. With its timestamp, the record could expire while the client still retries."""
-    coordinator = bound()
+    coordinator = with_bound_key()
     expire(coordinator, 49)
-    assert ask(coordinator) == [KeyStatusResponse(1, BOUND, 49)]
+    assert key_status(coordinator) == [KeyStatusResponse(1, BOUND, 49)]
     expire(coordinator, 50)
-    assert ask(coordinator) == [KeyStatusResponse(1, None, 50)]
+    assert key_status(coordinator) == [KeyStatusResponse(1, None, 50)]
 
 
 def test_an_expired_key_can_be_bound_again() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     expire(coordinator, 55)
     late = ids.new_txn_id(70, GATEWAY_NODE, 1, 4, "c2", b"cluster")
     assert [d.commit for d in decide(coordinator, late, 80)] == [True]
-    assert ask(coordinator.successor()) == [KeyStatusResponse(1, KeyRecord(late, 80, 80, DIGEST, RESULT), 55)]
+    assert key_status(coordinator.successor()) == [KeyStatusResponse(1, KeyRecord(late, 80, 80, DIGEST, RESULT), 55)]
 
 
 def test_the_watermark_advances_even_if_the_only_record_is_a_fence() -> None:
     coordinator = CoordinatorReplica()
-    ask(coordinator, fence=60)
+    key_status(coordinator, fence=60)
     coordinator.advance(1)
     assert len(coordinator.host.timestamp_waiters) == 1
 
@@ -184,29 +184,29 @@ def test_the_watermark_advances_even_if_the_only_record_is_a_fence() -> None:
 
 
 def test_a_key_is_reported_only_after_a_quorum_round() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, False))
     assert coordinator.host.is_silent
     coordinator.host.answer_confirm(False)
-    assert [known.leads for known in coordinator.host.take_sent(KeyStatusResponse)] == [False]
+    assert [status.is_leader for status in coordinator.host.take_sent(KeyStatusResponse)] == [False]
 
 
 def test_a_round_from_an_earlier_leadership_reports_no_key() -> None:
     coordinator = CoordinatorReplica()
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))
     coordinator.machine.step_down()
-    coordinator.lead()
+    coordinator.become_leader()
     coordinator.host.answer_confirm()
-    assert [known.leads for known in coordinator.host.take_sent(KeyStatusResponse)] == [False]
+    assert [status.is_leader for status in coordinator.host.take_sent(KeyStatusResponse)] == [False]
     assert coordinator.host.timestamp_waiters == []
 
 
 def test_a_follower_names_the_leader() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     coordinator.machine.step_down()
     coordinator.host.leader = 3
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))
-    assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, None, 0, leads=False, leader=3)]
+    assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, None, 0, is_leader=False, leader=3)]
 
 
 # -- fences
@@ -225,13 +225,13 @@ def test_a_fence_is_timestamped_after_the_round_and_written_before_it_is_answere
 
 def test_nothing_is_committed_under_a_fenced_key() -> None:
     coordinator = CoordinatorReplica()
-    ask(coordinator, fence=60)
-    assert [(d.commit, d.bound) for d in decide(coordinator, TXN, 70)] == [(False, FENCED)]
-    assert [(d.commit, d.bound) for d in decide(coordinator.successor(), OTHER, 80)] == [(False, FENCED)]
+    key_status(coordinator, fence=60)
+    assert [(d.commit, d.key_record) for d in decide(coordinator, TXN, 70)] == [(False, FENCED)]
+    assert [(d.commit, d.key_record) for d in decide(coordinator.successor(), OTHER, 80)] == [(False, FENCED)]
 
 
 def test_fencing_a_bound_key_returns_its_commit_and_writes_nothing() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))
     coordinator.host.answer_confirm()
     assert (coordinator.host.take_sent(KeyStatusResponse), coordinator.proposals) == (
@@ -256,18 +256,18 @@ def test_a_concurrent_fence_and_commit_agree(fence_first: bool) -> None:
 
 def test_fencing_a_key_again_renews_the_fence() -> None:
     coordinator = CoordinatorReplica()
-    ask(coordinator, fence=60)
-    assert ask(coordinator, fence=90) == [KeyStatusResponse(1, KeyRecord(b"", 0, 90), 0)]
+    key_status(coordinator, fence=60)
+    assert key_status(coordinator, fence=90) == [KeyStatusResponse(1, KeyRecord(b"", 0, 90), 0)]
     expire(coordinator, 80)
-    assert [d.bound for d in decide(coordinator.successor(), ids.new_txn_id(85, 7, 1, 4, "c2", b"cluster"), 100)] == [
-        KeyRecord(b"", 0, 90)
-    ]
+    assert [
+        d.key_record for d in decide(coordinator.successor(), ids.new_txn_id(85, 7, 1, 4, "c2", b"cluster"), 100)
+    ] == [KeyRecord(b"", 0, 90)]
 
 
 def test_a_fence_is_not_moved_back() -> None:
     coordinator = CoordinatorReplica()
-    ask(coordinator, fence=90)
-    assert ask(coordinator, fence=60) == [KeyStatusResponse(1, KeyRecord(b"", 0, 90), 0)]
+    key_status(coordinator, fence=90)
+    assert key_status(coordinator, fence=60) == [KeyStatusResponse(1, KeyRecord(b"", 0, 90), 0)]
 
 
 def test_a_fence_that_expires_before_it_is_applied_is_proposed_again() -> None:
@@ -289,36 +289,36 @@ def test_a_fence_is_refused_if_the_leader_changes_while_it_waits_for_the_oracle(
     coordinator.host.answer_confirm()
     coordinator.machine.step_down()
     coordinator.host.answer_timestamp(60)
-    assert [known.leads for known in coordinator.host.take_sent(KeyStatusResponse)] == [False]
+    assert [status.is_leader for status in coordinator.host.take_sent(KeyStatusResponse)] == [False]
     assert coordinator.proposals == []
 
 
 def test_a_fence_with_an_expired_since_binds_nothing() -> None:
     """A commit under the key may have been forgotten, so the answer "never" could be wrong."""
-    coordinator = bound()
+    coordinator = with_bound_key()
     expire(coordinator, 50)
-    assert ask(coordinator, fence=60, since=50) == [KeyStatusResponse(1, None, 50)]
-    assert ask(coordinator, fence=60, since=51) == [KeyStatusResponse(1, FENCED, 50)]
-    assert ask(coordinator, fence=90, since=50) == [
+    assert key_status(coordinator, fence=60, since=50) == [KeyStatusResponse(1, None, 50)]
+    assert key_status(coordinator, fence=60, since=51) == [KeyStatusResponse(1, FENCED, 50)]
+    assert key_status(coordinator, fence=90, since=50) == [
         KeyStatusResponse(1, FENCED, 50)
     ]  # this caller gets "expired", so no renewal
 
 
 def test_a_fence_binds_nothing_where_the_watermark_passes_its_since_before_it_is_applied() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     coordinator.append(encode(DoneTxns([TXN])))
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))  # this gets the commit, which has not expired yet
     coordinator.host.answer_confirm()
     assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, BOUND, 0)]
     coordinator.append(encode(ExpireDecisions(50)), encode(FenceKey(KEY, 60, since=40)))
-    assert ask(coordinator) == [KeyStatusResponse(1, None, 50)]
+    assert key_status(coordinator) == [KeyStatusResponse(1, None, 50)]
 
 
 # -- statuses and traces
 
 
 def test_answers_without_a_record_name_the_watermark() -> None:
-    coordinator = bound()
+    coordinator = with_bound_key()
     expire(coordinator, 4)
     coordinator.receive(TxnStatusRequest(2, OTHER, GATEWAY_NODE, False))
     coordinator.host.answer_confirm()

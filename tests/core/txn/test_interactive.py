@@ -38,9 +38,9 @@ def prepare(number: int, keep: int = -1, incarnation: int = INCARNATION) -> Exec
     return step(number, keep=keep, incarnation=incarnation, finish=PREPARE)
 
 
-def held(shard: ShardReplica) -> list[tuple[int, list[Any]]]:
+def step_results(shard: ShardReplica) -> list[tuple[int, list[Any]]]:
     """Returns (step number, rows of each statement) for each new answer."""
-    return [(answer.number, [rows.rows for rows in answer.rows]) for answer in shard.host.take_sent(StepResponse)]
+    return [(answer.step, [rows.rows for rows in answer.rows]) for answer in shard.host.take_sent(StepResponse)]
 
 
 def commit(shard: ShardReplica, number: int, keep: int = -1) -> None:
@@ -57,9 +57,9 @@ def commit(shard: ShardReplica, number: int, keep: int = -1) -> None:
 def test_each_step_sees_earlier_steps_and_nothing_is_written_before_the_commit() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10), select(1)))
-    assert held(shard) == [(1, [[], [[1, 90]]])]
+    assert step_results(shard) == [(1, [[], [[1, 90]]])]
     shard.receive(step(2, update(1, -10), update(2, 20), select(1)))
-    assert held(shard) == [(2, [[], [], [[1, 80]]])]
+    assert step_results(shard) == [(2, [[], [], [[1, 80]]])]
     assert shard.proposals == []
     assert (shard.balance(1), shard.balance(2)) == (100, 200)
     commit(shard, 3)
@@ -70,18 +70,18 @@ def test_a_duplicate_of_the_last_step_is_answered_and_an_older_step_is_ignored()
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10), select(1)))
     shard.receive(step(1, update(1, -10), select(1)))
-    assert held(shard) == 2 * [(1, [[], [[1, 90]]])]
+    assert step_results(shard) == 2 * [(1, [[], [[1, 90]]])]
     shard.receive(step(2, select(1)), step(1, update(1, -10), select(1)))
-    assert held(shard) == [(2, [[[1, 90]]])]
+    assert step_results(shard) == [(2, [[[1, 90]]])]
 
 
 def test_a_step_that_is_not_kept_is_undone_but_keeps_its_locks() -> None:
     shard = ShardReplica()
     shard.receive(step(1, update(1, -10)), step(2, update(2, 5), saved=(1,)), step(3, select(1), select(2), keep=1))
-    assert held(shard)[-1] == (3, [[[1, 90]], [[2, 200]]])
+    assert step_results(shard)[-1] == (3, [[[1, 90]], [[2, 200]]])
     assert (2, row(2)) in shard.locks.held_by(TXN)
     shard.receive(step(4, select(1), keep=0))
-    assert held(shard) == [(4, [[[1, 100]]])]
+    assert step_results(shard) == [(4, [[[1, 100]]])]
     commit(shard, 5, keep=0)
     assert (shard.balance(1), shard.balance(2)) == (100, 200)
 
@@ -93,12 +93,12 @@ def test_a_row_inserted_deleted_and_inserted_again_has_one_image() -> None:
         "move": "UPDATE t2_1 SET id = 8 WHERE id = 1",
     }
 
-    def write(word: str) -> Fragment:
-        return Fragment(0, sql[word], [], [(2, 1)], update(7, 0).locks, True)
+    def write(name: str) -> Fragment:
+        return Fragment(0, sql[name], [], [(2, 1)], update(7, 0).locks, True)
 
     shard = ShardReplica()
-    for number, word in enumerate(("insert", "delete", "insert", "move", "delete", "insert"), start=1):
-        shard.receive(step(number, write(word)))
+    for number, name in enumerate(("insert", "delete", "insert", "move", "delete", "insert"), start=1):
+        shard.receive(step(number, write(name)))
     shard.receive(prepare(7))
     (entry,) = shard.apply()
     assert sorted((image.old_key, image.row) for image in entry.images if image.old_key) == [([1], [8, 100, None])]
@@ -117,9 +117,9 @@ def test_a_failed_statement_changes_nothing_and_is_reported_after_a_quorum_round
     shard.host.answer_confirm()
     (answer,) = shard.host.take_sent(StepResponse)
     assert answer.error is not None
-    assert (answer.number, answer.error.sqlstate) == (2, "23514")
+    assert (answer.step, answer.error.sqlstate) == (2, "23514")
     shard.receive(step(3, select(1), select(2), keep=1))
-    assert held(shard) == [(3, [[[1, 90]], [[2, 200]]])]
+    assert step_results(shard) == [(3, [[[1, 90]], [[2, 200]]])]
 
 
 def test_a_stale_plan_is_reported_and_the_transaction_continues() -> None:
@@ -266,7 +266,7 @@ def test_a_transaction_stays_open_while_its_gateway_confirms_it() -> None:
         shard.receive(InDoubtResponse(TXN, "s1", True))
         shard.advance(10)
     shard.receive(step(2, select(1)))
-    assert held(shard)[-1] == (2, [[[1, 90]]])
+    assert step_results(shard)[-1] == (2, [[[1, 90]]])
 
 
 def test_later_steps_cannot_continue_a_transaction_reopened_by_a_late_duplicate() -> None:

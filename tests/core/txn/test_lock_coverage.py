@@ -25,7 +25,7 @@ FIRST, SECOND = new_id(5), new_id(9)
 BY_B = "CREATE TABLE pairs (a INT, b INT, d INT, PRIMARY KEY (a, b)) SHARD BY (b)"
 PAIRS = "INSERT INTO pairs VALUES (1, 1, 0), (2, 1, 5), (3, 1, 5)"
 DIVIDES = "SELECT * FROM pairs WHERE 2 / d > 0 AND "
-ELSEWHERE = {
+EXCLUDING_THE_ROW = {
     "a NULL of the shard key": DIVIDES + "b IN (NULL, NULL)",
     "a NULL behind a prefix": DIVIDES + "a = 1 AND b IN (NULL, NULL)",
     "two lists": DIVIDES + "a IN (1, 2) AND a IN (2, 3)",
@@ -55,13 +55,13 @@ def test_every_write_that_changes_an_answer_conflicts_with_its_locks(
     rng = random.Random(seed)
     changed = free = 0
     for number in range(tables):
-        drawn = RandomTable(rng)
-        sql = drawn.statement("2 / " if number % 2 else "")
-        before = drawn.answer(sql)
-        for write in drawn.writes():
-            written = drawn.write(write)
-            after = drawn.answer(sql)
-            reason = f"{drawn.table.sql}: {sql}: {before.result} and {after.result} beside {write}"
+        sample = RandomTable(rng)
+        sql = sample.statement("2 / " if number % 2 else "")
+        before = sample.evaluate(sql)
+        for write in sample.writes():
+            written = sample.write(write)
+            after = sample.evaluate(sql)
+            reason = f"{sample.table.sql}: {sql}: {before.result} and {after.result} beside {write}"
             if before.result != after.result:
                 assert conflict(before.held, written), reason
                 assert conflict(after.held, written), reason
@@ -75,13 +75,13 @@ def test_every_write_that_changes_an_answer_conflicts_with_its_locks(
     assert free > tables, "hardly any row is free"
 
 
-@pytest.mark.parametrize("name", ELSEWHERE)
+@pytest.mark.parametrize("name", EXCLUDING_THE_ROW)
 def test_a_row_that_is_not_locked_gives_no_error(name: str) -> None:
-    sql = ELSEWHERE[name]
+    sql = EXCLUDING_THE_ROW[name]
     shard = SqlShard(BY_B, PAIRS)
-    shard.ask(SECOND, "UPDATE pairs SET d = 1 WHERE a = 1 AND b = 1")
+    shard.run_sql(SECOND, "UPDATE pairs SET d = 1 WHERE a = 1 AND b = 1")
     assert [entry.txn for entry in shard.proposals] == [SECOND]
-    shard.ask(FIRST, sql)
+    shard.run_sql(FIRST, sql)
     assert not shard.locks.is_waiting(FIRST), "the statement does not name the locked row"
     assert shard.engine.evaluate([shard.fragment(sql)]).error is None
     if sql.startswith("SELECT"):

@@ -15,13 +15,13 @@ from tests.core.txn.sql_shard import SqlShard
 from tests.sim.checks.lock_tree import holds
 
 TXN, YOUNG = new_id(5), new_id(9)
-BOUND = 6
+LIMIT = 6
 TABLE: Resource = (2, b"")
 
 
 @pytest.fixture(autouse=True)
-def _few(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_planning, "MAX_LOCKS", BOUND)
+def _low_lock_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_planning, "MAX_LOCKS", LIMIT)
 
 
 def keys(count: int, prefix: bytes = b"", mode: int = X) -> dict[Resource, int]:
@@ -29,30 +29,30 @@ def keys(count: int, prefix: bytes = b"", mode: int = X) -> dict[Resource, int]:
 
 
 def test_locks_within_the_limit_are_not_escalated_or_requested_twice() -> None:
-    need = {TABLE: IX} | keys(BOUND - 1)
-    assert dict(locks_to_acquire({}, need)) == need
-    assert locks_to_acquire(need, need) == []
+    request = {TABLE: IX} | keys(LIMIT - 1)
+    assert dict(locks_to_acquire({}, request)) == request
+    assert locks_to_acquire(request, request) == []
     assert dict(locks_to_acquire({TABLE: IS, (2, b"00"): S}, {TABLE: IX, (2, b"00"): X})) == {TABLE: IX, (2, b"00"): X}
 
 
 @pytest.mark.parametrize(("mode", "above", "whole"), [(X, IX, X), (S, IS, S)])
 def test_one_lock_over_the_limit_escalates_to_the_table(mode: int, above: int, whole: int) -> None:
-    assert locks_to_acquire({}, {TABLE: above} | keys(BOUND, mode=mode)) == [(TABLE, whole)]
+    assert locks_to_acquire({}, {TABLE: above} | keys(LIMIT, mode=mode)) == [(TABLE, whole)]
 
 
 def test_keys_escalate_to_their_prefixes_in_the_strongest_mode_of_each() -> None:
-    need = {TABLE: IX, (2, b"a"): IX, (2, b"b"): IS} | keys(5, b"a") | keys(5, b"b", S) | {(2, b"c"): SIX}
-    assert dict(locks_to_acquire({}, need)) == {TABLE: IX, (2, b"a"): X, (2, b"b"): S, (2, b"c"): SIX}
+    request = {TABLE: IX, (2, b"a"): IX, (2, b"b"): IS} | keys(5, b"a") | keys(5, b"b", S) | {(2, b"c"): SIX}
+    assert dict(locks_to_acquire({}, request)) == {TABLE: IX, (2, b"a"): X, (2, b"b"): S, (2, b"c"): SIX}
 
 
 def test_held_locks_count_towards_the_limit() -> None:
-    held = {TABLE: IX} | keys(BOUND - 1)
+    held = {TABLE: IX} | keys(LIMIT - 1)
     assert locks_to_acquire(held, {TABLE: IX, (2, b"z"): X}) == [(TABLE, X)]
 
 
 def test_escalation_does_not_affect_other_tables() -> None:
-    need = {TABLE: IX} | keys(BOUND) | {(3, b""): IX, (3, b"z"): X}
-    assert dict(locks_to_acquire({}, need)) == {TABLE: X, (3, b""): IX, (3, b"z"): X}
+    request = {TABLE: IX} | keys(LIMIT) | {(3, b""): IX, (3, b"z"): X}
+    assert dict(locks_to_acquire({}, request)) == {TABLE: X, (3, b""): IX, (3, b"z"): X}
 
 
 @pytest.mark.fuzz
@@ -60,25 +60,25 @@ def test_escalation_does_not_affect_other_tables() -> None:
 def test_all_requested_locks_are_covered_within_the_limit(seed: int, offset: int) -> None:
     rng, held = random.Random(seed + offset), dict[Resource, int]()
     for _ in range(12):
-        need: dict[Resource, int] = {}
+        request: dict[Resource, int] = {}
         for _ in range(rng.randint(1, 5)):
             intention, mode = rng.choice(((IX, X), (IS, S), (IX, SIX)))
             path = [b"", *(b"%d" % rng.randint(0, 3) for _ in range(rng.randint(1, 3)))]
             for width in range(1, len(path) + 1):
                 resource = (2, b"".join(path[:width]))
-                asked = mode if width == len(path) else intention
-                need[resource] = JOIN[need.get(resource, asked)][asked]
-        for resource, mode in locks_to_acquire(held, need):
+                needed = mode if width == len(path) else intention
+                request[resource] = JOIN[request.get(resource, needed)][needed]
+        for resource, mode in locks_to_acquire(held, request):
             held[resource] = JOIN[held.get(resource, mode)][mode]
-        assert holds(held, need.items())
-        assert len(held) <= BOUND + 1  # the table lock is the extra one
+        assert holds(held, request.items())
+        assert len(held) <= LIMIT + 1  # the table lock is the extra one
 
 
 def test_a_large_statement_locks_the_table_and_succeeds() -> None:
     shard = SqlShard()
-    shard.ask(TXN, "INSERT INTO lines VALUES " + ", ".join(f"({a}, 1, 'z', 0)" for a in range(10, 20)))
+    shard.run_sql(TXN, "INSERT INTO lines VALUES " + ", ".join(f"({a}, 1, 'z', 0)" for a in range(10, 20)))
     assert shard.held(TXN) == "X"
-    shard.ask(YOUNG, "SELECT * FROM lines WHERE a = 1 AND b = 1")
+    shard.run_sql(YOUNG, "SELECT * FROM lines WHERE a = 1 AND b = 1")
     assert shard.locks.is_waiting(YOUNG)
     shard.apply()
     assert [vote.txn for vote in shard.host.take_sent(Voted)] == [TXN]
@@ -86,23 +86,23 @@ def test_a_large_statement_locks_the_table_and_succeeds() -> None:
 
 def test_a_large_statement_under_one_prefix_leaves_the_others_free() -> None:
     shard = SqlShard()
-    shard.ask(TXN, "INSERT INTO lines VALUES " + ", ".join(f"(7, {b}, 'z', 0)" for b in range(10)))
+    shard.run_sql(TXN, "INSERT INTO lines VALUES " + ", ".join(f"(7, {b}, 'z', 0)" for b in range(10)))
     assert shard.held(TXN) == "IX, X 7"
-    shard.ask(YOUNG, "UPDATE lines SET d = 1 WHERE a = 1 AND b = 1")
+    shard.run_sql(YOUNG, "UPDATE lines SET d = 1 WHERE a = 1 AND b = 1")
     assert [entry.txn for entry in shard.proposals] == [TXN, YOUNG]
 
 
 def test_the_locks_of_changed_rows_are_escalated_too() -> None:
     shard = SqlShard()
-    shard.ask(TXN, "UPDATE lines SET d = d + 1 WHERE d >= 0")
+    shard.run_sql(TXN, "UPDATE lines SET d = d + 1 WHERE d >= 0")
     assert shard.held(TXN) == "SIX, X 1, X 2"
     assert len(shard.apply()[0].images) == 6
 
 
 def test_a_new_leader_restores_the_escalated_lock() -> None:
     shard = SqlShard()
-    shard.ask(TXN, "UPDATE lines SET d = d + 1 WHERE d >= 0")
+    shard.run_sql(TXN, "UPDATE lines SET d = d + 1 WHERE d >= 0")
     shard.apply()
-    again = shard.restarted()
-    again.receive(execute(YOUNG, shard.fragment("SELECT * FROM lines WHERE a = 1 AND b = 9")))
-    assert again.locks.is_waiting(YOUNG)
+    recovered = shard.restarted()
+    recovered.receive(execute(YOUNG, shard.fragment("SELECT * FROM lines WHERE a = 1 AND b = 9")))
+    assert recovered.locks.is_waiting(YOUNG)

@@ -1,6 +1,6 @@
 """Lists each kind of statement and condition with its locks, and with the statements that it does and does not block.
 
-Every statement that the shards run by themselves must be in `FEATURES`, and the tests here report gaps. Each way to
+Every statement that the shards run by themselves must be in `CASES`, and the tests here report gaps. Each way to
 select rows needs an entry for each kind of statement, and the simulator must generate it
 (tests/sim/workloads/random_sql.py, operations.py). Gathered statements need a gateway, so their locks are in
 tests/sim/test_gathered_locks.py.
@@ -21,7 +21,7 @@ from nodes.sql.plan import InsertPlan, SearchPlan
 from nodes.sql.schema import SKIP_LOCKED, TableDef
 from tests.core.txn.fakes import GATEWAY_NODE, new_id
 from tests.core.txn.sql_shard import LINES, SqlShard
-from tests.sim.workloads.operations import EXTRAS, SCHEMA, OperationMix, statement
+from tests.sim.workloads.operations import DDL_TABLES, SCHEMA, OperationMix, statement
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.support.embedded_postgres import Schema
 from txstore.errors import NotSupported
@@ -32,7 +32,7 @@ FIRST, SECOND = new_id(5), new_id(9)
 
 
 @dataclass(frozen=True)
-class Feature:
+class LockCase:
     """Describes a statement on SqlShard's rows, its locks after the evaluation, and which statements of a younger
     transaction it `blocks` and `passes`."""
 
@@ -52,175 +52,175 @@ PUT_1_1_Z, PUT_1_2_Z, PUT_1_4_Z, PUT_2_1_Z, PUT_3_1_Z = (
 )
 # The second statement collides with an existing row, unless that row is deleted first.
 MOVE_TO_1_1_W, MOVE_TO_1_1_X = (f"UPDATE lines SET b = 1, c = '{c}' WHERE {IN_1_2_X}" for c in "wx")
-EVERYTHING = ("SELECT count(*) FROM lines", "UPDATE lines SET d = 2", "DELETE FROM lines WHERE d = 7")
+FULL_SCANS = ("SELECT count(*) FROM lines", "UPDATE lines SET d = 2", "DELETE FROM lines WHERE d = 7")
 
-FEATURES = {
+CASES = {
     # A full key leaves the other keys of its prefix free, but conflicts with statements on the whole prefix.
-    "select key": Feature(
+    "select key": LockCase(
         READ + IN_1_1_X, "IS, IS 1, IS 1 1, S 1 1 x", (SET + IN_1_1_X, DELETE + IN_1_1_X), (READ + IN_1_1_X, PUT_1_1_Z)
     ),
-    "select key, not there": Feature(
+    "select key, not there": LockCase(
         READ + IN_1_1_Z, "IS, IS 1, IS 1 1, S 1 1 z", (PUT_1_1_Z,), (SET + IN_1_1_X, PUT_1_2_Z)
     ),
-    "update key": Feature(
+    "update key": LockCase(
         SET + IN_1_1_X,
         "IX, IX 1, IX 1 1, X 1 1 x",
-        (READ + IN_1_1_X, READ + "a = 1", READ + "a = 1 AND b = 1 AND d > 0", *EVERYTHING),
+        (READ + IN_1_1_X, READ + "a = 1", READ + "a = 1 AND b = 1 AND d > 0", *FULL_SCANS),
         (READ + IN_1_2_X, READ + "a = 1 AND b = 2", SET + "a = 2", PUT_1_1_Z),
     ),
-    "delete key": Feature(
+    "delete key": LockCase(
         DELETE + IN_1_1_X,
         "IX, IX 1, IX 1 1, X 1 1 x",
-        (READ + IN_1_1_X, "INSERT INTO lines VALUES (1, 1, 'x', 5)", READ + "a = 1", MOVE_TO_1_1_X, *EVERYTHING),
+        (READ + IN_1_1_X, "INSERT INTO lines VALUES (1, 1, 'x', 5)", READ + "a = 1", MOVE_TO_1_1_X, *FULL_SCANS),
         (READ + "a = 2", PUT_1_1_Z),
     ),
-    "select key list": Feature(
+    "select key list": LockCase(
         READ + "a = 1 AND b IN (1, 2) AND c = 'x'",
         "IS, IS 1, IS 1 1, S 1 1 x, IS 1 2, S 1 2 x",
         (SET + IN_1_1_X, SET + IN_1_2_X),
         (PUT_1_1_Z, SET + "a = 2"),
     ),
-    "update key list": Feature(
+    "update key list": LockCase(
         SET + "a IN (1, 2) AND b = 1 AND c = 'x'",
         "IX, IX 1, IX 1 1, X 1 1 x, IX 2, IX 2 1, X 2 1 x",
         (READ + IN_1_1_X, READ + IN_2_1_X, READ + "a = 2"),
         (READ + "a = 1 AND b = 2", PUT_1_1_Z),
     ),
-    "delete key list": Feature(
+    "delete key list": LockCase(
         DELETE + "a = 1 AND b = 1 AND c IN ('x', 'z')",
         "IX, IX 1, IX 1 1, X 1 1 x, X 1 1 z",
         (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1 AND b = 1"),
         (READ + "a = 1 AND b = 2", PUT_1_2_Z),
     ),
     # A key prefix locks exactly the keys that begin with it, whether or not their rows exist.
-    "select prefix": Feature(
+    "select prefix": LockCase(
         READ + "a = 1 AND b = 1",
         "IS, IS 1, S 1 1",
-        (PUT_1_1_Z, SET + IN_1_1_X, DELETE + "a = 1", MOVE_TO_1_1_W, EVERYTHING[1]),
-        (PUT_1_2_Z, PUT_2_1_Z, SET + IN_1_2_X, DELETE + "a = 2", READ + "a = 1", EVERYTHING[0], EVERYTHING[2]),
+        (PUT_1_1_Z, SET + IN_1_1_X, DELETE + "a = 1", MOVE_TO_1_1_W, FULL_SCANS[1]),
+        (PUT_1_2_Z, PUT_2_1_Z, SET + IN_1_2_X, DELETE + "a = 2", READ + "a = 1", FULL_SCANS[0], FULL_SCANS[2]),
     ),
-    "select prefix, range behind it": Feature(
+    "select prefix, range behind it": LockCase(
         READ + "a = 1 AND b > 1", "IS, S 1", (PUT_1_2_Z, PUT_1_1_Z, SET + IN_1_2_X), (PUT_2_1_Z, SET + "a = 2")
     ),
-    "select prefix by a row": Feature(READ + "(a, b) = (1, 1)", "IS, IS 1, S 1 1", (PUT_1_1_Z,), (PUT_1_2_Z,)),
-    "update prefix": Feature(
+    "select prefix by a row": LockCase(READ + "(a, b) = (1, 1)", "IS, IS 1, S 1 1", (PUT_1_1_Z,), (PUT_1_2_Z,)),
+    "update prefix": LockCase(
         SET + "a = 1 AND b = 1",
         "IX, IX 1, SIX 1 1, X 1 1 x, X 1 1 y",
-        (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1", SET + "a = 1 AND b = 1", *EVERYTHING),
+        (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1", SET + "a = 1 AND b = 1", *FULL_SCANS),
         (PUT_1_2_Z, READ + "a = 1 AND b = 2", SET + IN_1_2_X, READ + IN_1_1_Z),
     ),
-    "delete prefix": Feature(
+    "delete prefix": LockCase(
         DELETE + "a = 1 AND d = 9",
         "IX, SIX 1, IX 1 3, X 1 3 x",
         (PUT_1_2_Z, READ + "a = 1 AND b = 3", SET + IN_1_1_X, READ + "a = 1"),
         (PUT_2_1_Z, READ + IN_1_1_X, READ + "a = 2"),
     ),
-    "select prefix list": Feature(
+    "select prefix list": LockCase(
         READ + "a = 1 AND b IN (1, 2)", "IS, IS 1, S 1 1, S 1 2", (PUT_1_1_Z, PUT_1_2_Z), (PUT_1_4_Z, PUT_2_1_Z)
     ),
-    "update prefix list": Feature(
+    "update prefix list": LockCase(
         SET + "a IN (2, 3)",
         "IX, SIX 2, IX 2 1, X 2 1 x, IX 2 2, X 2 2 y, SIX 3",
         (PUT_2_1_Z, PUT_3_1_Z, READ + "a = 2", READ + "a = 3"),
         (PUT_1_1_Z, READ + "a = 1", READ + "a = 3 AND b = 1"),
     ),
-    "delete prefix list": Feature(
+    "delete prefix list": LockCase(
         DELETE + "a IN (2, 3) AND b = 2",
         "IX, IX 2, SIX 2 2, X 2 2 y, IX 3, SIX 3 2",
         ("INSERT INTO lines VALUES (3, 2, 'x', 0)", READ + "a = 2 AND b = 2"),
         (PUT_3_1_Z, PUT_2_1_Z, READ + "a = 2 AND b = 1"),
     ),
     # A condition without a key prefix locks the whole table on the shard.
-    "select table": Feature(READ + "b = 1", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1", EVERYTHING[0])),
-    "update table": Feature(
-        SET + "d = 9", "SIX, IX 1, IX 1 3, X 1 3 x", (PUT_3_1_Z, READ + "a = 1", EVERYTHING[0]), (READ + "a = 2",)
+    "select table": LockCase(READ + "b = 1", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1", FULL_SCANS[0])),
+    "update table": LockCase(
+        SET + "d = 9", "SIX, IX 1, IX 1 3, X 1 3 x", (PUT_3_1_Z, READ + "a = 1", FULL_SCANS[0]), (READ + "a = 2",)
     ),
-    "delete table": Feature(DELETE + "b > 7", "SIX", (PUT_3_1_Z, SET + IN_1_1_X, EVERYTHING[0]), (READ + "a = 1",)),
+    "delete table": LockCase(DELETE + "b > 7", "SIX", (PUT_3_1_Z, SET + IN_1_1_X, FULL_SCANS[0]), (READ + "a = 1",)),
     # Changing a key column locks the old and the new key, whether or not their rows exist.
-    "update of a key column": Feature(
+    "update of a key column": LockCase(
         "UPDATE lines SET c = 'z' WHERE " + IN_1_1_X,
         "IX, IX 1, SIX 1 1, X 1 1 x, X 1 1 z",
         (PUT_1_1_Z, READ + IN_1_1_Z, READ + IN_1_1_X, "INSERT INTO lines VALUES (1, 1, 'w', 0)"),
         (PUT_1_2_Z, READ + "a = 1 AND b = 2", READ + "a = 1 AND b = 1 AND c = 'y'"),
     ),
-    "insert one row": Feature(
+    "insert one row": LockCase(
         PUT_1_4_Z,
         "IX, IX 1, IX 1 4, X 1 4 z",
-        (READ + "a = 1", READ + "a = 1 AND b = 4", PUT_1_4_Z, EVERYTHING[0]),
+        (READ + "a = 1", READ + "a = 1 AND b = 4", PUT_1_4_Z, FULL_SCANS[0]),
         (PUT_1_1_Z, READ + "a = 1 AND b = 5", SET + "a = 1 AND b = 1", READ + "a = 2"),
     ),
-    "insert many rows": Feature(
+    "insert many rows": LockCase(
         PUT_1_4_Z + ", (3, 1, 'z', 0)",
         "IX, IX 1, IX 1 4, X 1 4 z, IX 3, IX 3 1, X 3 1 z",
         (PUT_3_1_Z, READ + "a = 3", READ + "a = 1"),
         (READ + "a = 2", SET + IN_1_1_X),
     ),
     # DDL locks each entry that it changes as a whole. The primary key has an entry of its own.
-    "add column": Feature("ALTER TABLE lines ADD COLUMN e INT", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "drop column": Feature("ALTER TABLE lines DROP COLUMN d", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "add check": Feature("ALTER TABLE lines ADD CHECK (d >= 0)", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "rename": Feature("ALTER TABLE lines RENAME TO other", "X, X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "create index": Feature("CREATE INDEX ON lines (d)", "X, X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "truncate": Feature("TRUNCATE lines", "X, X, X, X", (READ + IN_1_1_X, PUT_3_1_Z), ()),
-    "drop table": Feature("DROP TABLE lines", "X, X", (READ + IN_1_1_X, SET + "a = 1"), ()),
-    "create table": Feature("CREATE TABLE other (a INT PRIMARY KEY)", "X, X", (), (PUT_3_1_Z, EVERYTHING[0])),
-    "create view": Feature("CREATE VIEW other AS SELECT * FROM lines", "X", (), (PUT_3_1_Z, EVERYTHING[0])),
-    "select no table": Feature("SELECT 1", "", (), EVERYTHING),
+    "add column": LockCase("ALTER TABLE lines ADD COLUMN e INT", "X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "drop column": LockCase("ALTER TABLE lines DROP COLUMN d", "X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "add check": LockCase("ALTER TABLE lines ADD CHECK (d >= 0)", "X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "rename": LockCase("ALTER TABLE lines RENAME TO other", "X, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "create index": LockCase("CREATE INDEX ON lines (d)", "X, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "truncate": LockCase("TRUNCATE lines", "X, X, X, X", (READ + IN_1_1_X, PUT_3_1_Z), ()),
+    "drop table": LockCase("DROP TABLE lines", "X, X", (READ + IN_1_1_X, SET + "a = 1"), ()),
+    "create table": LockCase("CREATE TABLE other (a INT PRIMARY KEY)", "X, X", (), (PUT_3_1_Z, FULL_SCANS[0])),
+    "create view": LockCase("CREATE VIEW other AS SELECT * FROM lines", "X", (), (PUT_3_1_Z, FULL_SCANS[0])),
+    "select no table": LockCase("SELECT 1", "", (), FULL_SCANS),
     # FOR UPDATE locks like an UPDATE, and FOR SHARE like a read.
-    "select key for update": Feature(
+    "select key for update": LockCase(
         READ + IN_1_1_X + " FOR UPDATE", "IX, IX 1, IX 1 1, X 1 1 x", (READ + IN_1_1_X, SET + "a = 1"), (PUT_1_1_Z,)
     ),
-    "select key list for update": Feature(
+    "select key list for update": LockCase(
         READ + "a = 1 AND b IN (1, 2) AND c = 'x' FOR UPDATE NOWAIT",
         "IX, IX 1, IX 1 1, X 1 1 x, IX 1 2, X 1 2 x",
         (READ + IN_1_1_X, SET + IN_1_2_X),
         (PUT_1_1_Z, READ + "a = 2"),
     ),
-    "select prefix for update": Feature(
+    "select prefix for update": LockCase(
         READ + "a = 1 AND b = 1 FOR UPDATE",
         "IX, IX 1, SIX 1 1, X 1 1 x, X 1 1 y",
-        (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1", EVERYTHING[0]),
+        (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1", FULL_SCANS[0]),
         (PUT_1_2_Z, READ + "a = 1 AND b = 2", READ + IN_1_1_Z),
     ),
-    "select prefix list for update": Feature(
+    "select prefix list for update": LockCase(
         READ + "a IN (2, 3) FOR UPDATE",
         "IX, SIX 2, IX 2 1, X 2 1 x, IX 2 2, X 2 2 y, SIX 3",
         (PUT_2_1_Z, PUT_3_1_Z, READ + "a = 2"),
         (PUT_1_1_Z, READ + "a = 1"),
     ),
-    "select table for update": Feature(
+    "select table for update": LockCase(
         READ + "d = 9 FOR UPDATE", "SIX, IX 1, IX 1 3, X 1 3 x", (PUT_3_1_Z, READ + "a = 1"), (READ + "a = 2",)
     ),
-    "select key for share": Feature(
+    "select key for share": LockCase(
         READ + IN_1_1_X + " FOR SHARE", "IS, IS 1, IS 1 1, S 1 1 x", (SET + IN_1_1_X,), (READ + IN_1_1_X, PUT_1_1_Z)
     ),
-    "select key list for share": Feature(
+    "select key list for share": LockCase(
         READ + "a = 1 AND b IN (1, 2) AND c = 'x' FOR SHARE",
         "IS, IS 1, IS 1 1, S 1 1 x, IS 1 2, S 1 2 x",
         (SET + IN_1_1_X, SET + IN_1_2_X),
         (PUT_1_1_Z,),
     ),
-    "select prefix for share": Feature(
+    "select prefix for share": LockCase(
         READ + "a = 1 AND b = 1 FOR SHARE", "IS, IS 1, S 1 1", (PUT_1_1_Z, SET + IN_1_1_X), (PUT_1_2_Z, READ + "a = 1")
     ),
-    "select prefix list for share": Feature(
+    "select prefix list for share": LockCase(
         READ + "a = 1 AND b IN (1, 2) FOR SHARE", "IS, IS 1, S 1 1, S 1 2", (PUT_1_1_Z, PUT_1_2_Z), (PUT_1_4_Z,)
     ),
-    "select table for share": Feature(READ + "b = 1 FOR SHARE", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1",)),
-    "select for no key update": Feature(
+    "select table for share": LockCase(READ + "b = 1 FOR SHARE", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1",)),
+    "select for no key update": LockCase(
         READ + IN_1_1_X + " FOR NO KEY UPDATE", "IX, IX 1, IX 1 1, X 1 1 x", (READ + IN_1_1_X,), (PUT_1_1_Z,)
     ),
-    "select for key share": Feature(
+    "select for key share": LockCase(
         READ + IN_1_1_X + " FOR KEY SHARE", "IS, IS 1, IS 1 1, S 1 1 x", (DELETE + IN_1_1_X,), (PUT_1_1_Z,)
     ),
     # SKIP LOCKED locks only the rows that it finds. Other rows stay free, even within the searched range.
-    "select for update skip locked": Feature(
+    "select for update skip locked": LockCase(
         READ + "a = 1 AND b = 1 FOR UPDATE SKIP LOCKED",
         "IX, IX 1, IX 1 1, X 1 1 x, X 1 1 y",
-        (READ + IN_1_1_X, SET + "a = 1 AND b = 1", EVERYTHING[0]),
+        (READ + IN_1_1_X, SET + "a = 1 AND b = 1", FULL_SCANS[0]),
         (PUT_1_1_Z, READ + IN_1_2_X),
     ),
-    "select for share skip locked": Feature(
+    "select for share skip locked": LockCase(
         READ + IN_1_1_X + " FOR SHARE SKIP LOCKED", "IS, IS 1, IS 1 1, S 1 1 x", (SET + IN_1_1_X,), (PUT_1_1_Z,)
     ),
 }
@@ -236,27 +236,27 @@ REFUSED = {
 }
 
 
-def shape_of(schema: Schema, asked: Statement) -> str:
+def shape_of(schema: Schema, query: Statement) -> str:
     """Returns the statement's kind and how it selects rows, judging by its locks."""
-    plan = schema.plan(asked.sql)
+    plan = schema.plan(query.sql)
     if plan.kind == DDL:
-        return f"ddl {asked.sql.split()[0].lower()}"
+        return f"ddl {query.sql.split()[0].lower()}"
     if isinstance(pushdown := plan.pushdown, InsertPlan):
         return "insert one row" if len(pushdown.rows) == 1 else "insert many rows"
-    assert isinstance(pushdown, SearchPlan), f"{asked.sql} has another kind of plan: give it features"
+    assert isinstance(pushdown, SearchPlan), f"{query.sql} has another kind of plan: give it features"
     if pushdown.table is None:
         return "select no table"
-    if _changes_key(pushdown.table, asked.sql):
+    if _changes_key(pushdown.table, query.sql):
         return "update of a key column"
     types = [pushdown.table.columns[i].type for i in pushdown.table.primary_key]
-    locks = [lock for part in Binder(plan).bind(0, asked.params, 3).fragments.values() for lock in part.locks]
-    named = {lock.key for lock in locks if lock.mode in ("S", "SIX", "X") and lock.key}
-    depth = max((len(keys.decode(types, key)) for key in named), default=0)
+    locks = [lock for part in Binder(plan).bind(0, query.params, 3).fragments.values() for lock in part.locks]
+    locked_keys = {lock.key for lock in locks if lock.mode in ("S", "SIX", "X") and lock.key}
+    depth = max((len(keys.decode(types, key)) for key in locked_keys), default=0)
     where = {0: "table", len(types): "key"}.get(depth, "prefix")
-    behind = "" if pushdown.locking is None else f" for {'update' if pushdown.locking.mode == 'X' else 'share'}"
+    suffix = "" if pushdown.locking is None else f" for {'update' if pushdown.locking.mode == 'X' else 'share'}"
     if pushdown.locking is not None and pushdown.locking.wait == SKIP_LOCKED:
-        return f"{plan.kind}{behind} skip locked"
-    return f"{plan.kind} {where}{' list' if len(named) > 1 else ''}{behind}"
+        return f"{plan.kind}{suffix} skip locked"
+    return f"{plan.kind} {where}{' list' if len(locked_keys) > 1 else ''}{suffix}"
 
 
 def _changes_key(table: TableDef, sql: str) -> bool:
@@ -276,32 +276,32 @@ SHAPES = {f"{kind} {where}" for kind in ("select", "update", "delete") for where
 
 def waits(shard: SqlShard, sql: str) -> bool:
     """Returns whether a younger transaction with this statement waits for FIRST. Checks that it runs otherwise."""
-    shard.ask(SECOND, sql)
+    shard.run_sql(SECOND, sql)
     is_waiting: bool = shard.locks.is_waiting(SECOND)
     done = [entry.txn for entry in shard.proposals] == [SECOND] or bool(shard.host.confirms)
     assert is_waiting != done, sql
     return is_waiting
 
 
-@pytest.mark.parametrize("name", FEATURES)
+@pytest.mark.parametrize("name", CASES)
 def test_a_statement_holds_these_locks_and_others_wait_for_them_or_not(name: str) -> None:
-    feature = FEATURES[name]
-    for sql, is_blocked in [(sql, True) for sql in feature.blocks] + [(sql, False) for sql in feature.passes]:
+    case = CASES[name]
+    for sql, is_blocked in [(sql, True) for sql in case.blocks] + [(sql, False) for sql in case.passes]:
         shard = SqlShard()
-        shard.ask(FIRST, feature.sql)
-        assert shard.held(FIRST) == feature.held
+        shard.run_sql(FIRST, case.sql)
+        assert shard.held(FIRST) == case.held
         assert [entry.txn for entry in shard.proposals] == [FIRST]
         shard.host.proposed.clear()
         assert waits(shard, sql) == is_blocked, sql
 
 
-@pytest.mark.parametrize("name", FEATURES)
+@pytest.mark.parametrize("name", CASES)
 def test_a_snapshot_waits_for_a_writer_in_flight_exactly_if_a_locked_read_would(name: str) -> None:
-    feature = FEATURES[name]
-    reads = {sql: sql in feature.blocks for sql in feature.blocks + feature.passes if sql.startswith("SELECT")}
+    case = CASES[name]
+    reads = {sql: sql in case.blocks for sql in case.blocks + case.passes if sql.startswith("SELECT")}
     for sql, is_blocked in reads.items():
         shard = SqlShard()
-        shard.ask(FIRST, feature.sql)
+        shard.run_sql(FIRST, case.sql)
         shard.receive(SnapshotRead(1, GATEWAY_NODE, 1 << 62, [shard.fragment(sql)], 10_000))
         shard.host.answer_confirm()
         shard.host.run_jobs()
@@ -317,9 +317,9 @@ def test_a_statement_without_an_entry_is_refused(name: str) -> None:
 
 def test_every_kind_of_statement_has_an_entry_for_each_way_to_name_rows() -> None:
     schema = Schema(LINES)
-    shown = {shape_of(schema, Statement(feature.sql)) for feature in FEATURES.values()}
-    assert SHAPES - shown == set(), "these shapes have no entry"
-    assert shown - SHAPES == {"ddl truncate"}, "these shapes are missing from SHAPES"
+    covered = {shape_of(schema, Statement(case.sql)) for case in CASES.values()}
+    assert SHAPES - covered == set(), "these shapes have no entry"
+    assert covered - SHAPES == {"ddl truncate"}, "these shapes are missing from SHAPES"
 
 
 @pytest.mark.long
@@ -327,7 +327,10 @@ def test_the_simulator_draws_every_shape() -> None:
     """Draws until every shape has appeared, except SELECT without a table and FOR SHARE SKIP LOCKED."""
     rng = random.Random(0)
     missing = (
-        SHAPES - {"select no table", "select for share skip locked"} - _of_extras(OperationMix(rng, 3)) - _of_sessions()
+        SHAPES
+        - {"select no table", "select for share skip locked"}
+        - _ddl_shapes(OperationMix(rng, 3))
+        - _session_shapes()
     )
     for _ in range(20_000):  # the rarest shape appears once in a few thousand draws
         table = draw_table(rng, "drawn", 3)
@@ -342,18 +345,18 @@ def test_the_simulator_draws_every_shape() -> None:
 
 def _may_have(shape: str, sql: str) -> bool:
     """Spares PostgreSQL most statements that cannot have the shape."""
-    signs = {"list": " IN (", "for update": "FOR UPDATE", "for share": "FOR SHARE"}
-    return sql.lower().startswith(shape.split()[0]) and all(signs[word] in sql for word in signs if word in shape)
+    keywords = {"list": " IN (", "for update": "FOR UPDATE", "for share": "FOR SHARE"}
+    return sql.lower().startswith(shape.split()[0]) and all(keywords[word] in sql for word in keywords if word in shape)
 
 
-def _of_extras(mix: OperationMix) -> set[str]:
+def _ddl_shapes(mix: OperationMix) -> set[str]:
     """Returns the shapes of the workload that creates, alters and drops tables."""
-    schema = Schema(statement("create", [EXTRAS[0]]).sql)
-    steps = {step[0]: step for _ in range(400) for step in mix.extra() if step[1][0] == EXTRAS[0]}
+    schema = Schema(statement("create", [DDL_TABLES[0]]).sql)
+    steps = {step[0]: step for _ in range(400) for step in mix.ddl() if step[1][0] == DDL_TABLES[0]}
     return {shape_of(schema, statement(*step)) for step in steps.values()}
 
 
-def _of_sessions() -> set[str]:
+def _session_shapes() -> set[str]:
     """Returns the shapes of the interactive transactions on accounts."""
     schema = Schema(SCHEMA[0])
     return {

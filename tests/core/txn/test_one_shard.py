@@ -295,8 +295,8 @@ def test_a_full_shard_refuses_a_prepare_without_an_entry() -> None:
 def test_c17_the_status_of_a_committed_id_is_known_at_its_commit_group() -> None:
     """C17: a later leader knows it too."""
     shard = committed()
-    known = [TxnStatusResponse(1, TXN, COMMITTED, 50, "")]
-    assert txn_status(shard) == txn_status(shard, fence=True) == txn_status(shard.restarted()) == known
+    status = [TxnStatusResponse(1, TXN, COMMITTED, 50, "")]
+    assert txn_status(shard) == txn_status(shard, fence=True) == txn_status(shard.restarted()) == status
 
 
 def test_a_status_is_reported_only_after_a_quorum_round() -> None:
@@ -310,8 +310,8 @@ def test_a_status_is_reported_only_after_a_quorum_round() -> None:
 
 def test_a_request_without_fence_decides_nothing() -> None:
     shard = awaiting_timestamp()
-    assert [known.state for known in txn_status(shard)] == [ACTIVE]
-    assert [known.state for known in txn_status(shard, txn=YOUNG)] == [UNDECIDED]
+    assert [status.state for status in txn_status(shard)] == [ACTIVE]
+    assert [status.state for status in txn_status(shard, txn=YOUNG)] == [UNDECIDED]
     assert shard.proposals == []
 
 
@@ -342,8 +342,8 @@ def test_the_log_order_decides_between_a_fence_and_a_commit(fence_first: bool) -
     if fence_first:
         shard.host.proposed.reverse()
     shard.apply()
-    (known,) = shard.host.take_sent(TxnStatusResponse)
-    assert known.state == (ABORTED if fence_first else COMMITTED)
+    (status,) = shard.host.take_sent(TxnStatusResponse)
+    assert status.state == (ABORTED if fence_first else COMMITTED)
     assert len(shard.host.take_sent(Refused)) == fence_first
     assert len(shard.host.take_sent(Finished)) == (not fence_first)
     assert (shard.balance(1), len(shard.locks)) == (100 if fence_first else 90, 0)

@@ -217,10 +217,10 @@ ABORTS = [("s1", Outcome(TXN, False, 0, "c1")), ("s2", Outcome(TXN, False, 0, "c
 
 def test_every_shard_is_asked_to_confirm_its_last_step_and_the_commit_group_is_asked_nothing() -> None:
     gateway = Gateway()
-    asked = [
-        (shard, each.finish, each.number, each.keep, each.incarnation) for shard, each in gateway.take_sent(Execute)
+    sent = [
+        (shard, each.finish, each.step, each.base_step, each.incarnation) for shard, each in gateway.take_sent(Execute)
     ]
-    assert asked == [("s1", CONFIRM, 3, 2, 7), ("s2", CONFIRM, 2, 1, 8)]
+    assert sent == [("s1", CONFIRM, 3, 2, 7), ("s2", CONFIRM, 2, 1, 8)]
     gateway.finish("s1", 40)
     gateway.finish("s1", 90)
     assert gateway.results == []
@@ -272,16 +272,16 @@ def test_the_attempt_can_be_withdrawn_until_all_shards_have_confirmed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("steps_of", "wrote"),
+    ("fragments", "wrote"),
     [([select(1)], False), ([select(1), update(1, 0)], True), ([], False)],
     ids=["only read", "wrote, and undid it", "asked nothing"],
 )
-def test_an_undone_write_still_counts_as_a_write(steps_of: list[Fragment], wrote: bool) -> None:
+def test_an_undone_write_still_counts_as_a_write(fragments: list[Fragment], wrote: bool) -> None:
     sender = Gateway()
     session = TxnSession(TXN, b"priority", "c1", sender, lambda refusal: None)
     session.savepoint("a")
-    for number, fragment in enumerate(steps_of, start=1):
-        session.run({"s1": [fragment]}, sender.now + 10_000 // TICK_MS, lambda rows, held: None)
+    for number, fragment in enumerate(fragments, start=1):
+        session.run({"s1": [fragment]}, sender.now + 10_000 // TICK_MS, lambda rows, failure: None)
         session.on_step_response(1, StepResponse(TXN, "s1", number, 5, []))
         session.keep()
     session.rollback_to("a")

@@ -31,7 +31,7 @@ def lock(wait: int, mode: str = "X", limit: int = -1, expect_rows: int = -1, abo
     return Fragment(0, sql, params, [(2, 1)], [Lock(2, b"", shared[wait])], False, expect_rows=expect_rows, rows=rows)
 
 
-def ask(
+def run_step(
     shard: ShardReplica, txn: bytes, *fragments: Fragment, number: int = 1, keep: int = -1
 ) -> list[Any] | str | None:
     """Runs a step. Returns its rows, or its SQLSTATE, or None if it waits."""
@@ -40,23 +40,23 @@ def ask(
     shard.receive(
         Execute(txn, ids.priority_of(txn), GATEWAY_NODE, KEEP_OPEN, list(fragments), 10_000, number, keep, incarnation)
     )
-    return answer_of(shard)
+    return one_result(shard)
 
 
-def answer_of(shard: ShardReplica) -> list[Any] | str | None:
-    found = answers(shard)
+def one_result(shard: ShardReplica) -> list[Any] | str | None:
+    found = results(shard)
     assert len(found) <= 1, "only one step was sent"
     return found[0] if found else None
 
 
-def answers(shard: ShardReplica) -> list[list[Any] | str]:
+def results(shard: ShardReplica) -> list[list[Any] | str]:
     while shard.host.confirms:
         shard.host.answer_confirm()
-    held = shard.host.take_sent(StepResponse)
-    return [each.error.sqlstate if each.error is not None else [rows.rows for rows in each.rows] for each in held]
+    responses = shard.host.take_sent(StepResponse)
+    return [each.error.sqlstate if each.error is not None else [rows.rows for rows in each.rows] for each in responses]
 
 
-def ended(shard: ShardReplica, txn: bytes) -> None:
+def abort(shard: ShardReplica, txn: bytes) -> None:
     participant = shard.machine.leadership.participant  # type: ignore[union-attr]
     participant.on_gateway_abort(txn)
     participant.run()
@@ -71,49 +71,49 @@ def shard() -> ShardReplica:
 
 
 def test_found_rows_stay_locked_until_the_end(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, lock(WAIT, above=150)) == [[[200]]]
+    assert run_step(shard, FIRST, lock(WAIT, above=150)) == [[[200]]]
     assert shard.locks.held_by(FIRST)[2, row(2)] == 4
-    assert ask(shard, SECOND, point(2, WAIT)) is None
+    assert run_step(shard, SECOND, point(2, WAIT)) is None
     shard.receive(Execute(FIRST, ids.priority_of(FIRST), GATEWAY_NODE, PREPARE, [], 10_000, 2, 1, 1 << 32 | 1))
     (prepared,) = shard.proposals
     assert isinstance(prepared, PrepareTxn)
     assert (2, row(2), 4) in prepared.locks
     assert (prepared.images, shard.apply() != []) == ([], True)
-    assert answer_of(shard) is None
+    assert one_result(shard) is None
 
 
 def test_a_locking_select_waits_for_a_writer_and_then_sees_its_commit(shard: ShardReplica) -> None:
     shard.receive(one_shard(SECOND, update(1, -50)))  # this waits for the oracle, so it is in flight
-    assert ask(shard, THIRD, lock(WAIT)) is None
+    assert run_step(shard, THIRD, lock(WAIT)) is None
     shard.host.answer_timestamp(90)
     shard.apply()
-    assert answer_of(shard) == [[[50], [200]]]
+    assert one_result(shard) == [[[50], [200]]]
 
 
 @pytest.mark.parametrize("fragment", [point(1, NOWAIT), lock(NOWAIT), lock(NOWAIT, mode="S")])
 def test_nowait_neither_waits_nor_wounds(shard: ShardReplica, fragment: Fragment) -> None:
-    assert ask(shard, SECOND, update(1, -50)) == [[]]
-    assert ask(shard, FIRST, fragment) == "55P03"
+    assert run_step(shard, SECOND, update(1, -50)) == [[]]
+    assert run_step(shard, FIRST, fragment) == "55P03"
     assert shard.host.take_sent(Refused) == []
-    ended(shard, SECOND)
-    assert isinstance(ask(shard, FIRST, fragment, number=2, keep=0), list)
+    abort(shard, SECOND)
+    assert isinstance(run_step(shard, FIRST, fragment, number=2, keep=0), list)
 
 
 def test_nowait_is_refused_for_a_row_that_somebody_reads_and_not_for_one_that_is_free(shard: ShardReplica) -> None:
-    assert ask(shard, SECOND, Fragment(0, "SELECT 1", [], [], [Lock(2, b"", "IS"), Lock(2, row(1), "S")], False)) == [
-        [[1]]
-    ]
-    assert ask(shard, FIRST, lock(NOWAIT, above=150)) == [[[200]]]
-    ended(shard, FIRST)
-    assert ask(shard, THIRD, lock(NOWAIT)) == "55P03"
+    assert run_step(
+        shard, SECOND, Fragment(0, "SELECT 1", [], [], [Lock(2, b"", "IS"), Lock(2, row(1), "S")], False)
+    ) == [[[1]]]
+    assert run_step(shard, FIRST, lock(NOWAIT, above=150)) == [[[200]]]
+    abort(shard, FIRST)
+    assert run_step(shard, THIRD, lock(NOWAIT)) == "55P03"
 
 
 def test_nowait_holds_what_it_got_while_another_statement_waits(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, update(1, -50)) == [[]]
-    assert ask(shard, SECOND, update(1, 1), point(2, NOWAIT)) is None
-    assert ask(shard, THIRD, point(2, NOWAIT)) == "55P03"
-    ended(shard, FIRST)
-    assert answer_of(shard) == [[], [[200]]]
+    assert run_step(shard, FIRST, update(1, -50)) == [[]]
+    assert run_step(shard, SECOND, update(1, 1), point(2, NOWAIT)) is None
+    assert run_step(shard, THIRD, point(2, NOWAIT)) == "55P03"
+    abort(shard, FIRST)
+    assert one_result(shard) == [[], [[200]]]
 
 
 # -- prepared transactions
@@ -133,64 +133,64 @@ def commit(shard: ShardReplica, txn: bytes, number: int) -> None:
 def test_nowait_and_skip_locked_wait_for_transactions_prepared_on_arrival(
     shard: ShardReplica, fragment: Fragment
 ) -> None:
-    assert ask(shard, SECOND, update(1, -50)) == [[]]
+    assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
-    assert ask(shard, FIRST, fragment) is None
+    assert run_step(shard, FIRST, fragment) is None
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
-    answer = answer_of(shard)
+    answer = one_result(shard)
     assert isinstance(answer, list)
     assert answer[0][0] == [50]
     assert shard.host.take_sent(Wound) == []
 
 
 def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> None:
-    assert ask(shard, SECOND, update(1, -50)) == [[]]
+    assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
-    assert ask(shard, FIRST, point(1, NOWAIT)) is None
-    assert ask(shard, THIRD, lock(SKIP_LOCKED)) is None
+    assert run_step(shard, FIRST, point(1, NOWAIT)) is None
+    assert run_step(shard, THIRD, lock(SKIP_LOCKED)) is None
     shard.advance(PREPARED_WAIT_TICKS)
-    assert sorted(map(str, answers(shard))) == ["55P03", "[[[200]]]"]
+    assert sorted(map(str, results(shard))) == ["55P03", "[[[200]]]"]
 
 
 def test_a_transaction_that_is_wounded_as_its_wait_ends_takes_no_locks(shard: ShardReplica) -> None:
-    assert ask(shard, SECOND, update(1, -50)) == [[]]
+    assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
-    assert ask(shard, THIRD, update(2, 1)) == [[]]
-    assert ask(shard, FIRST, point(1, NOWAIT), update(2, 5)) is None
-    assert ask(shard, THIRD, point(1, NOWAIT), number=2) is None
+    assert run_step(shard, THIRD, update(2, 1)) == [[]]
+    assert run_step(shard, FIRST, point(1, NOWAIT), update(2, 5)) is None
+    assert run_step(shard, THIRD, point(1, NOWAIT), number=2) is None
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
-    assert (answers(shard), len(shard.locks)) == ([[[[50]], []]], 1)
+    assert (results(shard), len(shard.locks)) == ([[[[50]], []]], 1)
 
 
 def test_an_abort_while_waiting_for_a_prepared_transaction_leaves_no_locks(shard: ShardReplica) -> None:
-    assert ask(shard, SECOND, update(1, -50)) == [[]]
+    assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)
-    assert ask(shard, FIRST, lock(SKIP_LOCKED)) is None
-    ended(shard, FIRST)
+    assert run_step(shard, FIRST, lock(SKIP_LOCKED)) is None
+    abort(shard, FIRST)
     shard.receive(Outcome(SECOND, True, 90, "c1"))
     shard.apply()
     shard.advance(PREPARED_WAIT_TICKS)
-    assert (answers(shard), len(shard.locks)) == ([], 0)
+    assert (results(shard), len(shard.locks)) == ([], 0)
 
 
 # -- SKIP LOCKED
 
 
 def test_two_transactions_with_skip_locked_get_different_rows(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, lock(SKIP_LOCKED, limit=1)) == [[[100]]]
-    assert ask(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[200]]]
-    assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=1)) == [[]]
+    assert run_step(shard, FIRST, lock(SKIP_LOCKED, limit=1)) == [[[100]]]
+    assert run_step(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[200]]]
+    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=1)) == [[]]
     assert shard.host.take_sent(Refused) == []
-    ended(shard, FIRST)
-    assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=1), number=2) == [[[100]]]
+    abort(shard, FIRST)
+    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=1), number=2) == [[[100]]]
 
 
 def test_for_share_does_not_skip_rows_with_shared_locks(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, lock(SKIP_LOCKED, mode="S", limit=1)) == [[[100]]]
-    assert ask(shard, SECOND, lock(SKIP_LOCKED, mode="S")) == [[[100], [200]]]
-    assert ask(shard, THIRD, lock(SKIP_LOCKED)) == [[]]
+    assert run_step(shard, FIRST, lock(SKIP_LOCKED, mode="S", limit=1)) == [[[100]]]
+    assert run_step(shard, SECOND, lock(SKIP_LOCKED, mode="S")) == [[[100], [200]]]
+    assert run_step(shard, THIRD, lock(SKIP_LOCKED)) == [[]]
 
 
 def test_a_limit_counts_only_free_rows_however_many_are_locked(shard: ShardReplica) -> None:
@@ -198,11 +198,11 @@ def test_a_limit_counts_only_free_rows_however_many_are_locked(shard: ShardRepli
         shard.receive(one_shard(new_id(account + 10, "s1"), insert(account)))
         shard.host.answer_timestamp(100 + account)
         shard.apply()
-    taken = ask(shard, FIRST, lock(SKIP_LOCKED, limit=ACCOUNTS - 2))
-    assert isinstance(taken, list)
-    assert len(taken[0]) == ACCOUNTS - 2
-    assert ask(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[ACCOUNTS - 1]]]
-    assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=5)) == [[[ACCOUNTS]]]
+    claimed = run_step(shard, FIRST, lock(SKIP_LOCKED, limit=ACCOUNTS - 2))
+    assert isinstance(claimed, list)
+    assert len(claimed[0]) == ACCOUNTS - 2
+    assert run_step(shard, SECOND, lock(SKIP_LOCKED, limit=1)) == [[[ACCOUNTS - 1]]]
+    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=5)) == [[[ACCOUNTS]]]
 
 
 def insert(account: int) -> Fragment:
@@ -211,21 +211,21 @@ def insert(account: int) -> Fragment:
 
 
 def test_nothing_is_found_in_a_table_that_is_locked_as_a_whole(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, lock(WAIT)) == [[[100], [200]]]
-    assert ask(shard, SECOND, lock(SKIP_LOCKED)) == [[]]
+    assert run_step(shard, FIRST, lock(WAIT)) == [[[100], [200]]]
+    assert run_step(shard, SECOND, lock(SKIP_LOCKED)) == [[]]
     assert shard.locks.held_by(SECOND) == {}
 
 
 def test_skip_locked_returns_the_transactions_own_rows_despite_waiters(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, update(1, -50)) == [[]]
-    assert ask(shard, SECOND, update(1, 0)) is None
-    assert ask(shard, FIRST, lock(SKIP_LOCKED), number=2) == [[[50], [200]]]
+    assert run_step(shard, FIRST, update(1, -50)) == [[]]
+    assert run_step(shard, SECOND, update(1, 0)) is None
+    assert run_step(shard, FIRST, lock(SKIP_LOCKED), number=2) == [[[50], [200]]]
 
 
 def test_expected_rows_do_not_count_skipped_ones(shard: ShardReplica) -> None:
-    assert ask(shard, FIRST, lock(SKIP_LOCKED, limit=1, expect_rows=1)) == [[[100]]]
-    assert ask(shard, SECOND, lock(SKIP_LOCKED, expect_rows=2)) == "02000"
-    assert ask(shard, THIRD, lock(SKIP_LOCKED, limit=2, expect_rows=1)) == [[[200]]]
+    assert run_step(shard, FIRST, lock(SKIP_LOCKED, limit=1, expect_rows=1)) == [[[100]]]
+    assert run_step(shard, SECOND, lock(SKIP_LOCKED, expect_rows=2)) == "02000"
+    assert run_step(shard, THIRD, lock(SKIP_LOCKED, limit=2, expect_rows=1)) == [[[200]]]
 
 
 def test_a_request_of_one_shard_that_only_locks_ends_without_an_entry(shard: ShardReplica) -> None:

@@ -70,9 +70,9 @@ def test_c01_a_restarted_participant_is_in_doubt_holds_its_locks_and_asks() -> N
 def test_c14_a_new_leader_knows_what_was_prepared_under_the_old_one() -> None:
     """C14: the decision arrives at a replica that applied the same log."""
     x = prepared()
-    y = ShardReplica(node=2, lead=False)
+    y = ShardReplica(node=2, become_leader=False)
     y.append(*(entry.data for entry in x.log))
-    y.lead()
+    y.become_leader()
     assert y.locks.held_by(TXN) == x.locks.held_by(TXN)
     y.receive(COMMITTED)
     y.apply()
@@ -96,12 +96,12 @@ def test_c11_a_reading_participant_logs_its_prepare_and_keeps_its_locks_until_th
 
 
 def test_a_leader_serves_only_after_applying_an_entry_of_its_own() -> None:
-    shard = ShardReplica(lead=False)
+    shard = ShardReplica(become_leader=False)
     shard.host.leader = 3
     shard.receive(execute(TXN, update(1, -10)))
     assert shard.host.take_sent(Refused) == [Refused(TXN, "s1", NOT_LEADER, leader=3)]
     assert shard.proposals == []
-    shard.lead()
+    shard.become_leader()
     shard.receive(execute(TXN, update(1, -10)))
     assert len(shard.proposals) == 1
 
@@ -112,7 +112,7 @@ def test_a_transaction_lost_with_the_leadership_can_be_resent() -> None:
     shard.machine.step_down()
     assert [refused.cause for refused in shard.host.take_sent(Refused)] == [NOT_LEADER]
     shard.host.proposed.clear()
-    shard.lead()
+    shard.become_leader()
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
     assert len(shard.host.take_sent(Voted)) == 1

@@ -27,7 +27,7 @@ def entries(commands: list[Any]) -> list[Entry]:
     return [Entry(slot, 1, encode(command)) for slot, command in enumerate(commands, 1)]
 
 
-def kept(state: ShardState) -> tuple[set[bytes], dict[bytes, bool]]:
+def stored(state: ShardState) -> tuple[set[bytes], dict[bytes, bool]]:
     """Returns the prepared ids in the store, and the outcomes of the ended ones."""
     outcomes = {txn: outcome.commit for txn in TXNS if (outcome := state.outcome(txn)) is not None}
     assert set(state.prepared) == {txn for txn, _ in state.engine.prepared()}
@@ -39,7 +39,7 @@ steps = st.lists(st.tuples(st.sampled_from(TXNS), st.booleans()), max_size=12)
 
 @given(steps, st.lists(st.integers(1, 12), max_size=6))
 def test_the_store_does_not_depend_on_the_batching(operations: list[tuple[bytes, bool]], cuts: list[int]) -> None:
-    commands = [EndTxn(txn, False, 0) if results else prepare(txn) for txn, results in operations]
+    commands = [EndTxn(txn, False, 0) if is_end else prepare(txn) for txn, is_end in operations]
     found = []
     for bounds in ([*range(1, len(commands))], sorted(cuts)):
         state = ShardState("s1", SqliteEngine(None))
@@ -48,9 +48,9 @@ def test_the_store_does_not_depend_on_the_batching(operations: list[tuple[bytes,
             if rest[first:last]:
                 state.apply(rest[first:last])
         state.flush()
-        found.append(kept(state))
+        found.append(stored(state))
         reopened = ShardState("s1", state.engine)
-        assert kept(reopened) == found[-1]
+        assert stored(reopened) == found[-1]
         state.engine.close()
     assert found[0] == found[1]
 
@@ -60,11 +60,11 @@ def test_a_batch_with_an_invalid_entry_is_not_stored() -> None:
     commits_unknown = EndTxn(TXNS[1], True, 7)
     with pytest.raises(ReplicaStopped):
         state.apply(entries([prepare(TXNS[0]), commits_unknown]))
-    again = ShardState("s1", state.engine)
-    again.apply(entries([prepare(TXNS[2])]))
-    again.flush()
-    assert kept(again) == ({TXNS[2]}, {})
-    ((_, record),) = again.engine.prepared()
+    reopened = ShardState("s1", state.engine)
+    reopened.apply(entries([prepare(TXNS[2])]))
+    reopened.flush()
+    assert stored(reopened) == ({TXNS[2]}, {})
+    ((_, record),) = reopened.engine.prepared()
     assert msgspec.msgpack.decode(record, type=PrepareTxn) == prepare(TXNS[2])
 
 

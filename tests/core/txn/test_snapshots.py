@@ -24,19 +24,19 @@ from tests.storage.bank import ACCOUNTS
 TXN, NEXT = new_id(2), new_id(3)
 
 
-def ask(shard: ShardReplica, ts: int, *fragments: Fragment, number: int = 1, timeout_ms: int = 10_000) -> None:
+def send_read(shard: ShardReplica, ts: int, *fragments: Fragment, number: int = 1, timeout_ms: int = 10_000) -> None:
     shard.receive(SnapshotRead(number, GATEWAY_NODE, ts, list(fragments or (select(1),)), timeout_ms))
 
 
-def answers(shard: ShardReplica) -> list[list[list[int]]]:
+def results(shard: ShardReplica) -> list[list[list[int]]]:
     shard.host.run_jobs()
     return [decode_rows(answer.rows)[0].rows for answer in shard.host.take_sent(SnapshotRows)]
 
 
 def read(shard: ShardReplica, ts: int, *fragments: Fragment) -> list[list[list[int]]]:
-    ask(shard, ts, *fragments)
+    send_read(shard, ts, *fragments)
     shard.host.answer_confirm()
-    return answers(shard)
+    return results(shard)
 
 
 def prepared(min_commit_ts: int = 0) -> ShardReplica:
@@ -65,7 +65,7 @@ def test_o08_a_read_waits_for_a_prepared_transaction_and_then_sees_its_outcome()
         shard = prepared()
         assert read(shard, 100) == []
         end(shard, commit, 80)
-        assert answers(shard) == [[[1, balance]]]
+        assert results(shard) == [[[1, balance]]]
 
 
 def test_o08_a_read_below_the_commit_does_not_see_it() -> None:
@@ -73,7 +73,7 @@ def test_o08_a_read_below_the_commit_does_not_see_it() -> None:
     shard = prepared()
     assert read(shard, 100) == []
     end(shard, True, 120)
-    assert answers(shard) == [[[1, 100]]]
+    assert results(shard) == [[[1, 100]]]
 
 
 def test_o09_a_read_waits_for_a_one_shard_commit_that_asks_or_is_appended() -> None:
@@ -82,11 +82,11 @@ def test_o09_a_read_waits_for_a_one_shard_commit_that_asks_or_is_appended() -> N
     shard.receive(one_shard(new_id(1, "s1"), update(1, -10)))
     assert read(shard, 100) == []
     shard.host.answer_timestamp(90)
-    ask(shard, 100, number=2)
+    send_read(shard, 100, number=2)
     shard.host.answer_confirm()
-    assert answers(shard) == []
+    assert results(shard) == []
     shard.apply()
-    assert answers(shard) == 2 * [[[1, 90]]]
+    assert results(shard) == 2 * [[[1, 90]]]
     assert read(shard, 100) == [[[1, 90]]]
     assert read(shard, 89) == [[[1, 100]]]
 
@@ -125,12 +125,12 @@ def test_a_read_ignores_a_transaction_that_still_waits_for_locks() -> None:
 
 def test_a_read_waits_only_for_transactions_in_flight_on_its_arrival() -> None:
     shard = prepared()
-    ask(shard, 100)
+    send_read(shard, 100)
     shard.receive(execute(NEXT, update(1, 5)))
     end(shard, True, 80)
     assert NEXT in shard.machine.state.prepared
     shard.host.answer_confirm()
-    assert answers(shard) == [[[1, 90]]]
+    assert results(shard) == [[[1, 90]]]
 
 
 def test_a_wounded_one_shard_commit_is_waited_for_until_its_abort_is_applied() -> None:
@@ -138,9 +138,9 @@ def test_a_wounded_one_shard_commit_is_waited_for_until_its_abort_is_applied() -
     shard.receive(one_shard(new_id(3, "s1"), update(1, -10)))
     assert read(shard, 100) == []
     shard.receive(one_shard(new_id(1, "s1"), update(1, 5)))
-    assert answers(shard) == []
+    assert results(shard) == []
     shard.apply()
-    assert answers(shard) == [[[1, 100]]]
+    assert results(shard) == [[[1, 100]]]
 
 
 # -- confirming the leadership
@@ -149,38 +149,38 @@ def test_a_wounded_one_shard_commit_is_waited_for_until_its_abort_is_applied() -
 def test_o10_a_read_is_answered_only_after_a_round_begun_after_it_came() -> None:
     """O10: a deposed leader must not answer below a commit of its successor."""
     shard = ShardReplica()
-    ask(shard, 100)
-    assert answers(shard) == []
+    send_read(shard, 100)
+    assert results(shard) == []
     shard.host.answer_confirm(False)
     shard.host.leader = 3
     shard.machine.step_down()
-    assert answers(shard) == []
+    assert results(shard) == []
     (refused,) = shard.host.take_sent(SnapshotRefused)
     assert (refused.cause, refused.leader) == (NOT_LEADER, 3)
 
 
 def test_a_follower_refuses_the_read() -> None:
-    shard = ShardReplica(lead=False)
-    ask(shard, 100)
+    shard = ShardReplica(become_leader=False)
+    send_read(shard, 100)
     assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [NOT_LEADER]
 
 
 def test_a_duplicate_read_runs_once() -> None:
     shard = ShardReplica()
-    ask(shard, 100)
-    ask(shard, 100)
+    send_read(shard, 100)
+    send_read(shard, 100)
     shard.host.answer_confirm()
-    assert (len(answers(shard)), shard.host.confirms) == (1, [])
+    assert (len(results(shard)), shard.host.confirms) == (1, [])
 
 
 def test_a_read_waits_no_longer_than_its_deadline() -> None:
     shard = prepared()
-    ask(shard, 100, timeout_ms=200)
+    send_read(shard, 100, timeout_ms=200)
     shard.host.answer_confirm()
     shard.advance(4)
     assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [TIMED_OUT]
     end(shard, True, 80)
-    assert answers(shard) == []
+    assert results(shard) == []
 
 
 def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
@@ -205,7 +205,7 @@ def test_an_old_plan_reads_only_below_a_ddl_and_a_new_plan_at_any_time() -> None
     shard.apply()
     assert read(shard, 100) == []
     end(shard, True, 80)
-    assert answers(shard) == []
+    assert results(shard) == []
     assert [refusal.cause for refusal in shard.host.take_sent(SnapshotRefused)] == [STALE]
     assert read(shard, 79) == [[[1, 100]]]
     newer = msgspec.structs.replace(select(1), tables=[(2, 2)])
@@ -231,8 +231,8 @@ def test_a_repeated_message_does_not_restart_a_long_read() -> None:
     shard, scan = ShardReplica(), msgspec.structs.replace(select(1), point=False)
     shard.host.is_slow = True
     for _ in range(3):
-        ask(shard, 50, scan)
+        send_read(shard, 50, scan)
         shard.host.answer_confirm()
     assert len(shard.host.queued_work) == 1
     shard.host.run_queued_work()
-    assert len(answers(shard)) == 1
+    assert len(results(shard)) == 1

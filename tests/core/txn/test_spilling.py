@@ -68,7 +68,7 @@ def shard() -> SpillingShard:
     shard = SpillingShard()
     shard.step(1, update(1, 1), update(2, 2), inserts(3, 4))
     assert [type(entry) for entry in shard.step(2, select(1), select(3))] == [Spill, Spill]
-    assert [held.rows[-1].rows for held in shard.host.take_sent(StepResponse)] == [[], [[3, 7]]]
+    assert [reply.rows[-1].rows for reply in shard.host.take_sent(StepResponse)] == [[], [[3, 7]]]
     return shard
 
 
@@ -118,7 +118,7 @@ def test_a_rollback_to_a_savepoint_undoes_only_the_later_spills(shard: SpillingS
     shard.step(3, writes("DELETE FROM t2_1"), saved=(2,))
     assert len(shard.step(4, select(1), saved=(2,))) == 2
     assert shard.step(5, select(1), keep=2) == [UndoSpill(TXN, 4), UndoSpill(TXN, 3)]
-    assert [held.rows[0].rows for held in shard.host.take_sent(StepResponse)] == [[], [], [[1, 101]]]
+    assert [reply.rows[0].rows for reply in shard.host.take_sent(StepResponse)] == [[], [], [[1, 101]]]
 
 
 def test_a_step_that_is_not_kept_is_never_spilled(shard: SpillingShard) -> None:
@@ -171,7 +171,7 @@ def test_a_former_leader_proposes_no_spill() -> None:
     shard.step(1, inserts(3, 4, 5))
     shard.receive(step_of(TXN, 2, select(1)))
     shard.machine.step_down()
-    shard.lead()
+    shard.become_leader()
     assert shard.drain() == []
 
 

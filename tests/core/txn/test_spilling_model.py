@@ -21,17 +21,17 @@ class ShardPair:
 
     def __init__(self, rng: random.Random) -> None:
         table = draw_table(rng, "drawn", 1)
-        self.rng, self.author, self.ts = rng, SqlGenerator(rng, [table]), 10
-        (rows,) = self.author.rows()
+        self.rng, self.generator, self.ts = rng, SqlGenerator(rng, [table]), 10
+        (rows,) = self.generator.rows()
         self.shards = [SqlShard(table.sql, rows.sql) for _ in range(2)]
 
     def send(self, message: Any) -> list[StepResponse]:
         self._deliver(self.shards[0], message)
         with patch.multiple(spilling, MAX_BUFFERED_ROWS=10**9, SPILL_ROWS=10**9):
             self._deliver(self.shards[1], message)
-        spilled, kept = [shard.host.take_sent(StepResponse) for shard in self.shards]
-        assert repr(spilled) == repr(kept)
-        return kept
+        spilled, in_memory = [shard.host.take_sent(StepResponse) for shard in self.shards]
+        assert repr(spilled) == repr(in_memory)
+        return in_memory
 
     def _deliver(self, shard: SqlShard, message: Any) -> None:
         shard.receive(message)
@@ -46,11 +46,11 @@ class ShardPair:
         keep, incarnation, saved = 0, 0, [0]
         count = self.rng.randint(2, 12)
         for number in range(1, count):
-            fragments = [self.shards[0].fragment(statement.sql) for statement in self.author.transaction()]
-            (held,) = self.send(
+            fragments = [self.shards[0].fragment(statement.sql) for statement in self.generator.transaction()]
+            (reply,) = self.send(
                 step_of(txn, number, *fragments, keep=keep, incarnation=incarnation, saved=tuple(saved))
             )
-            keep, incarnation = number if held.error is None else keep, held.incarnation
+            keep, incarnation = number if reply.error is None else keep, reply.incarnation
             if self.rng.random() < 0.3:
                 saved.append(keep)
             elif self.rng.random() < 0.2:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodes.core.txn import trace_events
 from nodes.core.txn.messages import FAILED, TIMED_OUT, WOUNDED, Decide, Decided, Finished, InDoubt, Outcome, Refused
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS
-from tests.core.txn.fake_gateway import ONE, TXN, FakeGateway
+from tests.core.txn.fake_gateway import ONE_SHARD_TXN, TXN, FakeGateway
 from tests.core.txn.fakes import (
     GATEWAY_NODE,
     CoordinatorReplica,
@@ -20,7 +20,7 @@ OLD, YOUNG = new_id(1), new_id(3)
 
 
 def traced(replica: ShardReplica | CoordinatorReplica, txn: bytes) -> list[tuple[str, object]]:
-    return [(step, detail) for step, about, detail in replica.host.traced if about == txn]
+    return [(step, detail) for step, traced_txn, detail in replica.host.traced if traced_txn == txn]
 
 
 def test_a_participant_traces_arrival_evaluation_vote_and_end_with_epoch_and_slot() -> None:
@@ -61,9 +61,9 @@ def test_a_lock_timeout_traces_the_blocker() -> None:
 
 def test_a_wound_at_the_committing_shard_is_traced_as_an_abort() -> None:
     shard = ShardReplica()
-    shard.receive(one_shard(ONE, update(1, -10)), execute(OLD, update(1, 1)))
+    shard.receive(one_shard(ONE_SHARD_TXN, update(1, -10)), execute(OLD, update(1, 1)))
     shard.apply()
-    assert traced(shard, ONE)[-1][0] == trace_events.ABORTED
+    assert traced(shard, ONE_SHARD_TXN)[-1][0] == trace_events.ABORTED
 
 
 def test_a_statement_that_fails_traces_why_and_the_refusal() -> None:
@@ -77,17 +77,17 @@ def test_a_statement_that_fails_traces_why_and_the_refusal() -> None:
 
 def test_a_commit_of_one_shard_traces_the_decision_where_it_was_made() -> None:
     shard = ShardReplica()
-    shard.receive(one_shard(ONE, update(1, -10)))
+    shard.receive(one_shard(ONE_SHARD_TXN, update(1, -10)))
     shard.host.answer_timestamp(77)
     shard.apply()
-    assert traced(shard, ONE)[-1] == (trace_events.COMMITTED, (1, shard.slot, 77))
+    assert traced(shard, ONE_SHARD_TXN)[-1] == (trace_events.COMMITTED, (1, shard.slot, 77))
 
 
 def test_an_abort_of_one_shard_is_traced_with_its_reason() -> None:
     shard = ShardReplica()
-    shard.receive(one_shard(ONE, update(1, -1_000)))
+    shard.receive(one_shard(ONE_SHARD_TXN, update(1, -1_000)))
     shard.apply()
-    step, detail = traced(shard, ONE)[-1]
+    step, detail = traced(shard, ONE_SHARD_TXN)[-1]
     assert (step, detail[:2]) == (trace_events.ABORTED, (1, shard.slot))  # type: ignore[index]
 
 
@@ -105,7 +105,7 @@ def test_a_replica_that_does_not_lead_traces_no_step_of_a_shard() -> None:
     shard = ShardReplica()
     shard.receive(execute(TXN, update(1, -10)))
     shard.apply()
-    follower = ShardReplica(node=2, lead=False)
+    follower = ShardReplica(node=2, become_leader=False)
     follower.append(*(entry.data for entry in shard.log))
     assert follower.host.traced == []
 
@@ -143,8 +143,8 @@ def test_an_attempt_traces_a_refusal_and_the_winner() -> None:
 
 
 def test_a_one_shard_attempt_traces_the_answer_of_its_commit_group() -> None:
-    gateway = FakeGateway(ONE)
-    gateway.attempt.on_finished(Finished(ONE, "s1", 60, [], 60))
+    gateway = FakeGateway(ONE_SHARD_TXN)
+    gateway.attempt.on_finished(Finished(ONE_SHARD_TXN, "s1", 60, [], 60))
     assert gateway.traced == [(trace_events.SENT, "s1", 1), (trace_events.FINISHED, "s1", 60)]
 
 

@@ -30,28 +30,28 @@ class BufferedShard:
     """Pairs a state that flushes only when necessary with a reference engine that writes at once."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.drawn = RandomTable(rng)
-        self.reference = self.drawn.engine
-        self.state = ShardState("s1", SqlShard(self.drawn.table.sql, self.drawn.rows).engine)
+        self.sample = RandomTable(rng)
+        self.reference = self.sample.engine
+        self.state = ShardState("s1", SqlShard(self.sample.table.sql, self.sample.rows).engine)
         self.number = 0
 
     def write(self, sql: str) -> None:
-        found = self.reference.evaluate([self.drawn.shard.fragment(sql)])
+        found = self.reference.evaluate([self.sample.shard.fragment(sql)])
         if found.error is not None or not found.images:
             return
-        self.drawn.ts += 1
+        self.sample.ts += 1
         self.number += 1
-        locks = [(*node, mode) for node, mode in self.drawn.locked({}, found.images).items()]
-        apply(self.reference, found.images, self.drawn.ts)
-        commit = CommitTxn(new_id(self.number), found.images, locks, [], self.drawn.ts)
+        locks = [(*node, mode) for node, mode in self.sample.locked({}, found.images).items()]
+        apply(self.reference, found.images, self.sample.ts)
+        commit = CommitTxn(new_id(self.number), found.images, locks, [], self.sample.ts)
         self.state.apply([Entry(self.state.applied + 1, 1, encode(commit))])
 
     def answers(self, sql: str) -> tuple[str, str]:
-        fragments = [self.drawn.shard.fragment(sql)]
+        fragments = [self.sample.shard.fragment(sql)]
         return summary(self.state.evaluate(fragments, [], 0)), summary(self.reference.evaluate(fragments))
 
     @property
-    def is_behind(self) -> bool:
+    def is_dirty(self) -> bool:
         return self.state.applied > self.state.engine.applied
 
 
@@ -62,19 +62,19 @@ def summary(found: Evaluation) -> str:
 @pytest.mark.parametrize("tables", [15, pytest.param(60, marks=[pytest.mark.long, pytest.mark.fuzz])])
 def test_an_evaluation_finds_what_was_applied(seed: int, tables: int) -> None:
     rng = random.Random(seed)
-    kept = written = 0
+    unflushed = written = 0
     for number in range(tables):
-        behind = BufferedShard(rng)
-        statements = [behind.drawn.statement("2 / " if number % 2 else ""), *behind.drawn.writes()]
-        for write in behind.drawn.writes():
-            behind.write(write)
+        shard = BufferedShard(rng)
+        statements = [shard.sample.statement("2 / " if number % 2 else ""), *shard.sample.writes()]
+        for write in shard.sample.writes():
+            shard.write(write)
             sql = rng.choice(statements)
-            was_behind = behind.is_behind
-            ours, reference = behind.answers(sql)
-            assert ours == reference, f"{behind.drawn.table.sql}: {sql} after {write}"
-            kept += behind.is_behind
-            written += was_behind and not behind.is_behind
-    assert min(kept, written) > tables, f"{kept} evaluations needed no flush, and {written} needed one"
+            was_dirty = shard.is_dirty
+            actual, reference = shard.answers(sql)
+            assert actual == reference, f"{shard.sample.table.sql}: {sql} after {write}"
+            unflushed += shard.is_dirty
+            written += was_dirty and not shard.is_dirty
+    assert min(unflushed, written) > tables, f"{unflushed} evaluations needed no flush, and {written} needed one"
 
 
 # -- flushing
@@ -100,11 +100,11 @@ def test_the_store_is_written_once_a_second() -> None:
     assert list(engine.prepared()) == [], "the transaction ended before its prepare was written"
 
 
-@pytest.mark.parametrize(("bound", "most"), [("FLUSH_ENTRIES", 3), ("FLUSH_BYTES", 300)])
+@pytest.mark.parametrize(("bound", "limit"), [("FLUSH_ENTRIES", 3), ("FLUSH_BYTES", 300)])
 def test_the_store_is_written_early_when_the_buffer_is_full(
-    monkeypatch: pytest.MonkeyPatch, bound: str, most: int
+    monkeypatch: pytest.MonkeyPatch, bound: str, limit: int
 ) -> None:
-    monkeypatch.setattr(state, bound, most)
+    monkeypatch.setattr(state, bound, limit)
     replica = ShardReplica()
     written = [replica.engine.applied]
     for number in range(30):
@@ -112,7 +112,7 @@ def test_the_store_is_written_early_when_the_buffer_is_full(
         if replica.engine.applied != written[-1]:
             written.append(replica.engine.applied)
     assert len(written) > 2
-    wait = most if bound == "FLUSH_ENTRIES" else -(-most // len(entry))
+    wait = limit if bound == "FLUSH_ENTRIES" else -(-limit // len(entry))
     assert {later - earlier for earlier, later in pairwise(written[1:])} == {wait}
 
 
@@ -144,7 +144,7 @@ def test_changing_a_returned_outcome_does_not_change_the_stored_one() -> None:
 
 def test_the_store_is_written_before_a_snapshot_is_read() -> None:
     shard = SqlShard()
-    shard.ask(new_id(9), "UPDATE lines SET d = 7 WHERE a = 1 AND b = 1 AND c = 'x'")
+    shard.run_sql(new_id(9), "UPDATE lines SET d = 7 WHERE a = 1 AND b = 1 AND c = 'x'")
     shard.apply()
     shard.append(encode(EndTxn(new_id(9), True, 50)))
     shard.receive(SnapshotRead(1, GATEWAY_NODE, 1 << 62, [shard.fragment("SELECT d FROM lines WHERE a = 1")], 10_000))
@@ -190,14 +190,14 @@ def test_an_image_that_does_not_fit_stops_the_replica_when_it_is_written() -> No
 
 def test_expired_data_is_deleted_once_the_watermarks_are_written() -> None:
     """Watermarks take effect when their entry is applied, but the store deletes only below its written watermarks."""
-    replica = ShardReplica(lead=False)
+    replica = ShardReplica(become_leader=False)
     committed(replica)
     replica.machine.flush()
     replica.machine.tick()
     assert replica.engine.outcome(new_id(9), False) is not None
     late = (1 << 62) - 1
     replica.append(encode(AdvanceWatermarks(late, late, late)))
-    assert replica.machine.state.is_late(new_id(9))
+    assert replica.machine.state.is_too_old(new_id(9))
     while replica.engine.outcome(new_id(9), False) is not None:
         replica.host.now += 1
         replica.machine.tick()

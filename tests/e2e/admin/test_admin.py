@@ -24,7 +24,7 @@ from txstore.client import Cluster
 from txstore.errors import ConstraintViolation
 
 # Samples the page ten times a second for `ms`, and counts how often it says that the cluster is silent.
-SEEN_SILENT = """async ms => {
+COUNT_OUTAGE_BANNERS = """async ms => {
     let seen = 0;
     for (let passed = 0; passed < ms; passed += 100) {
         await new Promise(each => setTimeout(each, 100));
@@ -32,7 +32,9 @@ SEEN_SILENT = """async ms => {
     }
     return seen;
 }"""
-LEFT = "all => all.map(each => each.getBoundingClientRect().left - each.parentElement.getBoundingClientRect().left)"
+LEFT_OFFSETS = (
+    "all => all.map(each => each.getBoundingClientRect().left - each.parentElement.getBoundingClientRect().left)"
+)
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +81,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
     aborted = refused.value.info.transaction
     window = Window(browser, web.address, width, theme)
     window.page.goto("/")
-    window.shoot("login")
+    window.screenshot("login")
     window.log_in(web.password)
     expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
     pages = {
@@ -102,7 +104,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
         if name == "cluster":
             expect(window.page.locator(".tx-chart .u-over")).to_be_visible()
         if name == "transaction" and width == 390:
-            assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT)) == {0}
+            assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT_OFFSETS)) == {0}
         window.check_layout(name, widths=[width])
     assert (window.errors, window.external_urls) == ([], [])
     window.context.close()
@@ -180,12 +182,12 @@ def test_the_cluster_page_and_the_list_refresh_without_a_reload(window: Window) 
 
 def test_the_open_page_reports_a_killed_node_and_then_its_return(window: Window, cluster: LocalCluster) -> None:
     window.page.evaluate("window.stayed = true")
-    boot = cluster.statistics(2)["boot"]
+    boot = cluster.node_status(2)["boot"]
     cluster.kill(2)
     expect(window.page.get_by_text("n2 has not answered since")).to_be_visible()
     expect(window.page.get_by_text("the connection to n2 is lost")).to_be_visible()
     expect(window.page.locator("td[data-node=n2] .tx-bad").first).to_have_text("not reached")
-    window.shoot("killed")
+    window.screenshot("killed")
     cluster.start(2)
     expect(window.page.get_by_text("n2 has not answered since")).to_have_count(0)
     expect(window.page.get_by_text(f"n2 started (boot {boot + 1})")).to_be_visible()
@@ -200,7 +202,7 @@ def test_a_hung_node_is_reported_and_the_cluster_still_answers(window: Window, c
     cluster.pause(3)
     try:
         expect(window.page.get_by_text("n3 has not answered since")).to_be_visible()
-        seen = window.page.evaluate(SEEN_SILENT, 12_000)
+        seen = window.page.evaluate(COUNT_OUTAGE_BANNERS, 12_000)
     finally:
         cluster.resume(3)
     assert seen == 0, "the two others answer"
@@ -212,7 +214,7 @@ def test_a_hung_node_is_reported_and_the_cluster_still_answers(window: Window, c
 def test_the_open_page_reports_a_dead_web_server_until_it_is_back(window: Window, web: WebServer) -> None:
     web.stop()
     expect(window.page.locator("#stale")).to_contain_text("has not been refreshed since")
-    window.shoot("web-gone")
+    window.screenshot("web-gone")
     web.start()
     expect(window.page.locator("#stale")).to_be_hidden()
 
@@ -225,12 +227,12 @@ def test_an_expired_session_leads_to_the_login(window: Window) -> None:
 
 @pytest.mark.long
 def test_a_silent_cluster_is_reported_with_its_last_known_state(window: Window, cluster: LocalCluster) -> None:
-    cluster.kill(*cluster.numbers)
+    cluster.kill(*cluster.node_ids)
     expect(window.page.get_by_text("The cluster has not answered since")).to_be_visible()
     expect(window.page.get_by_text("The last known state is shown below.")).to_be_visible()
     assert window.page.locator(".tx-groups tbody tr").count() == 10
-    window.shoot("silent")
-    for node in cluster.numbers:
+    window.screenshot("silent")
+    for node in cluster.node_ids:
         cluster.start(node)
     expect(window.page.get_by_text("The cluster has not answered since")).to_have_count(0)
     cluster.wait_ready()

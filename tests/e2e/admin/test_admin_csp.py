@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, expect
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
 from tests.support.load import open_bank, transfer
-from tests.support.urls import SAMPLES, addresses
+from tests.support.urls import SAMPLES, all_paths
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.server.pages.docs import PAGE_SUFFIX, files
@@ -57,18 +57,18 @@ def test_no_page_breaks_its_policy_or_has_a_script_error(window: Window, local_c
         open_bank(client)
         id = transfer(client, 1, 2).id
     documents = [f"/docs/{name}" for name, file in files().items() if file.endswith(PAGE_SUFFIX)]
-    seen = []
-    for path in [*addresses({**SAMPLES, "id": id}), *documents]:
+    visited = []
+    for path in [*all_paths({**SAMPLES, "id": id}), *documents]:
         response = window.context.request.get(path, max_redirects=0)
         if response.status == 200 and "<html" in response.text():  # skips fragments and other content
             assert "script-src 'self'" in response.headers["content-security-policy"].split("; "), path
             window.open(path)
             window.page.wait_for_load_state("networkidle" if path == "/api/docs/" else "load")
             assert (window.errors, window.external_urls) == ([], []), path
-            seen.append(path)
+            visited.append(path)
     for path in ("/api/docs/", "/docs/errors", f"/admin/transactions/{id}/", "/admin/monitoring/selfcheck/1/change/"):
-        assert path in seen
-    assert len(seen) > 60
+        assert path in visited
+    assert len(visited) > 60
 
 
 @pytest.mark.long
@@ -111,8 +111,8 @@ def test_the_page_of_the_api_runs_a_request(window: Window) -> None:
 
 def test_a_script_that_gets_into_a_page_does_not_run(window: Window) -> None:
     image = '<img src="/static/monitoring/icon.svg" onload="window.ran = true">'
-    mutated = f'{image}<b x-data x-init="window.ran = true"></b>'
-    window.page.evaluate("text => document.getElementById('content').insertAdjacentHTML('beforeend', text)", mutated)
+    injected = f'{image}<b x-data x-init="window.ran = true"></b>'
+    window.page.evaluate("text => document.getElementById('content').insertAdjacentHTML('beforeend', text)", injected)
     expect(window.page.locator("#content > b")).to_have_count(1)
     window.page.wait_for_function("() => document.querySelector('#content > img').complete")
     # Playwright delivers messages of the console only during a call.

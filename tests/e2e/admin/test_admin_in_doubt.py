@@ -24,8 +24,8 @@ from txstore.protocol.requests import ABORTED, COMMITTED, IN_DOUBT, TxnSummary
 pytestmark = pytest.mark.long
 
 NODES, SHARDS, REPLICAS = 5, 5, 3
-PLACES = initial_placement(NODES, SHARDS, REPLICAS)
-STOPPED = PLACES["c1"][:2]  # two of three, so c1 cannot decide
+PLACEMENT = initial_placement(NODES, SHARDS, REPLICAS)
+STOPPED = PLACEMENT["c1"][:2]  # two of three, so c1 cannot decide
 PAGE = "/admin/in-doubt/"
 ADD = "UPDATE held SET balance = balance + $1 WHERE id = $2"
 
@@ -38,11 +38,11 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield started
 
 
-def living_shards() -> list[int]:
+def available_shards() -> list[int]:
     """Returns two shards that keep a majority while the commit group has none. The first one also keeps its leader, so
     two writes reach it in the order in which they were sent."""
-    alive = [shard for shard in range(1, SHARDS + 1) if len(set(PLACES[f"s{shard}"]) & set(STOPPED)) <= 1]
-    return sorted(alive[:2], key=lambda shard: PLACES[f"s{shard}"][0] in STOPPED)
+    alive = [shard for shard in range(1, SHARDS + 1) if len(set(PLACEMENT[f"s{shard}"]) & set(STOPPED)) <= 1]
+    return sorted(alive[:2], key=lambda shard: PLACEMENT[f"s{shard}"][0] in STOPPED)
 
 
 def row_of(shard: int) -> int:
@@ -55,12 +55,12 @@ def in_doubt(client: Cluster) -> TxnSummary | None:
         found = client.transactions(IN_DOUBT).transactions
     except StoreError:
         return None
-    return next((each for each in found if len(each.doubts) == 2 and any(one.waiting for one in each.doubts)), None)
+    return next((each for each in found if len(each.prepared) == 2 and any(one.waiting for one in each.prepared)), None)
 
 
 def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalCluster) -> None:
-    rows = [row_of(shard) for shard in living_shards()]
-    gateway = next(node for node in cluster.numbers if node not in STOPPED and node not in PLACES["c1"])
+    rows = [row_of(shard) for shard in available_shards()]
+    gateway = next(node for node in cluster.node_ids if node not in STOPPED and node not in PLACEMENT["c1"])
     web = WebServer(cluster)
     web.start()
     try:
@@ -73,19 +73,19 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
             for node in STOPPED:
                 cluster.pause(node)
             steps = [(ADD, [1, row]) for row in rows]
-            doubtful = threads.submit(client.execute_many, steps, timeout=15.0)  # it must outlast an election
+            commit = threads.submit(client.execute_many, steps, timeout=15.0)  # it must outlast an election
             eventually(lambda: client.running().locks)
             waiting = threads.submit(client.execute, ADD, [10, rows[0]], timeout=300.0)  # and this all the browsing
             found = eventually(lambda: in_doubt(client))
-            _look(window, found)
-            _ask_to_resolve(window, found)
-            _confirm(window, found, "c1 did not say what it decided", "unknown")
+            _check_pages(window, found)
+            _open_resolve(window, found)
+            _submit_resolve(window, found, "c1 did not say what it decided", "unknown")
             with pytest.raises(OutcomeUnknown):
-                doubtful.result()
-            _ask_to_resolve(window, found)  # once c1 is back, the transaction ends by itself and leaves the page
+                commit.result()
+            _open_resolve(window, found)  # once c1 is back, the transaction ends by itself and leaves the page
             for node in STOPPED:
                 cluster.resume(node)
-            _confirm(window, found, f"{found.id} (was committed|is aborted)", "happened")
+            _submit_resolve(window, found, f"{found.id} (was committed|is aborted)", "happened")
             assert waiting.result().row_count == 1
             eventually(lambda: not client.transactions(IN_DOUBT).transactions)
             window.open(PAGE)
@@ -101,17 +101,17 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
         web.stop()
 
 
-def _look(window: Window, found: TxnSummary) -> None:
+def _check_pages(window: Window, found: TxnSummary) -> None:
     page = window.page
     window.open(PAGE)
     card = page.locator("section.tx-card", has=page.get_by_text(found.id))
     expect(card).to_contain_text("none is known: c1 has not decided")
     expect(card).to_contain_text(", ".join(found.shards))
-    for doubt in found.doubts:
+    for doubt in found.prepared:
         expect(card).to_contain_text(f"{doubt.shard} led by n{doubt.node}")
     expect(card).to_contain_text("X on 1 key of held")
-    (waits,) = {id for doubt in found.doubts for id in doubt.waiting}
-    expect(card.locator(f"a[title='{waits}']")).to_be_visible()
+    (waiter,) = {id for doubt in found.prepared for id in doubt.waiting}
+    expect(card.locator(f"a[title='{waiter}']")).to_be_visible()
     window.check_layout("in-doubt")
     window.open(f"/admin/transactions/{found.id}/")
     expect(page.get_by_role("link", name="what is in doubt")).to_be_visible()
@@ -120,7 +120,7 @@ def _look(window: Window, found: TxnSummary) -> None:
     window.check_layout("in-doubt-one")
 
 
-def _ask_to_resolve(window: Window, found: TxnSummary) -> None:
+def _open_resolve(window: Window, found: TxnSummary) -> None:
     page = window.page
     window.open(PAGE)
     page.get_by_role("link", name=f"Resolve {found.id}").click()
@@ -128,7 +128,7 @@ def _ask_to_resolve(window: Window, found: TxnSummary) -> None:
     window.check_layout("resolve")
 
 
-def _confirm(window: Window, found: TxnSummary, message: str, outcome: str) -> None:
+def _submit_resolve(window: Window, found: TxnSummary, message: str, outcome: str) -> None:
     page = window.page
     page.get_by_role("button", name="Resolve it").click()
     expect(page.get_by_text(re.compile(message))).to_be_visible()

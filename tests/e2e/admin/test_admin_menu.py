@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer
 
 INVARIANTS = "/admin/monitoring/invariant/"
-BELOW_THE_MENU = ["/admin/history/minute/", f"{INVARIANTS}add/"]
+SUBPAGES = ["/admin/history/minute/", f"{INVARIANTS}add/"]
 MOUSE_ONLY = """() => [...document.querySelectorAll(
     ':is(main, #main) :is(a, button, input, select, [x-on\\\\:click]:not(:empty))')]
     .filter(each => each.checkVisibility({visibilityProperty: true}) && !each.disabled && !each.ariaHidden)
@@ -69,12 +69,12 @@ def tab_to(page: Page, selector: str, key: str = "Tab") -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("window", [(1440, "light"), (390, "dark")], indirect=True, ids=str)
 def test_every_page_fits_the_window_and_all_its_controls_take_the_focus_visibly(window: Window) -> None:
-    page, paths, faults = window.page, menu(window.page), {}
+    page, paths, problems = window.page, menu(window.page), {}
     assert len(paths) >= 15
-    for path in [*paths, *BELOW_THE_MENU]:
+    for path in [*paths, *SUBPAGES]:
         window.open(path)
         for _ in window.themes():
-            window.shoot("menu" + path.removeprefix("/admin").replace("/", "-").rstrip("-"))
+            window.screenshot("menu" + path.removeprefix("/admin").replace("/", "-").rstrip("-"))
         page.keyboard.press("Tab")
         if menu(page):
             tab_to(page, ".tx-skip", "Shift+Tab")
@@ -83,8 +83,8 @@ def test_every_page_fits_the_window_and_all_its_controls_take_the_focus_visibly(
         for theme in window.themes():
             found = [window.overflow(), window.empty_boxes(), window.clipped_texts(), page.evaluate(MOUSE_ONLY)]
             if any(found):
-                faults[path, theme] = found
-    assert faults == {}
+                problems[path, theme] = found
+    assert problems == {}
 
 
 @pytest.mark.long
@@ -128,22 +128,22 @@ def test_nodes_show_their_load_and_a_click_on_a_chart_opens_that_minute(window: 
 
 @pytest.mark.long
 def test_a_balance_changed_by_hand_leads_from_the_verdict_to_its_transaction(window: Window, client) -> None:
-    page, by_hand = window.page, "UPDATE accounts SET balance = balance + 500 WHERE id = 3"
+    page, manual_sql = window.page, "UPDATE accounts SET balance = balance + 500 WHERE id = 3"
     window.open(f"{INVARIANTS}add/")
     page.fill("#id_name", "total-balance")
     page.fill("#id_query", "SELECT sum(balance) FROM accounts")
     page.fill("#id_expected", str(ACCOUNTS * 1_000_000))
     page.click("[name=_save]")
     page.wait_for_url(f"**{INVARIANTS}")
-    culprit, began = client.execute_many([(by_hand, [])]).id, time.monotonic()
+    culprit, began = client.execute_many([(manual_sql, [])]).id, time.monotonic()
     window.open("/admin/cluster/")
     page.get_by_role("link", name="Open Invariants").click()
     eventually(lambda: culprit in page.request.get(INVARIANTS).text(), "the transaction was not named")
     print(f"the transaction was named after {time.monotonic() - began:.0f} s")
     window.open(INVARIANTS)
-    window.shoot("invariant-broken")
+    window.screenshot("invariant-broken")
     page.get_by_role("link", name=culprit).click()
-    expect(page.locator(".tx-sql")).to_have_text(by_hand)
+    expect(page.locator(".tx-sql")).to_have_text(manual_sql)
     page.locator("#nav-sidebar-apps a", has_text="Alerts").click()
     page.locator("#content a", has_text="total-balance").first.click()
     expect(page.locator(f"#content a[href='{INVARIANTS}']").first).to_be_visible()

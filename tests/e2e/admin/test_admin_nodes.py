@@ -60,6 +60,6 @@ def _add_and_replace(window: Window, cluster: LocalCluster) -> None:
     window.open("/admin/cluster/nodes/")
     expect(page.get_by_text("Removed for good: n2.")).to_be_visible()
     window.open("/admin/txstore/operation/")
-    for order in ("add-node n4", "replace-node n2 n4"):
-        expect(page.get_by_text(order)).to_be_visible()
+    for command in ("add-node n4", "replace-node n2 n4"):
+        expect(page.get_by_text(command)).to_be_visible()
     assert (window.errors, window.external_urls) == ([], [])

@@ -11,32 +11,32 @@ from pathlib import Path
 import txstore.celery  # noqa: F401 (the Celery app that sends the tasks)
 from txstore.mapreduce.jobs import map_reduce
 
-FATAL = 77
+POISON_ID = 77
 
 
 def die_once(id: int, marker: str) -> Iterator[tuple[int, int]]:
     """Kills the first worker that meets the row FATAL, which is then in the middle of its task."""
-    if id == FATAL and not Path(marker).exists():
+    if id == POISON_ID and not Path(marker).exists():
         Path(marker).touch()
         os.kill(os.getpid(), signal.SIGKILL)
     yield id % 2, id
 
 
 def refuse(id: int, message: str) -> Iterator[tuple[int, int]]:
-    if id == FATAL:
+    if id == POISON_ID:
         raise ValueError(message)
     yield id % 2, id
 
 
 if __name__ == "__main__":
     name, argument = sys.argv[1:]
-    shown: list[tuple[int, float]] = []
+    updates: list[tuple[int, float]] = []
     reduced = map_reduce(
         "SELECT id, $1::text FROM numbers",
         f"tests.e2e.data.map_functions.{name}",
         "operator.add",
         [argument],
-        progress=lambda rows, share: shown.append((rows, share)),
+        progress=lambda rows, share: updates.append((rows, share)),
         ttl=5,
     )
-    print(sorted(reduced.values.items()), shown[0], shown[-1])
+    print(sorted(reduced.values.items()), updates[0], updates[-1])

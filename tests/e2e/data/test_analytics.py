@@ -29,13 +29,13 @@ class AnalyticsTestbed:
     """Runs programs and one worker at a time on the cluster's data directory. It needs no web server."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        self.front = WebServer(cluster)
-        self.front.prepare()
-        self.worker = self.front.start_worker()
+        self.web = WebServer(cluster)
+        self.web.prepare()
+        self.worker = self.web.start_worker()
         self._environment = {**os.environ, "TXSTORE_HOME": str(cluster.directory)}
 
     @contextmanager
-    def started(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+    def spawn(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
         command, pipe = [sys.executable, *arguments], subprocess.PIPE
         with subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=pipe, stderr=pipe, text=True) as program:
             try:
@@ -45,7 +45,7 @@ class AnalyticsTestbed:
 
     def run(self, *arguments: str) -> tuple[str, str]:
         """Returns the standard output and the standard error."""
-        with self.started(*arguments) as program:
+        with self.spawn(*arguments) as program:
             return program.communicate(timeout=TIMEOUT_S)
 
 
@@ -61,7 +61,7 @@ def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
 def testbed(local_cluster: LocalCluster, client: Cluster) -> Iterator[AnalyticsTestbed]:
     testbed = AnalyticsTestbed(local_cluster)
     yield testbed
-    testbed.front.stop()
+    testbed.web.stop()
 
 
 @pytest.fixture
@@ -77,18 +77,18 @@ def job(client: Cluster) -> Iterator[str]:
 
 
 @pytest.mark.long
-def test_the_ways_of_the_example_agree_while_transfers_run(testbed: AnalyticsTestbed, tmp_path: Path) -> None:
-    (command, shown), _ = examples(DOCS / "examples" / "analytics" / "README.md", "sh")
-    assert testbed.run(*command.split()[1:], "--parquet", str(tmp_path)) == (shown, "")
+def test_the_methods_of_the_example_agree_while_transfers_run(testbed: AnalyticsTestbed, tmp_path: Path) -> None:
+    (command, expected), _ = examples(DOCS / "examples" / "analytics" / "README.md", "sh")
+    assert testbed.run(*command.split()[1:], "--parquet", str(tmp_path)) == (expected, "")
     parts = [pq.read_table(file)["id"].to_pylist() for file in tmp_path.iterdir()]
     assert [len(part) > 0 for part in parts] == [True] * 6
     assert sorted(id for part in parts for id in part) == list(range(10_000))
-    ((code, shown),) = examples(DOCS / "how-to/mapreduce.md", "python")
-    assert testbed.run("-c", code) == (shown, "")
+    ((code, expected),) = examples(DOCS / "how-to/mapreduce.md", "python")
+    assert testbed.run("-c", code) == (expected, "")
 
 
 def test_the_command_unloads_one_shard(testbed: AnalyticsTestbed, client: Cluster, tmp_path: Path) -> None:
-    testbed.front.manage("unload", "numbers", str(tmp_path / "s2.parquet"), "--shard", "s2", timeout=TIMEOUT_S)
+    testbed.web.manage("unload", "numbers", str(tmp_path / "s2.parquet"), "--shard", "s2", timeout=TIMEOUT_S)
     ids = pq.read_table(tmp_path / "s2.parquet")["id"].to_pylist()
     assert ids == [id for (id,) in client.stream("SELECT id FROM numbers", shard="s2")]
     assert 0 < len(ids) < len(NUMBERS)
@@ -97,10 +97,10 @@ def test_the_command_unloads_one_shard(testbed: AnalyticsTestbed, client: Cluste
 def test_a_task_runs_again_on_the_same_snapshot_when_its_worker_is_killed(
     testbed: AnalyticsTestbed, client: Cluster, tmp_path: Path
 ) -> None:
-    with testbed.started("-m", "tests.e2e.data.map_functions", "die_once", str(tmp_path / "died")) as caller:
+    with testbed.spawn("-m", "tests.e2e.data.map_functions", "die_once", str(tmp_path / "died")) as caller:
         assert testbed.worker.wait(TIMEOUT_S) == -signal.SIGKILL
         client.execute("INSERT INTO numbers SELECT generate_series(1000, 1100)")
-        testbed.worker = testbed.front.start_worker()
+        testbed.worker = testbed.web.start_worker()
         output = caller.communicate(timeout=TIMEOUT_S)
     client.execute("DELETE FROM numbers WHERE id >= 1000")
     assert output == (f"{[(0, sum(NUMBERS[::2])), (1, sum(NUMBERS[1::2]))]} (0, 0.0) ({len(NUMBERS)}, 1.0)\n", "")

@@ -87,7 +87,7 @@ def empty(tmp_path: Path) -> Iterator[LocalCluster]:
         yield started
 
 
-def described(cluster: Cluster) -> list[Any]:
+def schema_of(cluster: Cluster) -> list[Any]:
     found = schema.user_definitions(cluster.definitions())
     return sorted((each.name, each.kind, each.script, each.shard_by) for each in found)
 
@@ -113,14 +113,14 @@ def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
     with empty.client() as target:
         restore(target, backup, ParallelJobs(show=kill_once))
         assert killed.locked()
-        assert described(target) == described(source)
+        assert schema_of(target) == schema_of(source)
         assert not [each for each in target.definitions() if each.name.startswith("txstore_")]
         assert target.table("shop.Order's").shard_by == ["No."]
         for table in TABLES:
             assert rows_of(target, table) == rows_of(source, table, manifest.ts), table
         assert rows_of(target, "accounts") != rows_of(source, "accounts")
-        following = "SELECT nextval('falling'), nextval('unused'), nextval('accounts_id_seq')"
-        assert target.execute(following).rows == [[-5, 7, ACCOUNTS + 1]]
+        next_values = "SELECT nextval('falling'), nextval('unused'), nextval('accounts_id_seq')"
+        assert target.execute(next_values).rows == [[-5, 7, ACCOUNTS + 1]]
         with pytest.raises(ConstraintViolation):
             target.execute("DELETE FROM people WHERE name = 'z'")
 
@@ -172,7 +172,7 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_evaluates_their_age
     def state() -> str:
         return BackupAge().evaluate(collect.backups(), {})[0].state
 
-    def grow_older(hours: int) -> None:
+    def backdate(hours: int) -> None:
         for name in archive.list_backups(tmp_path):
             earlier = archive.time_of(name) - timedelta(hours=hours)
             (tmp_path / name).rename(tmp_path / f"{earlier:%FT%H%M%S.%fZ}_{archive.cluster_of(name)}")
@@ -190,7 +190,7 @@ def test_the_schedule_keeps_the_newest_backups_and_the_check_evaluates_their_age
         assert state() == before
         tasks.back_up(every_hours=24, keep=2)
         assert (state(), len(archive.list_backups(tmp_path))) == ("ok", count)
-        grow_older(hours)
+        backdate(hours)
     assert (tmp_path / "of someone else").exists()
 
 
@@ -209,6 +209,6 @@ def test_backups_of_a_former_cluster_or_of_the_future_stay_and_are_not_chosen(so
 def test_the_commands_of_the_guide_run(nodes: LocalCluster) -> None:
     script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/backups.md", "sh")) + "rm -r $BACKUPS"
     environment = {**os.environ, "TXSTORE_HOME": str(nodes.directory)}
-    ended = subprocess.run(["sh", "-ec", script], cwd=ROOT, env=environment, capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stderr
-    assert "in a temporary cluster" in ended.stdout
+    result = subprocess.run(["sh", "-ec", script], cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert "in a temporary cluster" in result.stdout

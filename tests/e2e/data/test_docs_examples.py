@@ -24,7 +24,7 @@ from txstore.server.config.data_dir import DataDir
 
 
 @pytest.fixture
-def at_data_dir(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Iterator[LocalCluster]:
+def docs_cluster(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Iterator[LocalCluster]:
     """Points this process and its children at the cluster's data directory."""
     monkeypatch.setenv("TXSTORE_HOME", str(local_cluster.directory))
     settings.DATA_DIR = DataDir(local_cluster.directory)
@@ -35,18 +35,18 @@ def at_data_dir(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, se
         store._cluster.close()
 
 
-def test_the_examples_of_the_client_print_what_they_show(at_data_dir: LocalCluster) -> None:
+def test_the_examples_of_the_client_print_what_they_show(docs_cluster: LocalCluster) -> None:
     found = list(examples(DOCS / "reference/client.md", "python"))
-    assert len([shown for _, shown in found if shown]) >= 7
+    assert len([expected for _, expected in found if expected]) >= 7
     names = run_python_examples(DOCS / "reference/client.md")
     names["cluster"].close()
 
 
 @pytest.mark.parametrize("example", ["shop", long("telecom")])
 def test_each_example_runs_more_than_once_and_prints_what_its_page_shows(
-    at_data_dir: LocalCluster, example: str
+    docs_cluster: LocalCluster, example: str
 ) -> None:
-    ((command, shown),) = examples(DOCS / "examples" / example / "README.md", "sh")
+    ((command, expected),) = examples(DOCS / "examples" / example / "README.md", "sh")
     assert command.split()[0] == ".venv/bin/python"
     for _ in range(2):
         run = subprocess.run(
@@ -57,22 +57,22 @@ def test_each_example_runs_more_than_once_and_prints_what_its_page_shows(
             text=True,
             timeout=TIMEOUT_S,
         )
-        assert (run.returncode, run.stderr, run.stdout) == (0, "", shown)
+        assert (run.returncode, run.stderr, run.stdout) == (0, "", expected)
 
 
 @pytest.mark.long
-def test_an_example_goes_on_while_a_node_is_killed(at_data_dir: LocalCluster) -> None:
+def test_an_example_goes_on_while_a_node_is_killed(docs_cluster: LocalCluster) -> None:
     """Its calls are safe to repeat, so it prints the same."""
-    ((command, shown),) = examples(DOCS / "examples" / "telecom" / "README.md", "sh")
+    ((command, expected),) = examples(DOCS / "examples" / "telecom" / "README.md", "sh")
     with subprocess.Popen(
         [sys.executable, *command.split()[1:]], cwd=ROOT, env=os.environ, stdout=subprocess.PIPE, text=True
     ) as run:
         assert run.stdout is not None
         first = run.stdout.readline()
-        at_data_dir.kill(2)
+        docs_cluster.kill(2)
         rest = run.stdout.read()
-    assert (run.returncode, first + rest) == (0, shown)
-    at_data_dir.wait_ready(caught_up=True)
+    assert (run.returncode, first + rest) == (0, expected)
+    docs_cluster.wait_ready(caught_up=True)
 
 
 def test_the_reference_names_every_call_and_option() -> None:
@@ -82,8 +82,8 @@ def test_the_reference_names_every_call_and_option() -> None:
         name: re.findall(r"(?:^|, )\**(\w+)", each) for name, each in re.findall(r"^\| `(\w+)\((.*?)\)`", text, re.M)
     }
     assert listed == {name: [*inspect.signature(getattr(Cluster, name)).parameters][1:] for name in calls}
-    within = dict(re.findall(r"^\| `txn\.(\w+)\((.*?)\)`", text, re.M))
-    assert {name: re.findall(r"(?:^|, )(\w+)", each) for name, each in within.items()} == {
+    txn_calls = dict(re.findall(r"^\| `txn\.(\w+)\((.*?)\)`", text, re.M))
+    assert {name: re.findall(r"(?:^|, )(\w+)", each) for name, each in txn_calls.items()} == {
         name: [*inspect.signature(call).parameters][1:]
         for name, call in vars(Transaction).items()
         if inspect.isfunction(call) and not name.startswith("_")

@@ -81,15 +81,15 @@ def test_the_examples_of_the_guide_run(server: SqlServer, cluster: Cluster) -> N
         assert [each.payload for each in connection.notifies(timeout=TIMEOUT_S, stop_after=1)] == ["2"]
     script = "".join(code for code, _ in examples(DOCS / "how-to/feeds.md", "sh"))
     environment = {**os.environ, "TXSTORE_WEB_PORT": server.web.address.rpartition(":")[2]}
-    shown = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
-    assert (shown.count('"resolved"'), shown.count("\ndata: ")) == (2, 1), shown
+    output = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
+    assert (output.count('"resolved"'), output.count("\ndata: ")) == (2, 1), output
 
 
 @pytest.mark.long
 def test_the_feed_gives_the_table_at_every_commit_while_nodes_are_killed(tmp_path: Any, seed: int) -> None:
     rng = Random(seed)
-    shape = {"shards": 3, "restart_s": None}
-    with running_cluster(tmp_path, **shape) as nodes, nodes.client() as cluster, ThreadPoolExecutor(3) as threads:
+    topology = {"shards": 3, "restart_s": None}
+    with running_cluster(tmp_path, **topology) as nodes, nodes.client() as cluster, ThreadPoolExecutor(3) as threads:
         (table, start), commits, replay, is_done = create(cluster), list[int](), Replay("id"), threading.Event()
         put = [f"DELETE FROM {table} WHERE id = $1", f"INSERT INTO {table} VALUES ($1, 0)"]
 
@@ -108,7 +108,7 @@ def test_the_feed_gives_the_table_at_every_commit_while_nodes_are_killed(tmp_pat
 
         running = [threads.submit(each) for each in (change, change, follow)]
         try:
-            for node in nodes.numbers:
+            for node in nodes.node_ids:
                 for step in (nodes.kill, nodes.start):
                     step(node)
                     goal = len(commits) + 10
@@ -272,24 +272,24 @@ def test_streams_that_begin_at_any_time_get_each_change_once(server: SqlServer, 
 
 @pytest.mark.long
 def test_a_user_streams_a_limited_number_of_tables(server: SqlServer, cluster: Cluster) -> None:
-    def opened(path: str, status: int = 200) -> Stream | None:
+    def try_open(path: str, status: int = 200) -> Stream | None:
         if (stream := Stream(server, path)).response.status_code != status or status != 200:
             stream.connection.close()
         return stream if stream.response.status_code == status else None
 
     tables = [create(cluster)[0] for _ in range(17)]
-    assert all((opened("missing", 404), opened(f"{tables[0]}?until=1", 400)))
-    streams = [eventually(partial(opened, table)) for table in tables[1:]]  # earlier streams may still count
-    assert opened(tables[0], 429)
+    assert all((try_open("missing", 404), try_open(f"{tables[0]}?until=1", 400)))
+    streams = [eventually(partial(try_open, table)) for table in tables[1:]]  # earlier streams may still count
+    assert try_open(tables[0], 429)
     for stream in streams:
         stream.connection.close()
-    eventually(partial(opened, tables[0])).connection.close()
+    eventually(partial(try_open, tables[0])).connection.close()
     server.web.stop()  # closed streams count for another second, which the next test must not notice
     server.web.start()
 
 
 @contextlib.contextmanager
-def feeding(*command: str) -> Iterator[subprocess.Popen[str]]:
+def feed_process(*command: str) -> Iterator[subprocess.Popen[str]]:
     environment = {**os.environ, "TXSTORE_FEED_SECRET": "secret"}
     arguments = [*die_with_parent(), sys.executable, "manage.py", *command]
     with subprocess.Popen(arguments, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as process:
@@ -302,16 +302,16 @@ def feeding(*command: str) -> Iterator[subprocess.Popen[str]]:
 def test_a_webhook_gets_every_change_although_it_fails_and_the_feed_is_killed(
     server: SqlServer, cluster: Cluster
 ) -> None:
-    (table, start), accepted, refused = create(cluster), list[int](), list[bytes]()
+    (table, start), accepted, deliveries = create(cluster), list[int](), list[bytes]()
 
     class Receiver(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
             assert self.headers["Txstore-Signature"] == f"sha256={hmac.digest(b'secret', body, 'sha256').hex()}"
-            if refused:
+            if deliveries:
                 accepted.extend(each["after"]["id"] for each in json.loads(body)["changes"])
-            self.send_response(200 if refused else 500)
-            refused.append(body)
+            self.send_response(200 if deliveries else 500)
+            deliveries.append(body)
             self.end_headers()
 
     write(cluster, f"INSERT INTO {table} VALUES (1)")
@@ -319,9 +319,9 @@ def test_a_webhook_gets_every_change_although_it_fails_and_the_feed_is_killed(
     with ThreadingHTTPServer((HOST, 0), Receiver) as receiver:
         threading.Thread(target=receiver.serve_forever, daemon=True).start()
         command = ("feed", "hook", table, "--webhook", f"http://{HOST}:{receiver.server_port}/")
-        with feeding(*command) as first:
+        with feed_process(*command) as first:
             eventually(lambda: accepted)
-            with feeding(*command):
+            with feed_process(*command):
                 first.kill()
                 write(cluster, f"INSERT INTO {table} VALUES (2)")
                 eventually(lambda: 2 in accepted)
@@ -337,5 +337,5 @@ from txstore.feeds import changed
 changed.connect(lambda name, page, **_: print(name, page.changes[0].after, flush=True), weak=False)
 call_command("feed", "signal", "{table}", move_to="{start}")
 call_command("feed", "signal", "{table}")"""
-    with feeding("shell", "--verbosity", "0", "-c", code) as process:
+    with feed_process("shell", "--verbosity", "0", "-c", code) as process:
         assert [process.stdout.readline() for _ in range(2)][1] == "signal {'id': 1, 'n': 2}\n"

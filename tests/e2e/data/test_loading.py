@@ -63,7 +63,7 @@ VALUES = {
     "pair": ["(,)", '(1,"")'],
     "document": ['{"a": 1}', "null"],
 }
-OWN_TYPES = (
+USER_TYPES = (
     "CREATE TYPE mood AS ENUM ('so so')",
     "CREATE TYPE pair AS (a INT, b TEXT)",
     "CREATE DOMAIN document AS JSONB",
@@ -75,7 +75,7 @@ PEOPLE = "(id INT PRIMARY KEY, mail VARCHAR(9) UNIQUE, age INT CHECK (age > 0), 
 @pytest.fixture(scope="module")
 def client(local_cluster: LocalCluster) -> Iterator[Cluster]:
     with local_cluster.client() as client:
-        for sql in (*OWN_TYPES, f"CREATE TABLE every_type ({COLUMNS})"):
+        for sql in (*USER_TYPES, f"CREATE TABLE every_type ({COLUMNS})"):
             client.execute(sql)
         rows = [[of[at] if at < len(of) else None for of in VALUES.values()] for at in (0, *range(10))]
         literals = [["NULL" if value is None else f"'{value}'" for value in row] for row in rows]
@@ -160,10 +160,10 @@ def test_parquet_of_other_programs_is_loaded(client: Cluster) -> None:
 # -- errors and repeats
 
 
-def people(wrong: str = "") -> io.BytesIO:
-    """Returns 100 rows, of which the first has two lines. `wrong` replaces line 58."""
+def people(bad_line: str = "") -> io.BytesIO:
+    """Returns 100 rows, of which the first has two lines. `bad_line` replaces line 58."""
     lines = ["id,mail,age,boss", '0,"a', 'b",1,', *(f"{n},m{n},1,0" for n in range(1, 100))]
-    lines[57] = wrong or lines[57]
+    lines[57] = bad_line or lines[57]
     return io.BytesIO("\n".join(lines).encode())
 
 
@@ -173,7 +173,7 @@ def staff(client: Cluster) -> str:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "sqlstate"),
+    ("bad_line", "sqlstate"),
     [
         ("54,new,1,", "23505"),
         ("55,m3,1,", "23505"),
@@ -186,12 +186,12 @@ def staff(client: Cluster) -> str:
     ],
 )
 def test_an_error_names_its_line_and_the_load_can_continue(
-    client: Cluster, staff: str, wrong: str, sqlstate: str
+    client: Cluster, staff: str, bad_line: str, sqlstate: str
 ) -> None:
     client.execute(f"DELETE FROM {staff}")
-    with pytest.raises(StoreError, match=r"^line 58: .*; the first 40 rows are committed$") as stopped:
-        client.load(staff, people(wrong), "csv", batch_rows=40)
-    info = stopped.value.info
+    with pytest.raises(StoreError, match=r"^line 58: .*; the first 40 rows are committed$") as caught:
+        client.load(staff, people(bad_line), "csv", batch_rows=40)
+    info = caught.value.info
     assert (info.sqlstate, info.detail["line"], info.detail["committed_rows"]) == (sqlstate, 58, 40)
     assert client.query(f"SELECT count(*), max(id) FROM {staff}")[0] == [40, 39]
     assert client.load(staff, people(), "csv", skip=40, idempotency_key=info.detail["key"]) == 100
@@ -246,8 +246,8 @@ def test_the_examples_of_the_page_work(
     assert (run.returncode, run.stderr) == (0, "")
     assert re.search(re.sub(r"\d{18}|\d\\\.\d(?=\\ s)", "[0-9.]+", re.escape(shell[0][1])), run.stdout), run.stdout
     assert len(set(re.findall(r"as of (\d+)", run.stdout))) == 1
-    for shown in ('[[1,"Emma"]]', '[[2,"Guards! Guards!, signed"]]', '{"row_count":1}', '"title":"Persuasion"'):
-        assert shown in run.stdout
+    for expected in ('[[1,"Emma"]]', '[[2,"Guards! Guards!, signed"]]', '{"row_count":1}', '"title":"Persuasion"'):
+        assert expected in run.stdout
     run_python_examples(DOCS / "how-to/loading.md")["cluster"].close()
 
 

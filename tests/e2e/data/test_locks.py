@@ -31,7 +31,7 @@ from txstore.server.config.data_dir import DataDir
 from txstore.transactions import current_transaction, transactional
 
 ADD, COUNT = "UPDATE counters SET n = n + 1", "SELECT n FROM counters"
-BREAK = "DELETE FROM txstore_locks WHERE name = $1"
+REVOKE = "DELETE FROM txstore_locks WHERE name = $1"
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ def cluster(server: SqlServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clus
         yield client
 
 
-def ask(server: SqlServer, method: str, path: str, /, **body: Any) -> ApiResponse:
+def call_api(server: SqlServer, method: str, path: str, /, **body: Any) -> ApiResponse:
     return ApiClient(server.web.address, server.web.token).request(method, f"/api/v1/{path}", json.dumps(body).encode())
 
 
@@ -70,19 +70,19 @@ def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> 
         code for page in ("how-to/locks.md", "how-to/services.md") for code, _ in examples(DOCS / page, "sh")
     )
     environment = {**os.environ, "TXSTORE_WEB_PORT": server.web.address.rpartition(":")[2]}
-    shown = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
-    assert ('"code"' in shown, shown.count('"is_healthy":true')) == (False, 5), shown
+    output = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
+    assert ('"code"' in output, output.count('"is_healthy":true')) == (False, 5), output
     assert (cluster.query("SELECT * FROM reports")[:], cluster.locks("nightly-report")) == ([], [])
 
 
 def test_waiters_get_the_lock_in_order_and_shared_ones_together(cluster: Cluster) -> None:
-    order, together = [], threading.Barrier(2, timeout=TIMEOUT_S)
+    order, barrier = [], threading.Barrier(2, timeout=TIMEOUT_S)
 
     def hold(name: str, is_shared: bool) -> None:
         with cluster.lock("fair", shared=is_shared, timeout=TIMEOUT_S) as lock:
             order.append((lock.token, name))
             if is_shared:
-                together.wait()
+                barrier.wait()
 
     with ThreadPoolExecutor(4) as threads:
         with cluster.lock("fair", shared=True):
@@ -103,7 +103,7 @@ def test_a_lease_is_renewed_and_its_loss_is_reported(cluster: Cluster) -> None:
     assert lock.acquire()
     first = cluster.locks("renewed")[0].expires_at
     eventually(lambda: cluster.locks("renewed")[0].expires_at > first)
-    cluster.execute(BREAK, ["renewed"])
+    cluster.execute(REVOKE, ["renewed"])
     with pytest.raises(LockLost):
         cluster.execute(ADD, fence=lock)
     assert (lost.wait(TIMEOUT_S), lock.is_lost, cluster.query(COUNT)[:]) == (True, True, [[0]])
@@ -118,7 +118,7 @@ def test_a_lease_ends_without_a_successor_and_belongs_to_its_user(cluster: Clust
     with pytest.raises(LockLost):
         bob.renew_lease(lease, 1)
     with pytest.raises(BadRequest, match="permission denied"):
-        bob.execute(BREAK, ["owned"])
+        bob.execute(REVOKE, ["owned"])
     with pytest.raises(NotSupported, match="would stop everybody else"):
         bob.run(lambda txn: txn.query("SELECT * FROM txstore_locks"))
     with pytest.raises(NotSupported, match="would stop everybody else"):
@@ -173,7 +173,7 @@ def test_a_locked_view_fences_its_transaction_and_answers_409(cluster: Cluster) 
     def view(request: object, order: int) -> Any:
         current_transaction().execute(ADD)
         if order == 3:
-            cluster.execute(BREAK, ["order-3"])
+            cluster.execute(REVOKE, ["order-3"])
 
     request = RequestFactory().post("/")
     with cluster.lock("order-1"):
@@ -186,15 +186,15 @@ def test_a_locked_view_fences_its_transaction_and_answers_409(cluster: Cluster) 
 
 
 def test_rest_fences_both_kinds_of_transactions(server: SqlServer, cluster: Cluster) -> None:
-    lease, add = ask(server, "POST", "locks", name="rest").body["id"], [{"sql": ADD}]
-    assert ask(server, "POST", "locks", name="rest", wait_ms=20).body["code"] == "lock_not_available"
-    assert len(ask(server, "POST", "transactions", statements=add, fence=lease).body["results"]) == 1
-    txn = ask(server, "POST", "transactions", mode="interactive").body["id"]
-    assert ask(server, "POST", f"transactions/{txn}/statements", statements=add).status == 200
-    assert [ask(server, "DELETE", f"locks/{lease}").status for _ in range(2)] == [204, 404]
-    assert ask(server, "POST", f"transactions/{txn}/commit", fence=lease).body["code"] == "lock_lost"
-    assert ask(server, "POST", "transactions", statements=add, fence=lease).body["code"] == "lock_lost"
-    assert ask(server, "POST", f"locks/{lease}/renew").body["code"] == "lock_lost"
+    lease, add = call_api(server, "POST", "locks", name="rest").body["id"], [{"sql": ADD}]
+    assert call_api(server, "POST", "locks", name="rest", wait_ms=20).body["code"] == "lock_not_available"
+    assert len(call_api(server, "POST", "transactions", statements=add, fence=lease).body["results"]) == 1
+    txn = call_api(server, "POST", "transactions", mode="interactive").body["id"]
+    assert call_api(server, "POST", f"transactions/{txn}/statements", statements=add).status == 200
+    assert [call_api(server, "DELETE", f"locks/{lease}").status for _ in range(2)] == [204, 404]
+    assert call_api(server, "POST", f"transactions/{txn}/commit", fence=lease).body["code"] == "lock_lost"
+    assert call_api(server, "POST", "transactions", statements=add, fence=lease).body["code"] == "lock_lost"
+    assert call_api(server, "POST", f"locks/{lease}/renew").body["code"] == "lock_lost"
     assert cluster.query(COUNT)[:] == [[1]]
 
 
@@ -202,9 +202,9 @@ def test_every_later_call_learns_which_lost_lock_has_ended_the_transaction(serve
     """The node repeats the error of the first commit, whatever fence a later call has."""
     held, lost = cluster.take_lease("still held", 600).id, cluster.take_lease("given up", 600).id
     assert cluster.release_lease(lost)
-    txn = f"transactions/{ask(server, 'POST', 'transactions', mode='interactive').body['id']}"
-    responses = [ask(server, "POST", f"{txn}/commit", **body) for body in ({"fence": lost}, {}, {"fence": held})]
-    responses.append(ask(server, "POST", f"{txn}/statements", statements=[{"sql": ADD}]))
+    txn = f"transactions/{call_api(server, 'POST', 'transactions', mode='interactive').body['id']}"
+    responses = [call_api(server, "POST", f"{txn}/commit", **body) for body in ({"fence": lost}, {}, {"fence": held})]
+    responses.append(call_api(server, "POST", f"{txn}/statements", statements=[{"sql": ADD}]))
     for response in responses:
         assert (response.status, response.body["code"], response.body["outcome"]) == (
             409,
@@ -240,7 +240,7 @@ def test_advisory_locks_count_end_with_their_scope_and_fence(server: SqlServer, 
             call(one, "advisory_lock(1, -2)")
         one.execute("RESET statement_timeout")
         call(one, "advisory_lock(8)")
-        cluster.execute(BREAK, ["advisory:8"])
+        cluster.execute(REVOKE, ["advisory:8"])
         with pytest.raises(psycopg.OperationalError, match=r"lock .*(has expired|is lost)|connection"):
             one.execute(ADD)
     wait_for_claims(cluster, "advisory:1,-2", 0)
@@ -249,7 +249,7 @@ def test_advisory_locks_count_end_with_their_scope_and_fence(server: SqlServer, 
 
 def test_only_instances_whose_checks_pass_are_listed(server: SqlServer) -> None:
     def healthy() -> list[str]:
-        return [each["name"] for each in ask(server, "GET", "services/shop").body["results"]]
+        return [each["name"] for each in call_api(server, "GET", "services/shop").body["results"]]
 
     with socket.create_server((HOST, 0)) as listener:
         instances = {
@@ -261,11 +261,11 @@ def test_only_instances_whose_checks_pass_are_listed(server: SqlServer) -> None:
             "refuses": {"address": server.web.address, "check": "http", "path": "/api/v1/locks", "ttl_s": 600},
         }
         for name, body in instances.items():
-            assert ask(server, "PUT", f"services/shop/{name}", **body).body["is_healthy"] == ("check" not in body)
+            assert call_api(server, "PUT", f"services/shop/{name}", **body).body["is_healthy"] == ("check" not in body)
         server.shell("from txstore.server.services.tasks import check_services; check_services()")
     eventually(lambda: healthy() == ["alive", "answers", "listens"])
-    assert ask(server, "GET", "services").body["results"] == ["shop", "txstore"]
-    assert ask(server, "PUT", "services/txstore/n9", address="here:1").status == 403
+    assert call_api(server, "GET", "services").body["results"] == ["shop", "txstore"]
+    assert call_api(server, "PUT", "services/txstore/n9", address="here:1").status == 403
 
 
 @pytest.mark.long

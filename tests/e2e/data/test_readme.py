@@ -17,14 +17,14 @@ def test_the_tour_prints_what_the_readme_shows(local_cluster: LocalCluster) -> N
     with SqlServer(local_cluster) as server:
         server.web.start()
         try:
-            for code, shown in (with_psql, with_rest):
+            for code, expected in (with_psql, with_rest):
                 if KILL in code:
                     local_cluster.kill(1)  # the fixture must know that this exit is expected
                 script = code.replace(KILL, "").replace("var/", f"{local_cluster.directory}/")
                 script = script.replace(":5433/", f":{server.port}/")
                 script = script.replace(":8000/", f":{server.web.address.rpartition(':')[2]}/")
                 output = subprocess.check_output(["sh", "-ec", script], text=True)
-                pattern = re.escape(" ".join(shown.split())).replace("…", ".*")
+                pattern = re.escape(" ".join(expected.split())).replace("…", ".*")
                 assert re.fullmatch(pattern, " ".join(output.split())), output
         finally:
             server.web.stop()

@@ -31,7 +31,7 @@ def move(id: str, amount: int = 1, aliases: tuple[str, ...] = DATABASES) -> None
             cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = 200", [change])
 
 
-def seen(id: str) -> list[bool]:
+def visible(id: str) -> list[bool]:
     """Returns whether each database, and then the store, contains the move."""
     from django.db import connections
 
@@ -45,13 +45,13 @@ def seen(id: str) -> list[bool]:
     return [*found, len(get_cluster().query("SELECT id FROM moves WHERE id = $1", [id])) == 1]
 
 
-def refused(message: str, work: Callable[[], object]) -> None:
+def assert_raises(message: str, work: Callable[[], object]) -> None:
     """Asserts that `work` raises an error that contains `message`."""
     with pytest.raises(Exception, match=re.escape(message)):
         work()
 
 
-def in_store(id: str) -> None:
+def insert_in_store(id: str) -> None:
     from txstore.transactions import current_transaction
 
     current_transaction().execute("INSERT INTO moves (id) VALUES ($1)", [id])
@@ -63,18 +63,18 @@ def all_take_part() -> None:
     from txstore.atomic import distributed_atomic
     from txstore.transactions import on_commit
 
-    response: list[list[bool]] = []
+    observed: list[list[bool]] = []
 
     @distributed_atomic(using=BOTH)
     def work() -> int:
-        transaction.on_commit(lambda: response.append(seen("all")), using="right")
-        on_commit(lambda: response.append(seen("all")))
+        transaction.on_commit(lambda: observed.append(visible("all")), using="right")
+        on_commit(lambda: observed.append(visible("all")))
         move("all")
-        in_store("all")
+        insert_in_store("all")
         return 7
 
     assert work() == 7
-    assert response == [[True] * 3] * 2
+    assert observed == [[True] * 3] * 2
 
 
 def the_trace_shows_what_the_databases_did() -> None:
@@ -88,14 +88,14 @@ def the_trace_shows_what_the_databases_did() -> None:
         return {tuple(row) for row in rows}
 
     prefix(get_cluster())  # creates the table, if this case is the first
-    of_other_cases = decisions()
+    existing = decisions()
     with distributed_atomic(using=BOTH):
         move("traced")
-        in_store("traced")
+        insert_in_store("traced")
         id = current_transaction().id
     wanted = {(alias, step) for alias in BOTH for step in ("prepared", "committed")}
     eventually(lambda: wanted <= {(step.group, step.step) for step in get_cluster().trace(id).steps})
-    assert decisions() <= of_other_cases
+    assert decisions() <= existing
 
 
 def one_database_and_the_store() -> None:
@@ -103,16 +103,16 @@ def one_database_and_the_store() -> None:
 
     with distributed_atomic(using=BOTH):
         move("one", aliases=("left",))
-        in_store("one")
-    assert seen("one") == [True, False, True]
+        insert_in_store("one")
+    assert visible("one") == [True, False, True]
 
 
 def the_store_alone() -> None:
     from txstore.atomic import distributed_atomic
 
     with distributed_atomic(using=BOTH):
-        in_store("alone")
-    assert seen("alone") == [False, False, True]
+        insert_in_store("alone")
+    assert visible("alone") == [False, False, True]
 
 
 def an_exception_undoes_all() -> None:
@@ -124,11 +124,11 @@ def an_exception_undoes_all() -> None:
         with distributed_atomic(using=BOTH):
             transaction.on_commit(lambda: print("on_commit was called"), using="left")
             move("undone")
-            in_store("undone")
+            insert_in_store("undone")
             raise ValueError("enough")
 
-    refused("enough", work)
-    assert seen("undone") == [False] * 3
+    assert_raises("enough", work)
+    assert visible("undone") == [False] * 3
 
 
 def an_inner_block_undoes_only_its_own_changes() -> None:
@@ -137,16 +137,16 @@ def an_inner_block_undoes_only_its_own_changes() -> None:
     def inner() -> None:
         with distributed_atomic(using=BOTH):
             move("inner")
-            in_store("inner")
+            insert_in_store("inner")
             raise ValueError("enough")
 
     with distributed_atomic(using=BOTH):
-        refused("enough", inner)
+        assert_raises("enough", inner)
         move("outer")
-        in_store("outer")
-        refused("enough", inner)
-    assert seen("outer") == [True] * 3
-    assert seen("inner") == [False] * 3
+        insert_in_store("outer")
+        assert_raises("enough", inner)
+    assert visible("outer") == [True] * 3
+    assert visible("inner") == [False] * 3
 
 
 def an_inner_block_with_a_caught_error_is_undone_everywhere() -> None:
@@ -157,14 +157,14 @@ def an_inner_block_with_a_caught_error_is_undone_everywhere() -> None:
 
     with distributed_atomic(using=BOTH):
         move("kept")
-        in_store("kept")
+        insert_in_store("kept")
         with distributed_atomic(using=BOTH):
             move("caught")
-            in_store("caught")
+            insert_in_store("caught")
             with pytest.raises(IntegrityError), transaction.atomic("left", savepoint=False):  # as in Model.save
                 connections["left"].cursor().execute("INSERT INTO moves VALUES ('kept')")
-    assert seen("kept") == [True] * 3
-    assert seen("caught") == [False] * 3
+    assert visible("kept") == [True] * 3
+    assert visible("caught") == [False] * 3
 
 
 def one_database_is_not_prepared() -> None:
@@ -173,7 +173,7 @@ def one_database_is_not_prepared() -> None:
     coordinator._decide = None  # type: ignore[assignment]
     with distributed_atomic(using=BOTH):
         move("single", aliases=("right",))
-    assert seen("single") == [False, True, False]
+    assert visible("single") == [False, True, False]
 
 
 def unsupported_uses_are_refused() -> None:
@@ -182,30 +182,34 @@ def unsupported_uses_are_refused() -> None:
     from txstore.atomic import distributed_atomic
     from txstore.transactions import transactional
 
-    def within(work: Callable[[], object], *aliases: str) -> Callable[[], object]:
+    def atomic(work: Callable[[], object], *aliases: str) -> Callable[[], object]:
         return distributed_atomic(using=aliases or BOTH)(work)
 
     with transaction.atomic("left"):
-        refused("Leave out the outer atomic()", within(lambda: move("x")))
-    refused("is not PostgreSQL", within(lambda: None, "left", "lite"))
-    refused("doesn't exist", within(lambda: None, "left", "nowhere"))
-    refused("must name right", within(within(lambda: None), "left"))
-    refused("Let distributed_atomic be the outer one", transactional(within(lambda: move("x"))))
+        assert_raises("Leave out the outer atomic()", atomic(lambda: move("x")))
+    assert_raises("is not PostgreSQL", atomic(lambda: None, "left", "lite"))
+    assert_raises("doesn't exist", atomic(lambda: None, "left", "nowhere"))
+    assert_raises("must name right", atomic(atomic(lambda: None), "left"))
+    assert_raises("Let distributed_atomic be the outer one", transactional(atomic(lambda: move("x"))))
     for sql in ("COMMIT", "/* at last */ COMMIT", "-- at last\nCOMMIT", "; COMMIT"):
-        refused("commits all databases together", within(lambda sql=sql: connections["left"].cursor().execute(sql)))
+        assert_raises(
+            "commits all databases together", atomic(lambda sql=sql: connections["left"].cursor().execute(sql))
+        )
     for end in ("COMMIT", "COMMIT; BEGIN", "END AND CHAIN", "ROLLBACK; BEGIN", "ROLLBACK AND CHAIN"):
-        several = within(lambda end=end: connections["left"].cursor().execute(f"SELECT 1; {end}"))
-        refused("has ended the transaction of the database left", several)
+        several = atomic(lambda end=end: connections["left"].cursor().execute(f"SELECT 1; {end}"))
+        assert_raises("has ended the transaction of the database left", several)
     with distributed_atomic(using=BOTH):
         for cursor in (connections["left"].cursor(), connections["left"].chunked_cursor()):
             with cursor:
                 cursor.execute("SELECT '; COMMIT'")
                 assert cursor.fetchall() == [("; COMMIT",)]
     connections["left"].set_autocommit(False)
-    refused("autocommit is off", within(lambda: None))
+    assert_raises("autocommit is off", atomic(lambda: None))
     connections["left"].set_autocommit(True)
-    refused("max_prepared_transactions = 100", within(lambda: move("x", aliases=("left", "bare")), "left", "bare"))
-    assert seen("x") == [False] * 3
+    assert_raises(
+        "max_prepared_transactions = 100", atomic(lambda: move("x", aliases=("left", "bare")), "left", "bare")
+    )
+    assert visible("x") == [False] * 3
 
 
 def lock(alias: str, id: int) -> None:
@@ -250,14 +254,14 @@ def a_block_in_a_deadlock_raises() -> None:
 
     from txstore.atomic import distributed_atomic
 
-    has_begun, others_hold = threading.Event(), threading.Event()
+    has_begun, younger_locked = threading.Event(), threading.Event()
 
     def older() -> None:
         try:
             with distributed_atomic(using=BOTH):
                 lock("left", 151)
                 has_begun.set()
-                others_hold.wait(TIMEOUT_S)
+                younger_locked.wait(TIMEOUT_S)
                 lock("right", 151)
         finally:
             connections.close_all()
@@ -265,18 +269,18 @@ def a_block_in_a_deadlock_raises() -> None:
     def younger() -> None:
         with distributed_atomic(using=BOTH):
             lock("right", 151)
-            others_hold.set()
+            younger_locked.set()
             lock("left", 151)
 
     with ThreadPoolExecutor(1) as pool:
         done = pool.submit(older)
         has_begun.wait(TIMEOUT_S)
-        refused("deadlock detected between databases", younger)
+        assert_raises("deadlock detected between databases", younger)
         done.result()
     assert not transaction.get_connection("left").in_atomic_block
 
 
-def keep_moving(number: int, enough: threading.Event) -> None:
+def run_transfers(number: int, stopping: threading.Event) -> None:
     """Moves money between this thread's own accounts in both databases."""
     from django.db import connections
 
@@ -284,7 +288,7 @@ def keep_moving(number: int, enough: threading.Event) -> None:
 
     rng = random.Random(number)
     try:
-        while not enough.is_set():
+        while not stopping.is_set():
             with distributed_atomic(using=BOTH):
                 for alias, change in zip(DATABASES, rng.choice([(-1, 1), (1, -1)]), strict=True):
                     with connections[alias].cursor() as cursor:
@@ -308,20 +312,20 @@ def total() -> int:
 def a_snapshot_shows_each_move_in_all_databases_or_in_none() -> None:
     from txstore.atomic import distributed_snapshot
 
-    seen = distributed_snapshot(using=BOTH)(total)
-    expected, enough = seen(), threading.Event()
+    visible = distributed_snapshot(using=BOTH)(total)
+    expected, stopping = visible(), threading.Event()
     with ThreadPoolExecutor(4) as pool:
-        moving = [pool.submit(keep_moving, number, enough) for number in range(4)]
+        moving = [pool.submit(run_transfers, number, stopping) for number in range(4)]
         try:
             snapshots = torn = 0
             while snapshots < 20 or not torn:  # a plain read must see a torn sum, or this case could not fail
-                assert seen() == expected
+                assert visible() == expected
                 snapshots += 1
                 torn += any(total() != expected for _ in range(20))
                 for ended in filter(Future.done, moving):
                     ended.result()  # a thread that ends before it is stopped has failed
         finally:
-            enough.set()
+            stopping.set()
         for done in moving:
             done.result()
 
@@ -347,7 +351,7 @@ def a_snapshot_only_reads() -> None:
     with pytest.raises(InternalError, match="read-only"):
         writes()
     with transaction.atomic("left"):
-        refused("Leave out the outer atomic()", distributed_snapshot(using=BOTH)(total))
+        assert_raises("Leave out the outer atomic()", distributed_snapshot(using=BOTH)(total))
 
 
 CASES = [

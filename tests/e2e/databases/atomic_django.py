@@ -24,7 +24,7 @@ from tests.support.django_source import fetch
 from tests.support.postgres import server
 
 SUITES = ("transactions", "transaction_hooks")
-LEFT_OUT = {
+SKIPPED = {
     "AtomicWithoutAutocommitTests": "without autocommit the caller commits, so distributed_atomic refuses to begin",
 }
 
@@ -43,13 +43,13 @@ def install_hooks() -> None:
     import django.db
     import django.test
 
-    theirs = django.db.transaction
-    django.db.transaction = SimpleNamespace(**vars(theirs) | {"atomic": atomic})
+    original = django.db.transaction
+    django.db.transaction = SimpleNamespace(**vars(original) | {"atomic": atomic})
     try:
         transactions, _ = [import_module(f"{suite}.tests") for suite in SUITES]
     finally:
-        django.db.transaction = theirs
-    for name, reason in LEFT_OUT.items():
+        django.db.transaction = original
+    for name, reason in SKIPPED.items():
         unittest.skip(reason)(getattr(transactions, name))
 
 

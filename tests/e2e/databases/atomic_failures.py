@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.e2e.databases.atomic_cases import BOTH, lock, move, refused, seen, total
+from tests.e2e.databases.atomic_cases import BOTH, assert_raises, lock, move, total, visible
 from tests.support.atomic_worker import configure
 from tests.support.waiting import TIMEOUT_S, eventually
 
@@ -32,13 +32,13 @@ def a_transaction_in_on_commit_is_atomic_too() -> None:
         cursor.execute("INSERT INTO late VALUES (1)")
 
     @distributed_atomic(using=BOTH)
-    def follows() -> None:
+    def callback() -> None:
         for alias in BOTH:
             with connections[alias].cursor() as cursor:
                 cursor.execute("INSERT INTO late VALUES (1)")
 
     with pytest.raises(IntegrityError), distributed_atomic(using=BOTH):
-        transaction.on_commit(follows, using="left")
+        transaction.on_commit(callback, using="left")
     with pytest.raises(RuntimeError, match="the transaction is committed"), distributed_atomic(using=BOTH):
         transaction.on_commit(lambda: get_cluster().txn_status("no id"), using="left")
     with connections["right"].cursor() as cursor:
@@ -104,10 +104,10 @@ def a_program_that_is_late_runs_its_function_again() -> None:
 
     with connections["right"].execute_wrapper(late):
         work()
-    assert (seen("late"), len(calls)) == ([True, True, False], 2)
+    assert (visible("late"), len(calls)) == ([True, True, False], 2)
 
 
-def use_as(user: str) -> None:
+def switch_user(user: str) -> None:
     """Switches this program to a new database user."""
     from django.db import connections
 
@@ -124,12 +124,12 @@ def a_transaction_that_takes_a_role_is_committed_at_once() -> None:
 
     from txstore.atomic import distributed_atomic
 
-    use_as("app")
+    switch_user("app")
     with distributed_atomic(using=BOTH):
         for alias in BOTH:
             connections[alias].cursor().execute("SET LOCAL ROLE app_tenant")
         move("role")
-    assert seen("role") == [True, True, False]
+    assert visible("role") == [True, True, False]
 
 
 def another_users_prepared_transaction_does_not_stop_recovery() -> None:
@@ -149,7 +149,7 @@ def another_users_prepared_transaction_does_not_stop_recovery() -> None:
     with connections["left"].cursor() as cursor:
         cursor.execute("SELECT 1")
     prepare()
-    use_as("another")
+    switch_user("another")
     assert recovery.settle("left", 0.0).rolled_back == 0
     connections["left"].close()
     connections["left"].settings_dict["USER"] = "postgres"
@@ -168,10 +168,10 @@ def an_interrupted_snapshot_leaves_no_lock() -> None:
     for sql in (snapshot.LOCK_EXCLUSIVE, snapshot.UNLOCK):
         start = sql.partition("{")[0]
 
-        def at(execute: Callable[..., object], sql: str, *args: object, start: str = start) -> object:
+        def wrapper(execute: Callable[..., object], sql: str, *args: object, start: str = start) -> object:
             return interrupt(execute, sql, *args) if sql.startswith(start) else execute(sql, *args)
 
-        with pytest.raises(KeyboardInterrupt), connections["right"].execute_wrapper(at):
+        with pytest.raises(KeyboardInterrupt), connections["right"].execute_wrapper(wrapper):
             distributed_snapshot(using=BOTH)(total)()
         for alias in BOTH:
             with connections[alias].cursor() as cursor:
@@ -183,7 +183,7 @@ def a_snapshot_refuses_a_standby() -> None:
     from txstore.atomic import distributed_snapshot, snapshot
 
     snapshot.BEGIN = snapshot.BEGIN.replace("pg_is_in_recovery()", "true")
-    refused("is a standby", distributed_snapshot(using=BOTH)(total))
+    assert_raises("is a standby", distributed_snapshot(using=BOTH)(total))
 
 
 def a_process_forked_during_recovery_does_not_hang() -> None:
@@ -198,7 +198,7 @@ def a_process_forked_during_recovery_does_not_hang() -> None:
     assert os.waitpid(child, 0)[1] == 0
 
 
-def a_veto_fails_one_decision_of_a_group_whatever_the_clock_says() -> None:
+def an_abort_record_fails_one_decision_of_a_group_whatever_the_clock_says() -> None:
     from datetime import timedelta
 
     from txstore.atomic import decisions, group_commit, recovery
@@ -206,34 +206,34 @@ def a_veto_fails_one_decision_of_a_group_whatever_the_clock_says() -> None:
     from txstore.errors import Conflict
 
     store = get_cluster()
-    part = decisions.Branch(decisions.prefix(store), "", ("", 0), "other", "elsewhere", decisions.now())
-    groups = [[part._replace(row=decisions.new_row()) for _ in BOTH] for _ in range(3)]
+    branch = decisions.Branch(decisions.prefix(store), "", ("", 0), "other", "elsewhere", decisions.now())
+    groups = [[branch._replace(row=decisions.new_row()) for _ in BOTH] for _ in range(3)]
     decisions.record_abort(store, groups[1][1].row, "other")
     with ThreadPoolExecutor(3) as pool:
-        responses = [pool.submit(group_commit.decide, parts) for parts in groups]
+        responses = [pool.submit(group_commit.decide, branches) for branches in groups]
         eventually(lambda: group_commit._queue.qsize() >= 3)
         with patch("threading.Thread.start", side_effect=RuntimeError), pytest.raises(RuntimeError):
             recovery.watch()
         recovery.watch()  # starts the thread that writes them
     assert [type(each.exception()) for each in responses] == [type(None), Conflict, type(None)]
-    rows = [each.row for parts in groups for each in parts]
+    rows = [each.row for branches in groups for each in branches]
     decisions.record_abort(store, rows[0], "other")
     assert [decisions.is_commit(store, row) for row in rows] == [True, True, False, False, True, True]
     assert decisions.transaction_of(store, rows[0]) == responses[0].result().transaction
     for days in (-30, 30):
-        late = part._replace(row=decisions.new_row())
-        with patch.object(decisions, "now", return_value=part.prepared + timedelta(days=days)):
+        late = branch._replace(row=decisions.new_row())
+        with patch.object(decisions, "now", return_value=branch.prepared + timedelta(days=days)):
             decisions.record_abort(store, late.row, "other")
             recovery.delete_decisions("left")
         with pytest.raises(Conflict):
             group_commit.decide([late])
     with pytest.raises(Conflict):
-        group_commit.decide([part._replace(row=decisions.new_row(), prepared=part.prepared - timedelta(hours=1))])
+        group_commit.decide([branch._replace(row=decisions.new_row(), prepared=branch.prepared - timedelta(hours=1))])
     decisions.delete(store, rows)
 
 
 CASES = [
-    a_veto_fails_one_decision_of_a_group_whatever_the_clock_says,
+    an_abort_record_fails_one_decision_of_a_group_whatever_the_clock_says,
     a_transaction_in_on_commit_is_atomic_too,
     a_deadlock_with_a_deferred_constraint_ends,
     a_program_that_is_late_runs_its_function_again,

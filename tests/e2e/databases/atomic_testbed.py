@@ -15,7 +15,7 @@ from tests.support.atomic_worker import BALANCE, DATABASES, TABLES
 from tests.support.cluster import ROOT, LocalCluster, NotReady
 from tests.support.postgres import PostgresServer
 
-SETTLED_S = 5.0
+RESOLVE_S = 5.0
 
 
 class AtomicTestbed:
@@ -38,7 +38,7 @@ class AtomicTestbed:
                 connection.execute(TABLES)
         with self.cluster.client() as client:
             client.execute("CREATE TABLE moves (id TEXT PRIMARY KEY)")
-        self.program(settles=True)
+        self.program(recovery=True)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -57,7 +57,7 @@ class AtomicTestbed:
 
     def program(self, **options: object) -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "tests.support.atomic_worker", json.dumps(options | self.settings())]
-        output = subprocess.DEVNULL if options.get("settles") else subprocess.PIPE  # an unread pipe would fill up
+        output = subprocess.DEVNULL if options.get("recovery") else subprocess.PIPE  # an unread pipe would fill up
         self.programs.append(subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=self.log, text=True))
         return self.programs[-1]
 
@@ -69,17 +69,17 @@ class AtomicTestbed:
         return [name for alias in DATABASES for (name,) in self.query(alias, "SELECT gid FROM pg_prepared_xacts")]
 
     def decisions(self) -> list[str]:
-        """Returns the ids of the decisions that the store still keeps. Vetoes must stay."""
+        """Returns the ids of the decisions that the store still keeps. Abort records must stay."""
         with self.cluster.client() as client:
             return [id for (id,) in client.query("SELECT id FROM txstore_decisions WHERE database <> 'veto'")]
 
-    def wait_settled(self, timeout_s: float = SETTLED_S) -> float:
+    def wait_resolved(self, timeout_s: float = RESOLVE_S) -> float:
         """Returns the seconds until no transaction is prepared. Raises NotReady after `timeout_s`."""
-        return _wait_gone("prepared", self.prepared, timeout_s)
+        return _wait_empty("prepared", self.prepared, timeout_s)
 
-    def wait_decisions_deleted(self, timeout_s: float = SETTLED_S) -> float:
+    def wait_decisions_deleted(self, timeout_s: float = RESOLVE_S) -> float:
         """Returns the seconds until no decision is left. Raises NotReady after `timeout_s`."""
-        return _wait_gone("decided", self.decisions, timeout_s)
+        return _wait_empty("decided", self.decisions, timeout_s)
 
     def changes(self, account: int) -> list[int]:
         """Returns how much the account's balance has changed in each database."""
@@ -87,7 +87,7 @@ class AtomicTestbed:
         return [self.query(alias, sql, BALANCE, account)[0][0] for alias in DATABASES]
 
 
-def _wait_gone(message: str, find: Callable[[], list[str]], timeout_s: float) -> float:
+def _wait_empty(message: str, find: Callable[[], list[str]], timeout_s: float) -> float:
     begun = time.monotonic()
     while found := find():
         if time.monotonic() > begun + timeout_s:

@@ -42,7 +42,7 @@ def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(testbed: AtomicTe
     ]
     output = {program.communicate(timeout=TIMEOUT_S)[0]: program.returncode for program in dying}
     assert output == {f"died {step}\n": -9 for step in STEPS}
-    print("settled after", testbed.wait_settled(TIMEOUT_S))
+    print("settled after", testbed.wait_resolved(TIMEOUT_S))
     for number, step in enumerate(STEPS, first):
         is_decided = STEPS.index(step) > STEPS.index("before the decision")
         assert sorted(testbed.changes(number)) == ([-1, 1] if is_decided else [0, 0]), step

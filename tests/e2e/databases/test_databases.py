@@ -52,7 +52,7 @@ def test_the_openapi_example_works(testbed: DatabaseTestbed) -> None:
     assert send(testbed.apis["admin"], add(10, 1, "billing"), add(-10, 1)).status == 200
 
 
-def own_balance(api: ApiClient, account: int) -> int:
+def store_balance(api: ApiClient, account: int) -> int:
     return int(api.rows("SELECT balance FROM accounts WHERE id = $1", account)[0][0])
 
 
@@ -61,7 +61,7 @@ def test_money_moves_between_two_databases_and_a_table_of_the_store(testbed: Dat
     assert response.status == 200, response
     assert [result["rows"] for result in response.body["results"]] == [[[90]], [[104]], [[106]]]
     assert alice.txn_status(response.body["id"]).body["state"] == "committed"
-    assert (testbed.balance("billing", 1), own_balance(alice, 1), testbed.balance("shipping", 1)) == (90, 104, 106)
+    assert (testbed.balance("billing", 1), store_balance(alice, 1), testbed.balance("shipping", 1)) == (90, 104, 106)
     assert testbed.count_prepared() == 0
 
 
@@ -69,7 +69,7 @@ def test_money_moves_between_two_databases_and_a_table_of_the_store(testbed: Dat
 
 
 @pytest.mark.parametrize(
-    ("statement", "code", "sqlstate", "place", "database"),
+    ("statement", "code", "sqlstate", "index", "database"),
     [
         (add(-1000, 2), "constraint", "23514", 1, None),
         (add(1, 999), "expectation_failed", "02000", 1, None),
@@ -86,13 +86,13 @@ def test_a_refusal_by_one_participant_aborts_all(
     statement: dict[str, object],
     code: str,
     sqlstate: str,
-    place: int | None,
+    index: int | None,
     database: str | None,
 ) -> None:
     response = send(alice, add(-10, 2, "billing"), statement, add(10, 2))
     problem = check_problem(response, 400 if code == "bad_request" else 409, code, sqlstate)
-    assert (problem.get("statement"), problem.get("database")) == (place, database)
-    assert (testbed.balance("billing", 2), own_balance(alice, 2), testbed.balance("shipping", 2)) == (100, 100, 100)
+    assert (problem.get("statement"), problem.get("database")) == (index, database)
+    assert (testbed.balance("billing", 2), store_balance(alice, 2), testbed.balance("shipping", 2)) == (100, 100, 100)
     assert testbed.count_prepared() == 0
 
 
@@ -101,8 +101,8 @@ def test_many_transfers_at_once_keep_the_sum_whatever_their_order(testbed: Datab
     """They lock two rows in opposite orders, in databases that do not see each other's locks."""
 
     def transfer(number: int) -> int:
-        places = ["billing", "shipping"] if number % 2 else ["shipping", "billing"]
-        return send(alice, add(-1, 3, places[0]), add(1, 3, places[1]), timeout_ms=30_000).status
+        databases = ["billing", "shipping"] if number % 2 else ["shipping", "billing"]
+        return send(alice, add(-1, 3, databases[0]), add(1, 3, databases[1]), timeout_ms=30_000).status
 
     with ThreadPoolExecutor(4) as threads:
         assert set(threads.map(transfer, range(12))) == {200}
@@ -164,9 +164,9 @@ def test_under_a_fenced_key_nothing_happens(testbed: DatabaseTestbed, alice: Api
 
 def test_a_forbidden_database_looks_like_a_missing_one(testbed: DatabaseTestbed) -> None:
     mallory = testbed.apis["mallory"]
-    foreign = check_problem(send(mallory, add(1, 7, "billing")), 400, "bad_request", "3D000")
+    forbidden = check_problem(send(mallory, add(1, 7, "billing")), 400, "bad_request", "3D000")
     unknown = check_problem(send(mallory, add(1, 7, "nowhere")), 400, "bad_request", "3D000")
-    assert foreign["detail"].replace("billing", "nowhere") == unknown["detail"]
+    assert forbidden["detail"].replace("billing", "nowhere") == unknown["detail"]
     assert send(testbed.apis["admin"], add(0, 7, "billing")).status == 200, "a superuser may use all"
     assert testbed.balance("billing", 7) == 100
 
@@ -272,14 +272,14 @@ def test_a_statement_ends_when_its_caller_hangs_up(testbed: DatabaseTestbed, ali
 
 def test_no_answer_no_page_and_no_log_has_the_password(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     """This also holds when the server rejects the password or is unreachable."""
-    list_of_all = testbed.admin.get("/admin/databases/database/")
-    path = re.search(r"/admin/databases/database/\d+/change/", list_of_all)
+    list_page = testbed.admin.get("/admin/databases/database/")
+    path = re.search(r"/admin/databases/database/\d+/change/", list_page)
     assert path
     change = {
         **admin_form("billing", testbed.servers["billing"], [testbed.ids["alice"], testbed.ids["rita"]]),
         "password": "",
     }
-    pages = [list_of_all, testbed.admin.get(path[0]), testbed.admin.post(path[0], change | {"port": "x"})]
+    pages = [list_page, testbed.admin.get(path[0]), testbed.admin.post(path[0], change | {"port": "x"})]
     pages += [testbed.admin.post(path[0], change), testbed.admin.get(path[0].replace("change", "history"))]
     assert "Changed" not in pages[2]
     assert send(alice, add(0, 12, "billing")).status == 200, "an empty field keeps the password"
@@ -309,9 +309,9 @@ def test_a_database_that_does_not_answer_holds_nobody_else_up(testbed: DatabaseT
             began = time.monotonic()
             lost = [threads.submit(send, alice, add(0, 13, "silent")) for _ in range(24)]
             for _ in range(10):
-                asked = time.monotonic()
+                sent_at = time.monotonic()
                 assert send(alice, add(0, 13, "billing")).status == 200
-                assert time.monotonic() - asked < 2
+                assert time.monotonic() - sent_at < 2
             assert {response.result().status for response in lost} == {503}
             assert time.monotonic() - began < 15
 
@@ -322,10 +322,10 @@ def test_an_abandoned_prepared_transaction_is_resolved(
     cluster = local_cluster.status()["cluster_id"]
     with psycopg.connect(
         testbed.servers["billing"].address.replace("user=postgres", "user=app"), password=PASSWORD
-    ) as left:
-        left.execute("UPDATE accounts SET balance = 0 WHERE id = 14")
-        left.execute(f"PREPARE TRANSACTION 'txstore:{cluster}:{uuid4()}:{uuid4()}:0'")
-        left.commit()
+    ) as connection:
+        connection.execute("UPDATE accounts SET balance = 0 WHERE id = 14")
+        connection.execute(f"PREPARE TRANSACTION 'txstore:{cluster}:{uuid4()}:{uuid4()}:0'")
+        connection.commit()
     assert testbed.count_prepared() == 1
     eventually(lambda: testbed.count_prepared() == 0)
     assert testbed.balance("billing", 14) == 100
@@ -334,15 +334,15 @@ def test_an_abandoned_prepared_transaction_is_resolved(
 def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:
-    bare = start_server()
+    no_2pc = start_server()
     try:
-        testbed.register("small", bare)
+        testbed.register("small", no_2pc)
         assert send(alice, add(1, 15, "small")).status == 200, "alone it needs none"
         problem = check_problem(send(alice, add(1, 15, "small"), add(1, 15, "billing")), 400, "bad_request")
         assert "`max_prepared_transactions = 100`" in problem["detail"]
         assert "the database small has" in problem["detail"]
     finally:
-        bare.end()
+        no_2pc.end()
     assert testbed.balance("billing", 15) == 100
 
 
@@ -351,10 +351,10 @@ def test_a_changed_registration_applies_at_once(testbed: DatabaseTestbed, alice:
     testbed.register("moving", testbed.servers["billing"])
     assert send(alice, add(1, 16, "moving")).status == 200
     (number,) = re.findall(r"/database/(\d+)/change/[^>]*>moving<", testbed.admin.get("/admin/databases/database/"))
-    there = admin_form("moving", testbed.servers["shipping"], [testbed.ids["alice"]])
-    refused = testbed.admin.post(f"/admin/databases/database/{number}/change/", there | {"password": ""})
+    new_form = admin_form("moving", testbed.servers["shipping"], [testbed.ids["alice"]])
+    refused = testbed.admin.post(f"/admin/databases/database/{number}/change/", new_form | {"password": ""})
     assert "Another server gets the password" in refused
-    testbed.admin.post(f"/admin/databases/database/{number}/change/", there)
+    testbed.admin.post(f"/admin/databases/database/{number}/change/", new_form)
     assert send(alice, add(1, 16, "moving")).status == 200
     assert (testbed.balance("billing", 16), testbed.balance("shipping", 16)) == (101, 101)
     testbed.admin.post(f"/admin/databases/database/{number}/delete/", {"post": "yes"})
@@ -367,13 +367,13 @@ def test_a_changed_registration_applies_at_once(testbed: DatabaseTestbed, alice:
 
 # -- what the health check says
 
-ASK_CONDITIONS = """
+HEALTH_CHECK = """
 from monitoring.collect import databases
 from monitoring.checks.rules import DatabasesCheck
 for each in DatabasesCheck().evaluate(databases(), {}):
     print(each.subject, each.state, each.message, sep="|")
 """
-CHECK_OF_A_PROJECT = """
+SYSTEM_CHECK = """
 import sys, django
 from django.conf import settings
 from django.core.management import call_command
@@ -387,19 +387,19 @@ call_command("check", databases=["default"])
 
 @pytest.mark.long
 def test_the_health_check_and_djangos_system_check_agree(testbed: DatabaseTestbed, web: WebServer) -> None:
-    bare = start_server()
+    no_2pc = start_server()
     try:
-        testbed.register("bare", bare)
-        output = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()
+        testbed.register("bare", no_2pc)
+        output = web.manage("shell", "--verbosity", "0", "-c", HEALTH_CHECK).splitlines()
         found = {name: (state, message) for name, state, message in (line.split("|") for line in output)}
         assert found["billing"][0] == "ok"
         assert found["bare"][0] == "fail"
         assert "set `max_prepared_transactions = 100` in its postgresql.conf" in found["bare"][1]
-        command = [sys.executable, "-c", CHECK_OF_A_PROJECT, *(part.split("=")[1] for part in bare.address.split())]
+        command = [sys.executable, "-c", SYSTEM_CHECK, *(part.split("=")[1] for part in no_2pc.address.split())]
         response = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stderr
         assert found["bare"][1].removeprefix("bare") in response
     finally:
-        bare.end()
-    output = web.manage("shell", "--verbosity", "0", "-c", ASK_CONDITIONS).splitlines()
+        no_2pc.end()
+    output = web.manage("shell", "--verbosity", "0", "-c", HEALTH_CHECK).splitlines()
     (gone,) = [line for line in output if line.startswith("bare|")]
     assert gone == "bare|fail|bare cannot be reached: Connection refused"

@@ -54,11 +54,11 @@ def transfer(testbed: DatabaseTestbed, account: int) -> int:
 
 
 def test_a_killed_web_server_leaves_no_half_transfer_and_repeats_none(testbed: DatabaseTestbed) -> None:
-    is_over = False
+    stopping = False
 
     def work(account: int) -> int:
         moved = 0
-        while not is_over and moved < BALANCE:
+        while not stopping and moved < BALANCE:
             moved += transfer(testbed, account)
         return moved
 
@@ -70,7 +70,7 @@ def test_a_killed_web_server_leaves_no_half_transfer_and_repeats_none(testbed: D
             os.kill(testbed.web.pids()[0], signal.SIGKILL)
             testbed.web.stop()
             testbed.web.start()
-        is_over = True
+        stopping = True
         moved = [each.result() for each in working]
     eventually(lambda: testbed.count_prepared() == 0)
     assert sum(moved) > 0

@@ -1,4 +1,4 @@
-"""Tests the benchmark's verdicts, its refusal of in-memory disks, and the durability of its peer."""
+"""Tests the benchmark's verdicts, its refusal of in-memory disks, and the durability of its baseline."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from benchmarks import loadgen, machine, pairs, postgres, report
-from benchmarks.__main__ import FIGURES, SUBJECTS
+from benchmarks.__main__ import METRICS, SUBJECTS
 from tests.support.waiting import TIMEOUT_S
 
 
@@ -24,7 +24,7 @@ def points(subject: str, rates: dict[int, list[float]]) -> list[dict[str, object
     ]
 
 
-def beside(subject: str, baseline: str, rates: list[tuple[float, float]]) -> list[dict[str, Any]]:
+def paired(subject: str, baseline: str, rates: list[tuple[float, float]]) -> list[dict[str, Any]]:
     return [{"subject": subject, "peer": baseline, "clients": (64, 8), "per_second": rate} for rate in rates]
 
 
@@ -57,7 +57,7 @@ def test_each_limit_is_checked_and_a_miss_is_reported() -> None:
     }
     for target in report.RATIO_TARGETS:
         for rate, met in ((100 * target.threshold, True), (100 * target.threshold - 0.1, False)):
-            (verdict,) = report.verdicts(beside(target.subject, target.baseline, [(rate, 100.0)] * 3), [])
+            (verdict,) = report.verdicts(paired(target.subject, target.baseline, [(rate, 100.0)] * 3), [])
             assert verdict["met"] == met, target
             assert f"{rate:.0f}/s with 64 clients over 100/s with 8" in verdict["words"]
 
@@ -85,43 +85,43 @@ def test_a_limit_without_measurements_has_no_verdict() -> None:
     assert report.verdicts([], []) == []
 
 
-def run_little(result: Path, *options: str) -> tuple[dict[str, Any], str]:
+def smoke_run(result: Path, *options: str) -> tuple[dict[str, Any], str]:
     """Runs too briefly to measure speed, and only checks that each figure comes from a real run."""
-    little = ["--rounds", "1", "--rows", "500", "--clients", "2", "--seconds", "0.5", "--window", "0.5"]
-    little += ["--idle-seconds", "0.5", "--cpu-seconds", "0.5", "--no-assert", "--json", str(result)]
-    command = [sys.executable, "-m", "benchmarks", *little, *options]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=280)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    kept = json.loads(result.read_text())
-    assert not [point for point in kept["points"] if point["failures"] or not point["transfers"]]
-    assert all(verdict["words"] in ended.stdout for verdict in kept["verdicts"])
-    return kept, ended.stdout
+    small = ["--rounds", "1", "--rows", "500", "--clients", "2", "--seconds", "0.5", "--window", "0.5"]
+    small += ["--idle-seconds", "0.5", "--cpu-seconds", "0.5", "--no-assert", "--json", str(result)]
+    command = [sys.executable, "-m", "benchmarks", *small, *options]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    assert process.returncode == 0, process.stdout + process.stderr
+    saved = json.loads(result.read_text())
+    assert not [point for point in saved["points"] if point["failures"] or not point["transfers"]]
+    assert all(verdict["words"] in process.stdout for verdict in saved["verdicts"])
+    return saved, process.stdout
 
 
 @pytest.mark.alone
 @pytest.mark.parametrize("part", range(4))
 def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) -> None:
     subjects = sorted(SUBJECTS)[part::4]
-    kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", *subjects)
-    assert {point["subject"] for point in kept["points"]} == set(subjects)
+    saved, _ = smoke_run(tmp_path / "bench.json", "--pairs", "0", "--only", *subjects)
+    assert {point["subject"] for point in saved["points"]} == set(subjects)
 
 
 @pytest.mark.alone
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
-    kept, _ = run_little(tmp_path / "bench.json", "--pairs", "0", "--only", *FIGURES)
-    assert len(kept["verdicts"]) == len(report.LIMIT_TARGETS)
-    (up,) = [figure for figure in kept["figures"] if figure["subject"] == "up"]
+    saved, _ = smoke_run(tmp_path / "bench.json", "--pairs", "0", "--only", *METRICS)
+    assert len(saved["verdicts"]) == len(report.LIMIT_TARGETS)
+    (up,) = [figure for figure in saved["figures"] if figure["subject"] == "up"]
     assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "worker", "beat"}
     assert all(mb > 5 for mb in up["mb"].values())
 
 
 @pytest.mark.alone
-def test_a_subject_is_evaluated_beside_its_peer(tmp_path: Path) -> None:
-    kept, output = run_little(tmp_path / "bench.json", "--pairs", "2", "--only", "contended-1", report.PG_HOT)
-    assert [(pair["subject"], pair["peer"]) for pair in kept["pairs"]] == [("contended-1", report.PG_HOT)] * 2
-    assert all(side["transfers"] and not side["failures"] for pair in kept["pairs"] for side in pair["windows"])
-    (verdict,) = kept["verdicts"]
-    assert verdict["value"] == round(report.ratio([tuple(pair["per_second"]) for pair in kept["pairs"]])[0], 3)
+def test_a_subject_is_compared_with_its_baseline(tmp_path: Path) -> None:
+    saved, output = smoke_run(tmp_path / "bench.json", "--pairs", "2", "--only", "contended-1", report.PG_HOT)
+    assert [(pair["subject"], pair["peer"]) for pair in saved["pairs"]] == [("contended-1", report.PG_HOT)] * 2
+    assert all(side["transfers"] and not side["failures"] for pair in saved["pairs"] for side in pair["windows"])
+    (verdict,) = saved["verdicts"]
+    assert verdict["value"] == round(report.ratio([tuple(pair["per_second"]) for pair in saved["pairs"]])[0], 3)
     assert f"beside {report.PG_HOT}" in output
 
 
@@ -132,7 +132,7 @@ def test_a_file_system_in_memory_is_refused() -> None:
 
 
 @pytest.mark.alone
-def test_the_peer_moves_money_durably_and_loses_none() -> None:
+def test_the_baseline_moves_money_durably_and_loses_none() -> None:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         Path(directory).chmod(0o755)  # for the user that PostgreSQL runs as
         servers = postgres.TwoPhaseSubject(Path(directory))

@@ -17,7 +17,7 @@ from nodes.core.raft import replica
 from tests.support.tidy import ROOT
 
 INTERPRETED = {"TXSTORE_INTERPRETED": "1"}
-WHERE = "from nodes.core.raft import replica; print(replica.__file__)"
+PRINT_PATH = "from nodes.core.raft import replica; print(replica.__file__)"
 CORES = ["tests/core", "tests/contract", "tests/wire"]
 
 
@@ -28,41 +28,41 @@ def run(*arguments: str, root: Path = ROOT, **variables: str) -> subprocess.Comp
 
 
 @pytest.fixture(scope="module")
-def copy() -> Path:
+def build_dir() -> Path:
     """Compiles the nodes, unless `make test-long` already has."""
-    made = run("-m", "nodes.compile")
-    assert made.returncode == 0, made.stderr
+    result = run("-m", "nodes.compile")
+    assert result.returncode == 0, result.stderr
     return compiled.output_dir()
 
 
 @pytest.mark.long
-def test_nodes_run_compiled_code_unless_that_is_turned_off(copy: Path) -> None:
-    assert run("-c", WHERE).stdout.startswith(f"{copy}/core/raft/replica.cpython")
-    assert run("-c", WHERE, **INTERPRETED).stdout == f"{ROOT}/nodes/core/raft/replica.py\n"
+def test_nodes_run_compiled_code_unless_that_is_turned_off(build_dir: Path) -> None:
+    assert run("-c", PRINT_PATH).stdout.startswith(f"{build_dir}/core/raft/replica.cpython")
+    assert run("-c", PRINT_PATH, **INTERPRETED).stdout == f"{ROOT}/nodes/core/raft/replica.py\n"
     assert replica.__file__ == f"{ROOT}/nodes/core/raft/replica.py", "tests import what can be patched"
 
 
 @pytest.mark.long
-def test_compiled_code_is_ignored_when_the_sources_change(copy: Path, tmp_path: Path) -> None:
+def test_compiled_code_is_ignored_when_the_sources_change(build_dir: Path, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "txstore").symlink_to(ROOT / "txstore")
     (tmp_path / "build").symlink_to(ROOT / "build")
-    assert run("-c", WHERE, root=tmp_path).stdout.startswith(f"{tmp_path}/build/nodes/{copy.name}/")
+    assert run("-c", PRINT_PATH, root=tmp_path).stdout.startswith(f"{tmp_path}/build/nodes/{build_dir.name}/")
     with (tmp_path / "nodes/core/raft/log.py").open("a") as source:
         source.write("\n")
-    assert run("-c", WHERE, root=tmp_path).stdout == f"{tmp_path}/nodes/core/raft/replica.py\n"
+    assert run("-c", PRINT_PATH, root=tmp_path).stdout == f"{tmp_path}/nodes/core/raft/replica.py\n"
 
 
 @pytest.mark.long
-def test_machine_code_passes_the_tests_of_the_cores(copy: Path) -> None:
+def test_machine_code_passes_the_tests_of_the_cores(build_dir: Path) -> None:
     result = run("-m", "pytest", "-p", "tests.support.compiled", "-m", "not long", *CORES)
     assert result.returncode == 0, result.stdout
-    assert f"nodes: {copy}\n" in result.stdout
+    assert f"nodes: {build_dir}\n" in result.stdout
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(copy: Path) -> None:
+def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(build_dir: Path) -> None:
     """`make test` runs these on interpreted nodes."""
     result = run("-m", "pytest", "-m", "not long", "tests/e2e/transactions", "tests/pgwire/test_against_postgres.py")
     assert result.returncode == 0, result.stdout

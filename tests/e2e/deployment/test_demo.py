@@ -21,11 +21,11 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest
 from txstore.server.config.data_dir import DataDir
 
-CLAIMS = 6
+CHECKS = 6
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
+def up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
     started = Up(DataDir(tmp_path_factory.mktemp("demo") / "cluster"), **ports())
     try:
         started.wait_ready()
@@ -35,13 +35,13 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
 
 
 @pytest.fixture
-def client(running: Up) -> Iterator[Cluster]:
-    addresses = ",".join(running.data_dir.node_addresses())
-    with Cluster.connect(addresses, secret=running.data_dir.cluster_secret()) as connected:
+def client(up: Up) -> Iterator[Cluster]:
+    addresses = ",".join(up.data_dir.node_addresses())
+    with Cluster.connect(addresses, secret=up.data_dir.cluster_secret()) as connected:
         yield connected
 
 
-def begin(data_dir: Path, *options: str) -> subprocess.Popen[str]:
+def start_demo(data_dir: Path, *options: str) -> subprocess.Popen[str]:
     command = [sys.executable, str(ROOT / "manage.py"), "demo", *options]
     environment = {**os.environ, "TXSTORE_HOME": str(data_dir)}
     pipe = subprocess.PIPE
@@ -52,16 +52,16 @@ def begin(data_dir: Path, *options: str) -> subprocess.Popen[str]:
 
 def run(data_dir: Path, *options: str) -> tuple[int, str]:
     """Returns (exit status, output)."""
-    process = begin(data_dir, *options)
+    process = start_demo(data_dir, *options)
     output, _ = process.communicate(timeout=TIMEOUT_S)
     return process.returncode, output
 
 
-def begin_moving(data_dir: DataDir, client: Cluster, *options: str) -> subprocess.Popen[str]:
+def start_transfers(data_dir: DataDir, client: Cluster, *options: str) -> subprocess.Popen[str]:
     """Starts a demo and waits until its first transfers are in the ledger."""
     with suppress(BadRequest):  # No demo was run before, so there is no ledger.
         client.execute("DELETE FROM demo_ledger WHERE id > 0")
-    process = begin(data_dir.path, "--accounts", "100", "--clients", "2", "--no-kill", *options)
+    process = start_demo(data_dir.path, "--accounts", "100", "--clients", "2", "--no-kill", *options)
     eventually(lambda: has_rows(client, "demo_ledger", 1))
     return process
 
@@ -73,33 +73,33 @@ def has_rows(client: Cluster, table: str, minimum: int) -> bool:
         return False
 
 
-def test_the_commands_that_up_prints_work(running: Up) -> None:
-    curl = re.search(r"^ *(curl .*)$", running.output(), re.MULTILINE)[1]
+def test_the_commands_that_up_prints_work(up: Up) -> None:
+    curl = re.search(r"^ *(curl .*)$", up.output(), re.MULTILINE)[1]
     response = json.loads(subprocess.run(["sh", "-c", curl], capture_output=True, check=True, timeout=TIMEOUT_S).stdout)
     assert len(response["nodes"]) == 3
-    psql = re.search(r"^ *(PGPASSWORD=.*)$", running.output(), re.MULTILINE)[1]
+    psql = re.search(r"^ *(PGPASSWORD=.*)$", up.output(), re.MULTILINE)[1]
     assert subprocess.check_output(["sh", "-c", f"{psql} -Atc 'SELECT 6 * 7'"], timeout=TIMEOUT_S) == b"42\n"
 
 
-def test_a_node_is_killed_and_comes_back_and_the_proof_holds(running: Up) -> None:
-    before = {node: node_pid(running.data_dir, node) for node in (1, 2, 3)}
-    status, output = run(running.data_dir.path, "--accounts", "700", "--seconds", "8", "--clients", "4", "--yes")
+def test_a_node_is_killed_and_comes_back_and_the_proof_holds(up: Up) -> None:
+    before = {node: node_pid(up.data_dir, node) for node in (1, 2, 3)}
+    status, output = run(up.data_dir.path, "--accounts", "700", "--seconds", "8", "--clients", "4", "--yes")
     assert status == 0, output
     assert "kill -9 of n" in output
     assert "has started n" in output
     assert "Before the kill" in output
-    assert output.count("✔") == CLAIMS
+    assert output.count("✔") == CHECKS
     assert "on 700 accounts" in output
     assert "The proof holds." in output
-    after = {node: node_pid(running.data_dir, node) for node in (1, 2, 3)}
+    after = {node: node_pid(up.data_dir, node) for node in (1, 2, 3)}
     assert len([node for node in before if before[node] != after[node]]) == 1
 
 
 @pytest.mark.long
-def test_it_may_be_run_again_with_the_same_and_with_other_numbers(running: Up, client: Cluster) -> None:
+def test_it_may_be_run_again_with_the_same_and_with_other_numbers(up: Up, client: Cluster) -> None:
     for accounts in (900, 300, 300):
         status, output = run(
-            running.data_dir.path, "--accounts", str(accounts), "--seconds", "3", "--clients", "2", "--no-kill"
+            up.data_dir.path, "--accounts", str(accounts), "--seconds", "3", "--clients", "2", "--no-kill"
         )
         assert status == 0, output
         assert "kill" not in output
@@ -108,17 +108,17 @@ def test_it_may_be_run_again_with_the_same_and_with_other_numbers(running: Up, c
 
 
 @pytest.mark.long
-def test_no_node_is_killed_without_confirmation(running: Up) -> None:
-    before = [node_pid(running.data_dir, node) for node in (1, 2, 3)]
-    status, output = run(running.data_dir.path, "--accounts", "100", "--seconds", "3", "--clients", "1")
+def test_no_node_is_killed_without_confirmation(up: Up) -> None:
+    before = [node_pid(up.data_dir, node) for node in (1, 2, 3)]
+    status, output = run(up.data_dir.path, "--accounts", "100", "--seconds", "3", "--clients", "1")
     assert status == 0, output
     assert "nobody to ask" in output
-    assert [node_pid(running.data_dir, node) for node in (1, 2, 3)] == before
+    assert [node_pid(up.data_dir, node) for node in (1, 2, 3)] == before
 
 
 @pytest.mark.long
-def test_the_proof_detects_extra_money(running: Up, client: Cluster) -> None:
-    process = begin_moving(running.data_dir, client, "--seconds", "5")
+def test_the_proof_detects_extra_money(up: Up, client: Cluster) -> None:
+    process = start_transfers(up.data_dir, client, "--seconds", "5")
     client.execute("UPDATE demo_accounts SET balance = balance + 1 WHERE id = 7", timeout=TIMEOUT_S)
     output, _ = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 1, output
@@ -127,27 +127,27 @@ def test_the_proof_detects_extra_money(running: Up, client: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_ctrl_c_ends_the_transfers_early_and_still_proves_them(running: Up, client: Cluster) -> None:
-    process = begin_moving(running.data_dir, client, "--seconds", "60")
-    second = run(running.data_dir.path, "--accounts", "100", "--no-kill")
+def test_ctrl_c_ends_the_transfers_early_and_still_proves_them(up: Up, client: Cluster) -> None:
+    process = start_transfers(up.data_dir, client, "--seconds", "60")
+    second = run(up.data_dir.path, "--accounts", "100", "--no-kill")
     assert second[0] == 2
     assert "Another demo runs on" in second[1]
     process.send_signal(signal.SIGINT)
     output, _ = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, output
     assert "Stopped early." in output
-    assert output.count("✔") == CLAIMS
+    assert output.count("✔") == CHECKS
 
 
 @pytest.mark.long
-def test_the_next_run_works_after_ctrl_c_during_loading(running: Up, client: Cluster) -> None:
-    process = begin(running.data_dir.path, "--accounts", "200000", "--no-kill")
+def test_the_next_run_works_after_ctrl_c_during_loading(up: Up, client: Cluster) -> None:
+    process = start_demo(up.data_dir.path, "--accounts", "200000", "--no-kill")
     eventually(lambda: has_rows(client, "demo_accounts", 2_000))
     process.send_signal(signal.SIGINT)
     output, _ = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 130, output
     assert "Traceback" not in output
-    status, output = run(running.data_dir.path, "--accounts", "400", "--seconds", "3", "--clients", "2", "--no-kill")
+    status, output = run(up.data_dir.path, "--accounts", "400", "--seconds", "3", "--clients", "2", "--no-kill")
     assert status == 0, output
 
 
@@ -162,14 +162,14 @@ def test_invalid_options_are_refused(tmp_path: Path, options: list[str], message
 
 
 @pytest.mark.long
-def test_without_a_cluster_it_says_how_to_start_one(tmp_path: Path, running: Up) -> None:
+def test_without_a_cluster_it_says_how_to_start_one(tmp_path: Path, up: Up) -> None:
     status, output = run(tmp_path / "nowhere", "--yes")
     assert status == 2
     assert "start one with `make up`" in output
     assert not (tmp_path / "nowhere").exists()
     stopped = DataDir(tmp_path / "stopped")
     first = int(ports()["TXSTORE_NODE_PORT"])
-    stopped.create(running.data_dir.topology(), {node: f"127.0.0.1:{first + node}" for node in (1, 2, 3)})
+    stopped.create(up.data_dir.topology(), {node: f"127.0.0.1:{first + node}" for node in (1, 2, 3)})
     status, output = run(stopped.path, "--yes")
     assert status == 2
     assert "Start it with `make up`" in output

@@ -16,8 +16,8 @@ import psycopg
 import pytest
 
 from tests.support import compose_file, containers, image
-from tests.support.cluster import unready
-from tests.support.compose import TABLE, ask, cluster_of, composed, wait_ready
+from tests.support.cluster import not_ready_reason
+from tests.support.compose import TABLE, api_request, cluster_of, compose_up, wait_ready
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.server.config.data_dir import Topology
@@ -26,8 +26,8 @@ DEFAULT = Topology()
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[containers.Containers]:
-    with composed(tmp_path_factory.mktemp("composition"), compose_file.read(), *compose_file.MONITORING) as started:
+def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[containers.Containers]:
+    with compose_up(tmp_path_factory.mktemp("composition"), compose_file.read(), *compose_file.MONITORING) as started:
         yield started
 
 
@@ -44,122 +44,122 @@ def test_the_image_runs_as_a_user_of_its_own_and_ends_by_sigterm():
     assert f"useradd --system --uid {containers.USER} " in dict(stages[-1].steps[:1])["RUN"]
 
 
-def test_every_service_with_a_health_check_is_healthy(running):
-    wait_ready(running)
-    for name in running.all:
-        if compose_file.health_command(running.compose["services"][name]):
-            running.wait_healthy(name)
+def test_every_service_with_a_health_check_is_healthy(services):
+    wait_ready(services)
+    for name in services.all:
+        if compose_file.health_command(services.compose["services"][name]):
+            services.wait_healthy(name)
 
 
-def test_nodes_of_an_image_run_compiled(running):
+def test_nodes_of_an_image_run_compiled(services):
     """Without an image, the services run this checkout's sources."""
-    wait_ready(running)
+    wait_ready(services)
     code = "compiled" if os.environ.get("TXSTORE_IMAGE") else "interpreted"
-    assert f"n1 runs {code} code" in running["n1"].log.read_text()
+    assert f"n1 runs {code} code" in services["n1"].log.read_text()
 
 
-def test_money_moves_through_the_web_server_of_the_compose_stack(running):
-    wait_ready(running)
+def test_money_moves_through_the_web_server_of_the_compose_stack(services):
+    wait_ready(services)
     statements = [{"sql": "INSERT INTO accounts (id, balance) VALUES (1, 10), (2, 20), (3, 30)"}]
     for each in ([{"sql": TABLE}], statements):
-        status, text = ask(running, "POST", "/api/v1/transactions", {"statements": each})
+        status, text = api_request(services, "POST", "/api/v1/transactions", {"statements": each})
         assert status == 200, text
-    with cluster_of(running, "n1", "n2", "n3") as cluster:
+    with cluster_of(services, "n1", "n2", "n3") as cluster:
         assert int(cluster.query("SELECT SUM(balance) FROM accounts")[0][0]) == 60
 
 
-def test_the_sql_server_of_the_compose_stack_lets_the_admin_in(running):
-    wait_ready(running)
-    running.wait_healthy("sql")
-    password = (running.directory / "secrets" / "admin-password").read_text().strip()
+def test_the_sql_server_of_the_compose_stack_lets_the_admin_in(services):
+    wait_ready(services)
+    services.wait_healthy("sql")
+    password = (services.directory / "secrets" / "admin-password").read_text().strip()
     with psycopg.connect(
-        f"host={running.address('sql')} port=5433 user=admin dbname=txstore", password=password
+        f"host={services.address('sql')} port=5433 user=admin dbname=txstore", password=password
     ) as sql:
         assert sql.execute("SELECT 6 * %s", [7]).fetchall() == [(42,)]
 
 
-def test_the_web_server_of_the_compose_stack_has_the_documentation(running):
-    wait_ready(running)
-    status, text = ask(running, "GET", "/docs/errors")
+def test_the_web_server_of_the_compose_stack_has_the_documentation(services):
+    wait_ready(services)
+    status, text = api_request(services, "GET", "/docs/errors")
     assert (status, '<h2 id="conflict">' in text) == (200, True)
 
 
-def test_prometheus_accepts_the_metrics_of_the_compose_stack(running):
-    wait_ready(running)
-    status, text = ask(running, "GET", "/metrics")
+def test_prometheus_accepts_the_metrics_of_the_compose_stack(services):
+    wait_ready(services)
+    status, text = api_request(services, "GET", "/metrics")
     assert (status, "# TYPE txstore_node_ready " in text) == (200, True)
     subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
 
 
-def test_the_worker_runs_the_checks_that_beat_sends_through_redis(running):
+def test_the_worker_runs_the_checks_that_beat_sends_through_redis(services):
     def reason() -> str:
-        status, text = ask(running, "GET", "/api/v1/health")
+        status, text = api_request(services, "GET", "/api/v1/health")
         checks = {check["check"]: check for check in json.loads(text)["checks"]} if status == 200 else {}
         checks.pop("self_check", None)  # it is off by default
-        silent = [name for name, check in checks.items() if check["stale"] or not check["enabled"]]
-        well = checks and all(checks[name]["state"] == "ok" for name in ("node_answers", "group_leader", "canary"))
-        return "" if well and not silent else f"{silent} {text}"
+        stale = [name for name, check in checks.items() if check["stale"] or not check["enabled"]]
+        healthy = checks and all(checks[name]["state"] == "ok" for name in ("node_answers", "group_leader", "canary"))
+        return "" if healthy and not stale else f"{stale} {text}"
 
     containers.wait_until("every check has run", reason)
 
 
-def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(running):
-    wait_ready(running)
-    status, text = ask(running, "PUT", "/api/v1/groups/s1/leader", {"node": 3})
+def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(services):
+    wait_ready(services)
+    status, text = api_request(services, "PUT", "/api/v1/groups/s1/leader", {"node": 3})
     assert (status, json.loads(text)["leader"]) == (200, 3)
     command = ["env", "USER=olga", "python", "manage.py", "cluster", "transfer-leader", "s1", "n2"]
-    refused = running["web"].run(command)
+    refused = services["web"].run(command)
     assert refused.returncode == 1
     assert "this program cannot connect as an operator" in refused.stderr
-    assert "n2 leads s1" in running["worker"].run(command).stdout
+    assert "n2 leads s1" in services["worker"].run(command).stdout
 
 
-def test_a_credential_is_replaced_in_the_containers_while_they_run(running):
-    folder = running.directory / "secrets"
-    for verb in ("rotate", "end"):
-        subprocess.run(["sh", compose_file.FOLDER / "secrets.sh", verb, "cluster-secret", folder], check=True)
-        wait_ready(running)
-        with cluster_of(running, "n1", "n2", "n3") as cluster:
+def test_a_credential_is_replaced_in_the_containers_while_they_run(services):
+    folder = services.directory / "secrets"
+    for action in ("rotate", "end"):
+        subprocess.run(["sh", compose_file.FOLDER / "secrets.sh", action, "cluster-secret", folder], check=True)
+        wait_ready(services)
+        with cluster_of(services, "n1", "n2", "n3") as cluster:
             cluster.status()
 
 
-def test_the_admin_can_log_in_with_the_generated_password(running):
+def test_the_admin_can_log_in_with_the_generated_password(services):
     """Django's users live in PostgreSQL: `prepare` has made the tables and the user there."""
-    password = (running.directory / "secrets" / "admin-password").read_text().strip()
+    password = (services.directory / "secrets" / "admin-password").read_text().strip()
     script = (
         "import django; django.setup(); from django.contrib.auth import authenticate; from django.db import connection;"
         f"print(connection.vendor, authenticate(username='admin', password='{password}'))"
     )
-    done = running["web"].run(["python", "-c", script])
+    done = services["web"].run(["python", "-c", script])
     assert done.stdout.split() == ["postgresql", "admin"], done.stderr
-    assert ask(running, "GET", "/admin/login/")[0] == 200
+    assert api_request(services, "GET", "/admin/login/")[0] == 200
 
 
-def test_a_service_sees_its_own_secrets_and_its_own_networks_and_cannot_write_its_image(running):
-    seen = running["n1"].run(
+def test_a_service_sees_its_own_secrets_and_its_own_networks_and_cannot_write_its_image(services):
+    result = services["n1"].run(
         ["sh", "-c", "ls /run/secrets; grep -c -e postgres -e redis /etc/hosts; id -u; touch /tmp/x x"]
     )
-    assert seen.stdout.split() == ["cluster-secret", "node-secret", "operator-secret", "0", containers.USER]
-    assert seen.stderr.count("Read-only file system") == 1
+    assert result.stdout.split() == ["cluster-secret", "node-secret", "operator-secret", "0", containers.USER]
+    assert result.stderr.count("Read-only file system") == 1
 
 
-def test_a_node_that_is_stopped_ends_with_0_and_comes_back_with_its_data(running):
-    wait_ready(running)
-    with cluster_of(running, "n2", "n3") as others:
-        running["n1"].signal(signal.SIGTERM)
-        assert running["n1"].wait(compose_file.seconds(running.compose["services"]["n1"]["stop_grace_period"])) == 0
-        containers.wait_until("other nodes lead all groups", lambda: without_leader(others))
-        assert running["n1"].run(["python", "-m", "nodes", "check"]).returncode == 1
-        running["n1"].start()
-        running.wait_healthy("n1")
+def test_a_node_that_is_stopped_ends_with_0_and_comes_back_with_its_data(services):
+    wait_ready(services)
+    with cluster_of(services, "n2", "n3") as others:
+        services["n1"].signal(signal.SIGTERM)
+        assert services["n1"].wait(compose_file.seconds(services.compose["services"]["n1"]["stop_grace_period"])) == 0
+        containers.wait_until("other nodes lead all groups", lambda: missing_leader(others))
+        assert services["n1"].run(["python", "-m", "nodes", "check"]).returncode == 1
+        services["n1"].start()
+        services.wait_healthy("n1")
         cluster_id = others.status()["cluster_id"]
-    with cluster_of(running, "n1") as back:
-        assert (back.status()["cluster_id"], back.status()["boot"]) == (cluster_id, 2)
+    with cluster_of(services, "n1") as restarted:
+        assert (restarted.status()["cluster_id"], restarted.status()["boot"]) == (cluster_id, 2)
 
 
-def without_leader(cluster: Cluster) -> str:
+def missing_leader(cluster: Cluster) -> str:
     try:
-        return unready(cluster.status(), DEFAULT.shards, 0, {})
+        return not_ready_reason(cluster.status(), DEFAULT.shards, 0, {})
     except StoreError as error:
         return str(error)
 
@@ -215,10 +215,10 @@ def test_a_secret_that_the_script_does_not_create_is_reported():
 
 def test_secrets_are_made_once_and_only_for_their_owner(tmp_path):
     containers.make_secrets(tmp_path)
-    made = {file.name: file.read_text() for file in (tmp_path / "secrets").iterdir()}
+    generated = {file.name: file.read_text() for file in (tmp_path / "secrets").iterdir()}
     containers.make_secrets(tmp_path)
-    assert {file.name: file.read_text() for file in (tmp_path / "secrets").iterdir()} == made
-    assert len(set(made.values())) == len(made)
+    assert {file.name: file.read_text() for file in (tmp_path / "secrets").iterdir()} == generated
+    assert len(set(generated.values())) == len(generated)
     assert (tmp_path / "secrets").stat().st_mode & 0o777 == 0o700
 
 

@@ -132,8 +132,8 @@ def test_a_program_that_exits_with_its_final_code_stays_down(supervise, tmp_path
 
 def test_a_program_that_already_runs_elsewhere_is_started_only_after_it_exits(supervise, tmp_path):
     (tmp_path / "a").write_text("4711\n")
-    with (tmp_path / "lock").open("w") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
+    with (tmp_path / "lock").open("w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
         up = supervise(program(tmp_path, "a", WAITS, lock=str(tmp_path / "lock")), program(tmp_path, "b", WAITS))
         assert "a runs already, as process 4711: it is left alone" in up.stdout.readline()
         pid_in(tmp_path / "b")

@@ -48,14 +48,14 @@ runpy.run_module("nodes", run_name="__main__")
 
 
 @contextmanager
-def running(data_dir: DataDir, ended_by: signal.Signals) -> Iterator[ApiClient]:
+def running(data_dir: DataDir, stop_signal: signal.Signals) -> Iterator[ApiClient]:
     variables = ports()
     up = Up(data_dir, **variables)
     try:
         up.wait_ready()
         yield ApiClient(f"{HOST}:{variables['TXSTORE_WEB_PORT']}", data_dir.api_token())
     finally:
-        up.end(ended_by)
+        up.end(stop_signal)
         eventually(lambda: not up.pids())
 
 
@@ -84,7 +84,7 @@ def test_up_keeps_rows_keys_and_tokens_after_a_crash(tmp_path: Path) -> None:
 
 def check_reports(cluster: LocalCluster, node: int) -> None:
     """Checks that the reports of this node cover all nodes."""
-    versions = [VERSION] * len(cluster.numbers)
+    versions = [VERSION] * len(cluster.node_ids)
     with cluster.client(node) as client:
         eventually(lambda: [each["version"] for each in client.status()["nodes"]] == versions)
         from_all_nodes(client.running)
@@ -103,10 +103,10 @@ def append_to_journal(data: Path, code: int, record: Any) -> None:
 def startup_error(cluster: LocalCluster, node: int) -> str:
     """Starts a node that must refuse its data, and returns what it prints."""
     command = [sys.executable, "-m", "nodes", "serve", "--config", cluster.data_dir(node) / "config.toml"]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    assert (ended.returncode, "Traceback" in ended.stderr) == (74, False), ended.stderr
-    assert "start the version of txstore that wrote it" in ended.stderr
-    return ended.stderr
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    assert (result.returncode, "Traceback" in result.stderr) == (74, False), result.stderr
+    assert "start the version of txstore that wrote it" in result.stderr
+    return result.stderr
 
 
 @pytest.mark.long
@@ -115,7 +115,7 @@ def test_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
         bank.create(client, cluster.shards)
         transfer_load = TransferLoad(client, cluster.shards)
         try:
-            for node in cluster.numbers:
+            for node in cluster.node_ids:
                 transfer_load.wait_for_more(50)
                 assert cluster.stop(node) == 0
                 transfer_load.wait_for_more(50)  # the other two are the quorum now
@@ -125,9 +125,9 @@ def test_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
         finally:
             transfer_load.stop()
         verify(client, transfer_load)
-        print(f"{len(transfer_load.happened)} transfers, {len(transfer_load.unknown)} with an unknown outcome")
+        print(f"{len(transfer_load.committed)} transfers, {len(transfer_load.unknown)} with an unknown outcome")
         assert log_errors(cluster.directory) == []
-        for node in cluster.numbers:
+        for node in cluster.node_ids:
             assert "not a message" not in (cluster.data_dir(node) / "log").read_text()
 
 
@@ -195,7 +195,7 @@ def test_the_format_marker_survives_the_compaction_of_the_journal(tmp_path: Path
 
             def has_deleted_its_first_segments() -> bool:
                 client.execute("INSERT INTO notes VALUES ($1)", [uuid4()])
-                return cluster.statistics(1)["journal"]["segment"] > cluster.statistics(1)["journal"]["released"] > 3
+                return cluster.node_status(1)["journal"]["segment"] > cluster.node_status(1)["journal"]["released"] > 3
 
             eventually(has_deleted_its_first_segments)
         assert cluster.stop(1) == 0
@@ -212,7 +212,7 @@ def test_a_cluster_rejects_a_node_that_lacks_its_formats(tmp_path: Path) -> None
             cluster.mark_removed(2)
             eventually(lambda: operator.status()["waiting"])
             operator.add_node(2)
-        assert cluster.wait_ended(2) == EXIT_NOT_A_MEMBER
+        assert cluster.wait_exit(2) == EXIT_NOT_A_MEMBER
         assert "upgrade this node" in (cluster.data_dir(2) / "log").read_text()
 
 

@@ -15,7 +15,7 @@ from rich.table import Table
 
 from tests.e2e.drill.faults import FAULTS, DrillFault
 from tests.e2e.drill.testbed import DrillTestbed, running
-from tests.support.cluster import kept_if_failed
+from tests.support.cluster import keep_on_failure
 
 LIMITS_S = {"alert": 15, "baseline": 60}
 RECOVERY_S, PAUSE_S = 360, 20
@@ -36,22 +36,22 @@ def steady(testbed: DrillTestbed, minutes: int) -> bool:
 
 def inject(testbed: DrillTestbed, fault: DrillFault, table: Table) -> bool:
     """Causes a fault, adds its row to the table, and returns whether it was reported in time and with its cause."""
-    known, reports, named = testbed.anomalies(), dict[tuple[str, str], float](), ""
+    existing, reports, diagnosis = testbed.anomalies(), dict[tuple[str, str], float](), ""
     with fault.cause(testbed) as pattern:
         began = time.monotonic()
-        while not named and time.monotonic() - began < LIMITS_S["baseline"]:
+        while not diagnosis and time.monotonic() - began < LIMITS_S["baseline"]:
             time.sleep(0.25)
             alerts, anomalies, seconds = testbed.alerts("firing"), testbed.anomalies(), time.monotonic() - began
-            for id in anomalies.keys() - known.keys():
+            for id in anomalies.keys() - existing.keys():
                 if anomalies[id].startswith(fault.series):
                     reports.setdefault(("baseline", anomalies[id]), seconds)
             for alert in alerts:
                 reports.setdefault(("alert", alert["check"]), seconds)
                 if re.search(pattern, testbed.admin.get(f"/admin/alerts/{alert['id']}/")):
-                    named = f"yes, after {seconds:.1f} s: {alert['words']}"
+                    diagnosis = f"yes, after {seconds:.1f} s: {alert['words']}"
     is_in_time = any(seconds <= LIMITS_S[kind] for (kind, _), seconds in reports.items())
     first = next(((" ".join(by), f"{seconds:.1f} s") for by, seconds in reports.items()), ("nothing", "-"))
-    table.add_row(fault.title, *first, "yes" if is_in_time else "NO", named or "no")
+    table.add_row(fault.title, *first, "yes" if is_in_time else "NO", diagnosis or "no")
     return is_in_time
 
 
@@ -86,7 +86,7 @@ def main() -> int:
     parser.add_argument("--record", type=Path, metavar="FILE", help="gets the history of these minutes as JSON")
     parser.add_argument("--only", nargs="*", choices=FAULTS, default=list(FAULTS), help="the faults; may be none")
     options, directory = parser.parse_args(), Path(tempfile.mkdtemp(prefix="txstore-drill-"))
-    return kept_if_failed(directory, lambda: drill(directory, options))
+    return keep_on_failure(directory, lambda: drill(directory, options))
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from tests.e2e.drill.testbed import ADD, DrillTestbed
 from tests.support import small_disk
 from tests.support.processes import die_with_parent
 
-SYNC_DELAY_US, HELD_S, TRIES = 300_000, 60, 100
+SYNC_DELAY_US, HOLD_S, TRIES = 300_000, 60, 100
 
 
 @contextmanager
@@ -23,7 +23,7 @@ def killed_coordinator(testbed: DrillTestbed) -> Iterator[str]:
     for _ in range(TRIES):
         cluster.pause(leader)
         time.sleep(0.1)
-        if any(cluster.statistics(node)["in_doubt"]["count"] for node in cluster.numbers if node != leader):
+        if any(cluster.node_status(node)["in_doubt"]["count"] for node in cluster.node_ids if node != leader):
             break
         cluster.resume(leader)
         time.sleep(0.05)
@@ -64,7 +64,7 @@ def held_lock(testbed: DrillTestbed) -> Iterator[str]:
     with testbed.cluster.client(timeout=10.0) as client, client.transaction() as txn, ThreadPoolExecutor(1) as thread:
 
         def hold() -> None:
-            for _ in range(HELD_S // 5):
+            for _ in range(HOLD_S // 5):
                 time.sleep(5)
                 txn.execute(ADD, [0, 0])  # An idle transaction would be rolled back.
 

@@ -36,7 +36,7 @@ class DrillTestbed:
         self.rest, self.admin = ApiClient(web.address, web.token), AdminClient(web.address)
         self.admin.log_in(web.password)
         self.overdrafts = 0.1
-        self.is_over = threading.Event()
+        self.stopping = threading.Event()
 
     def alerts(self, state: str) -> list[dict[str, Any]]:
         return list(self.rest.request("GET", f"/api/v1/alerts?state={state}").body["results"])
@@ -54,7 +54,7 @@ class DrillTestbed:
         """Sends one client's share of PER_S transfers a second, and some reads."""
         rng, due = random.Random(threading.current_thread().name), time.monotonic()
         with self.cluster.client(timeout=10.0) as client:
-            while not self.is_over.wait(due - time.monotonic()):
+            while not self.stopping.wait(due - time.monotonic()):
                 due = max(due + rng.expovariate(PER_S / CLIENTS), time.monotonic() - 1)
                 source, target = rng.sample(range(ACCOUNTS), 2)
                 amount = 2 * BALANCE if rng.random() < self.overdrafts else 1
@@ -84,9 +84,9 @@ def running(directory: Path) -> Iterator[DrillTestbed]:
         web.start_beat()
         testbed = DrillTestbed(cluster, web, disk)
         threads = stack.enter_context(ThreadPoolExecutor(CLIENTS))
-        stack.callback(testbed.is_over.set)
+        stack.callback(testbed.stopping.set)
         clients = [threads.submit(testbed.work) for _ in range(CLIENTS)]
         yield testbed
     for each in clients:
         each.result()
-    assert not cluster.unexpected, cluster.unexpected
+    assert not cluster.crashes, cluster.crashes

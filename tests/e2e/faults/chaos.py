@@ -25,14 +25,14 @@ from typing import Any
 from tests.e2e.faults.histories import FaultyCluster
 from tests.e2e.faults.kill import BankTest, Round
 from tests.support.clocks import ClockedCluster
-from tests.support.cluster import NotReady, kept_if_failed
+from tests.support.cluster import NotReady, keep_on_failure
 from tests.support.small_disk import filled, mounted
 from txstore.errors import StoreError
 from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
 from txstore.server.config.data_dir import DataDir
 
 FAULT_S = 6.0
-HEALS_S = 60.0  # a slower recovery is a violation
+MAX_RECOVERY_S = 60.0  # a slower recovery is a violation
 OVERLAP_S = 4
 DISK = "1500m"
 CONSTANTS = {"segment_bytes": 1_000_000, "compact_bytes": 1_000_000}
@@ -47,7 +47,7 @@ class ChaosCluster(ClockedCluster, FaultyCluster):
         self.secret = DataDir(directory).cluster_secret_file
 
 
-def change_bytes(file: Path) -> None:
+def flip_bits(file: Path) -> None:
     """Flips one bit in every page, even if the file is in use."""
     with file.open("r+b") as opened:
         for at in range(PAGE_BYTES // 2, file.stat().st_size, PAGE_BYTES):
@@ -63,23 +63,23 @@ class ChaosTest(BankTest):
     def __init__(self, cluster: ChaosCluster, disk: Path, seed: int, rate: float) -> None:
         super().__init__(cluster, seed, rate)
         self.cluster: ChaosCluster = cluster
-        self.healed_s: dict[str, list[float]] = {}
+        self.recovery_s: dict[str, list[float]] = {}
         self._disk, self._hours = disk, 0
         self.faults: dict[str, Callable[[int], list[int]]] = {
-            "changed bytes": self.change_stores,
+            "changed bytes": self.corrupt_stores,
             "missing segment": self.hide_segment,
             "full disk": self.fill_disk,
             "one clock jumps": lambda node: self.set_clocks([node]),
-            "credentials replaced": self.replace_credentials,
-            "cut off": self.cut_off,
-            "all clocks jump": lambda _: self.set_clocks(self.cluster.numbers),
+            "credentials replaced": self.rotate_credentials,
+            "cut off": self.partition,
+            "all clocks jump": lambda _: self.set_clocks(self.cluster.node_ids),
         }
 
-    def change_stores(self, node: int) -> list[int]:
+    def corrupt_stores(self, node: int) -> list[int]:
         """Kills the node and damages its shards' stores. A running node would read little from the disk."""
         self.cluster.kill(node)
         for file in (self.cluster.data_dir(node) / "data" / "engines").glob("s*.db"):
-            change_bytes(file)
+            flip_bits(file)
         return [node]
 
     def hide_segment(self, node: int) -> list[int]:
@@ -94,7 +94,7 @@ class ChaosTest(BankTest):
     def fill_disk(self, _: int) -> list[int]:
         with filled(self._disk):
             time.sleep(FAULT_S)
-        return self.cluster.numbers
+        return self.cluster.node_ids
 
     def set_clocks(self, nodes: list[int]) -> list[int]:
         """Sets the clocks ahead and back in turn, further each time."""
@@ -102,39 +102,39 @@ class ChaosTest(BankTest):
         self.cluster.set_clocks(self._hours, *nodes)
         return nodes
 
-    def replace_credentials(self, _: int) -> list[int]:
+    def rotate_credentials(self, _: int) -> list[int]:
         commands = [self.cluster.rotate(role, OVERLAP_S) for role in (NODE, CLIENT, OPERATOR)]
         assert [command.wait(60) for command in commands] == [0, 0, 0]
-        return self.cluster.numbers
+        return self.cluster.node_ids
 
-    def cut_off(self, node: int) -> list[int]:
+    def partition(self, node: int) -> list[int]:
         """Cuts the node off from the others. Clients can still reach it."""
-        self.cluster.proxies.cut_off = node
+        self.cluster.proxies.isolated = node
         time.sleep(FAULT_S)
-        self.cluster.proxies.cut_off = 0
+        self.cluster.proxies.isolated = 0
         return [node]
 
     # -- one round
     def _inject(self, number: int, fault: str) -> tuple[Round, float]:
-        nodes = self.faults[fault](self.rng.choice(self.cluster.numbers))
+        nodes = self.faults[fault](self.rng.choice(self.cluster.node_ids))
         ended = time.monotonic()
         result = Round(number, fault, nodes)
         reason = self._wait_until_healthy(ended, is_damaged=fault == "changed bytes")
         if reason:
-            result.violations.append(f"not well {HEALS_S} s after the fault: {reason}")
-        self.healed_s.setdefault(fault, []).append(time.monotonic() - ended)
+            result.violations.append(f"not well {MAX_RECOVERY_S} s after the fault: {reason}")
+        self.recovery_s.setdefault(fault, []).append(time.monotonic() - ended)
         if fault == "missing segment":
-            self.cluster.forget_refused_starts(nodes[0])
+            self.cluster.ignore_failed_starts(nodes[0])
         return result, time.monotonic()
 
     def _wait_until_healthy(self, since: float, is_damaged: bool) -> str:
         """Waits for the recovery. Returns "", or the problem that remains at the deadline."""
         try:
-            self.cluster.wait_ready(HEALS_S, caught_up=True)
+            self.cluster.wait_ready(MAX_RECOVERY_S, caught_up=True)
         except NotReady as error:
             return str(error)
         reason = "?"
-        while reason and time.monotonic() < since + HEALS_S:
+        while reason and time.monotonic() < since + MAX_RECOVERY_S:
             time.sleep(0.1)
             reason = self._health_problem(since, is_damaged)
         return reason
@@ -153,12 +153,12 @@ class ChaosTest(BankTest):
         for group in status["groups"]:
             if any(replica["stopped"] for replica in group["replicas"]):
                 return f"a replica of {group['group']} is stopped"
-            if is_damaged and group["kind"] == "shard" and not _is_compared(group, ago_ms):
+            if is_damaged and group["kind"] == "shard" and not _is_verified(group, ago_ms):
                 return f"the replicas of {group['group']} have not compared all rows"
         return ""
 
 
-def _is_compared(group: dict[str, Any], within_ms: float) -> bool:
+def _is_verified(group: dict[str, Any], within_ms: float) -> bool:
     ago_ms = group["whole_compared_ago_ms"]
     return ago_ms is not None and ago_ms < within_ms
 
@@ -188,9 +188,9 @@ def run(directory: Path, minutes: float, seed: int, rate: float) -> int:
             number += 1
             result = chaos.round(number, fault)
             violations += len(result.violations)
-            print(f"{result.line()}  {chaos.healed_s[fault][-1]:6.1f} s", flush=True)
+            print(f"{result.line()}  {chaos.recovery_s[fault][-1]:6.1f} s", flush=True)
             print("".join(f"       {message}\n" for message in result.violations[:20]), end="", flush=True)
-    for fault, times in chaos.healed_s.items():
+    for fault, times in chaos.recovery_s.items():
         print(f"{fault:21} {len(times)} times, healed in {statistics.median(times):.1f} s, at most {max(times):.1f} s")
     print(f"{violations} violations")
     return int(violations > 0)
@@ -204,7 +204,7 @@ def main() -> int:
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="txstore-chaos-"))
     seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
-    return kept_if_failed(directory, lambda: run(directory, options.minutes, seed, options.rate))
+    return keep_on_failure(directory, lambda: run(directory, options.minutes, seed, options.rate))
 
 
 if __name__ == "__main__":

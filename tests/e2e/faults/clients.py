@@ -93,39 +93,39 @@ class TransferClient(ClientThread):
     def __init__(self, client_group: ClientGroup, shared: SharedState, worker_id: int, client: int) -> None:
         super().__init__(client_group, shared, worker_id)
         self.client = client
-        self.moves = bank.TransferGenerator(client, client_group.shards, self.rng)
+        self.generator = bank.TransferGenerator(client, client_group.shards, self.rng)
         self.cluster = client_group.client()
 
     def interval(self) -> float:
         return self.rng.uniform(0.5, 1.5) / self.client_group.rate
 
     def step(self) -> None:
-        number, source, target, amount, shards = self.moves.draw()
+        id, source, target, amount, shards = self.generator.draw()
         begun = time.monotonic()
         self.shared.running[self.client] = shards[0]
         try:
-            response, status, transaction, commit_ts, reason = self.submit(number, source, target, amount)
+            response, status, transaction, commit_ts, reason = self.submit(id, source, target, amount)
         finally:
             self.shared.running[self.client] = 0
-        ended, asked = time.monotonic(), ""
+        ended, resolved_by = time.monotonic(), ""
         if response == audit.UNKNOWN and not status:
-            status, asked = self._resolve(transaction, number)
+            status, resolved_by = self._resolve(transaction, id)
         self.shared.record_commit(commit_ts)
         transfer = audit.Transfer(
-            number, type(self).__name__, source, target, amount, shards, begun, ended, response, status, transaction,
-            commit_ts, asked, reason,
+            id, type(self).__name__, source, target, amount, shards, begun, ended, response, status, transaction,
+            commit_ts, resolved_by, reason,
         )  # fmt: skip
         self.shared.report("transfer", transfer)
 
     @abstractmethod
-    def submit(self, number: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
+    def submit(self, id: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
         """Returns (answer, status, transaction, commit_ts, reason). The status is "" if it has not been asked for."""
 
     @abstractmethod
     def look_up(self, transaction: str, fence: bool) -> str:
         """Returns the state as txstore.protocol.requests names it. The caller retries after StoreError or HTTPError."""
 
-    def _resolve(self, transaction: str, number: int) -> tuple[str, str]:
+    def _resolve(self, transaction: str, id: int) -> tuple[str, str]:
         """Returns (COMMITTED or ABORTED, "status" or "fence") after checking the ledger, or reports a violation."""
         fence = self.rng.random() < 0.5
         deadline, tries, reason = time.monotonic() + RESOLVE_S, 0, ""
@@ -135,34 +135,34 @@ class TransferClient(ClientThread):
             try:
                 state = self.look_up(transaction, fence)
                 if state in (COMMITTED, ABORTED):
-                    self._compare_ledger(transaction, number, state)
+                    self._compare_ledger(transaction, id, state)
                     return (audit.COMMITTED if state == COMMITTED else audit.ABORTED), "fence" if fence else "status"
                 reason = state
             except (StoreError, httpx.HTTPError) as error:
                 reason = str(error)
             time.sleep(0.1)
         self.shared.violation(
-            f"the status of {transaction} (ledger {number}) was still unknown after {RESOLVE_S} s: {reason}"
+            f"the status of {transaction} (ledger {id}) was still unknown after {RESOLVE_S} s: {reason}"
         )
         return audit.NO_TXN_ID, ""
 
-    def _compare_ledger(self, transaction: str, number: int, state: str) -> None:
+    def _compare_ledger(self, transaction: str, id: int, state: str) -> None:
         """Checks that a read after the status agrees with it, however late the old leaders are."""
         try:
-            reply = self.cluster.submit(bank.read_request((bank.READ_ENTRY, [number])))
+            reply = self.cluster.submit(bank.read_request((bank.READ_ENTRY, [id])))
         except StoreError:
             return
         if reply.results[0].rows[0][0] != (state == COMMITTED):
-            self.shared.violation(f"{transaction} is {state}, but ledger {number} says otherwise at {reply.ts}")
+            self.shared.violation(f"{transaction} is {state}, but ledger {id} says otherwise at {reply.ts}")
 
 
 class PythonTransferClient(TransferClient):
     """Uses the Python client. Every second transfer has a short timeout, so that some lose their answer."""
 
-    def submit(self, number: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
-        timeout_ms = SHORT_TIMEOUT_MS if number % 2 else LONG_TIMEOUT_MS
+    def submit(self, id: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
+        timeout_ms = SHORT_TIMEOUT_MS if id % 2 else LONG_TIMEOUT_MS
         try:
-            reply = self.cluster.submit(bank.transfer_request(number, source, target, amount, timeout_ms))
+            reply = self.cluster.submit(bank.transfer_request(id, source, target, amount, timeout_ms))
         except StoreError as error:
             info = error.info
             if info.outcome == HAPPENED:
@@ -181,9 +181,9 @@ class RestTransferClient(TransferClient):
         super().__init__(client_group, shared, worker_id, client)
         self.rest = http_client(client_group.web, client_group.token)
 
-    def submit(self, number: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
-        timeout_ms = SHORT_TIMEOUT_MS if number % 2 else LONG_TIMEOUT_MS
-        statements = [statement(*each, 1) for each in bank.transfer_statements(number, source, target, amount)]
+    def submit(self, id: int, source: int, target: int, amount: int) -> tuple[str, str, str, int, str]:
+        timeout_ms = SHORT_TIMEOUT_MS if id % 2 else LONG_TIMEOUT_MS
+        statements = [statement(*each, 1) for each in bank.transfer_statements(id, source, target, amount)]
         try:
             response = self.rest.post(PATH, json={"statements": statements, "timeout_ms": timeout_ms})
         except httpx.TransportError as error:
@@ -191,13 +191,13 @@ class RestTransferClient(TransferClient):
         status, headers, body = response.status_code, response.headers, response.json()
         if status == 200:
             return audit.COMMITTED, "", body["id"], int(body["commit_ts"] or 0), ""
-        named = str(body.get("transaction") or headers.get("Location", "").rpartition("/")[2])
+        txn_id = str(body.get("transaction") or headers.get("Location", "").rpartition("/")[2])
         reason = f"{status} {body.get('code')}: {body.get('detail')}"
         if body.get("outcome") == HAPPENED:
-            return audit.COMMITTED, "", named, 0, reason
+            return audit.COMMITTED, "", txn_id, 0, reason
         if body.get("outcome") == UNKNOWN:
-            return audit.UNKNOWN, "" if named else audit.NO_TXN_ID, named, 0, reason
-        return audit.REFUSED, "", named, 0, reason
+            return audit.UNKNOWN, "" if txn_id else audit.NO_TXN_ID, txn_id, 0, reason
+        return audit.REFUSED, "", txn_id, 0, reason
 
     def look_up(self, transaction: str, fence: bool) -> str:
         response = self.rest.post(f"{PATH}/{transaction}/fence") if fence else self.rest.get(f"{PATH}/{transaction}")
@@ -234,15 +234,15 @@ class Reader(ClientThread):
     def __init__(self, client_group: ClientGroup, shared: SharedState, worker_id: int, node: int) -> None:
         super().__init__(client_group, shared, worker_id)
         self.node, self.cluster = node, client_group.client(node)
-        self.freshness = Freshness(client_group.shards, shared)
+        self.freshness = StaleReadCheck(client_group.shards, shared)
 
     def interval(self) -> float:
         return 0.05 if self.shared.fast_probing.value else 0.2
 
     def step(self) -> None:
-        verify = self.freshness.note()
+        verify = self.freshness.begin_read()
         try:
-            reply = self.cluster.submit(bank.read_request(*Freshness.QUERIES, timeout_ms=5000))
+            reply = self.cluster.submit(bank.read_request(*StaleReadCheck.QUERIES, timeout_ms=5000))
         except StoreError:
             return
         for message in verify(reply):
@@ -250,7 +250,7 @@ class Reader(ClientThread):
         self.shared.report("read", self.node)
 
 
-class Freshness:
+class StaleReadCheck:
     """Checks that a snapshot shows everything that was acknowledged before it was requested."""
 
     QUERIES: tuple[tuple[str, list[int]], ...] = ((bank.READ_COUNTERS, []), (bank.READ_TOTAL, []))
@@ -258,19 +258,19 @@ class Freshness:
     def __init__(self, shards: int, shared: SharedState) -> None:
         self.counters, self.shared = bank.counter_ids(shards), shared
 
-    def note(self) -> Callable[[Reply], list[str]]:
+    def begin_read(self) -> Callable[[Reply], list[str]]:
         """Call this before the read. It returns a function that lists the violations in the reply."""
-        newest, values = self.shared.newest.value, list(self.shared.acknowledged)
-        return lambda reply: self._verify(reply, newest, values)
+        max_commit_ts, values = self.shared.max_commit_ts.value, list(self.shared.acknowledged)
+        return lambda reply: self._verify(reply, max_commit_ts, values)
 
-    def _verify(self, reply: Reply, newest: int, values: list[int]) -> list[str]:
+    def _verify(self, reply: Reply, max_commit_ts: int, values: list[int]) -> list[str]:
         found = []
-        if reply.ts < newest:
-            found.append(f"a snapshot at {reply.ts}, older than {newest}, which had been acknowledged")
-        shown: dict[int, int] = dict(map(tuple, reply.results[0].rows))
+        if reply.ts < max_commit_ts:
+            found.append(f"a snapshot at {reply.ts}, older than {max_commit_ts}, which had been acknowledged")
+        counters: dict[int, int] = dict(map(tuple, reply.results[0].rows))
         for shard, row in self.counters.items():
-            if shown.get(row, -1) < values[shard]:
-                found.append(f"s{shard}'s counter as {shown.get(row)}, {values[shard]} had been acknowledged")
+            if counters.get(row, -1) < values[shard]:
+                found.append(f"s{shard}'s counter as {counters.get(row)}, {values[shard]} had been acknowledged")
         total = [bank.ACCOUNTS * bank.START_BALANCE, bank.ACCOUNTS]
         if [int(value) for value in reply.results[1].rows[0]] != total:
             found.append(f"a total of {reply.results[1].rows[0]}, not {total}")

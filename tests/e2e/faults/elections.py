@@ -11,14 +11,14 @@ from typing import Any
 
 from nodes.core.paxos.ballots import node_of
 from nodes.recorders.activity import BECAME_LEADER
-from tests.support.cluster import LocalCluster, NotReady, number_of
+from tests.support.cluster import LocalCluster, NotReady, node_id_of
 
 Status = dict[str, Any]
 
 
 def leaders(status: Status) -> dict[str, int]:
     """Returns each group's leader, or 0 if it has none."""
-    return {group["group"]: number_of(group["leader"] or 0) for group in status["groups"]}
+    return {group["group"]: node_id_of(group["leader"] or 0) for group in status["groups"]}
 
 
 def preferred(status: Status) -> dict[str, int]:
@@ -29,12 +29,12 @@ def preferred(status: Status) -> dict[str, int]:
 def epochs(status: Status) -> dict[str, int]:
     """Returns a number for each group that rises by one per election."""
     return {
-        group["group"]: number_of_ballot(group["epoch"]) if group["group"][0] == "c" else group["epoch"]
+        group["group"]: ballot_round(group["epoch"]) if group["group"][0] == "c" else group["epoch"]
         for group in status["groups"]
     }
 
 
-def number_of_ballot(ballot: int) -> int:
+def ballot_round(ballot: int) -> int:
     return (ballot - node_of(ballot)) >> 8
 
 
@@ -43,7 +43,7 @@ def elections_between(before: dict[str, int], after: dict[str, int]) -> dict[str
     return {group: after[group] - epoch for group, epoch in before.items() if after.get(group, epoch) > epoch}
 
 
-def leads_at(status: Status, group: str, since: float) -> float | None:
+def elected_at(status: Status, group: str, since: float) -> float | None:
     """Returns the first wall-clock time after `since` at which a leader of the group began to serve."""
     began = [
         change["at_ms"] / 1000
@@ -55,8 +55,8 @@ def leads_at(status: Status, group: str, since: float) -> float | None:
 
 def misplaced(status: Status) -> dict[str, int]:
     """Returns the preferred leader of each group that it does not lead."""
-    led = leaders(status)
-    return {group: node for group, node in preferred(status).items() if led[group] != node}
+    current = leaders(status)
+    return {group: node for group, node in preferred(status).items() if current[group] != node}
 
 
 def rebalance(cluster: LocalCluster, seconds: float, timeout_s: float) -> int:
@@ -65,14 +65,14 @@ def rebalance(cluster: LocalCluster, seconds: float, timeout_s: float) -> int:
     Rebalancing slows down after several failures, so after `seconds` it transfers the remaining groups by hand. Returns
     how many it transferred.
     """
-    begun, asked = time.monotonic(), 0
-    while wrong := misplaced(cluster.status()):
+    begun, transferred = time.monotonic(), 0
+    while pending := misplaced(cluster.status()):
         if time.monotonic() - begun > timeout_s:
-            raise NotReady(f"leaders are not spread again after {timeout_s} s: {wrong}")
+            raise NotReady(f"leaders are not spread again after {timeout_s} s: {pending}")
         if time.monotonic() - begun > seconds:
             with cluster.operator() as client:
-                for group, node in wrong.items():
+                for group, node in pending.items():
                     client.transfer_leader(group, node, timeout=10)
-                    asked += 1
+                    transferred += 1
         time.sleep(0.1)
-    return asked
+    return transferred

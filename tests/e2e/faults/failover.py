@@ -42,10 +42,18 @@ from tests.e2e.faults.failover_clients import (
     WriteCollector,
     WriterGroup,
 )
-from tests.e2e.faults.failover_report import KILL, MAX_DOWNTIME_S, STOP, FailoverRound, SteadyState, missed_by, summary
+from tests.e2e.faults.failover_report import (
+    KILL,
+    MAX_DOWNTIME_S,
+    STOP,
+    FailoverRound,
+    SteadyState,
+    missed_limits,
+    summary,
+)
 from tests.e2e.faults.kill import DRAIN_S
 from tests.support import bank
-from tests.support.cluster import LocalCluster, NotReady, kept_if_failed
+from tests.support.cluster import LocalCluster, NotReady, keep_on_failure
 from txstore.client import Cluster
 from txstore.errors import StoreError
 
@@ -98,7 +106,7 @@ class Failover:
         self.collector.start()
         for process in self.processes:
             process.start()
-        self.stack.callback(self.shared.end_with, self.processes)
+        self.stack.callback(self.shared.stop_and_join, self.processes)
 
     # -- one round
 
@@ -108,7 +116,7 @@ class Failover:
         result = FailoverRound(number, action, self._target(number))
         self.shared.target = result.target
         self.shared.rate.value = self.rate / LOAD_CLIENTS
-        self._work()
+        self._resume_clients()
         time.sleep(QUIET_S + self.rng.random() / 2)
         self.shared.fast_probing.value = 1
         try:
@@ -121,63 +129,63 @@ class Failover:
 
     def _target(self, number: int) -> FailoverTarget:
         """Picks the nodes in turn, so that six rounds cover each node with both faults."""
-        victim = self.cluster.numbers[(number - 1) % len(self.cluster.numbers)]
-        led = elections.leaders(self.cluster.status())
-        shards = {int(group[1:]): node for group, node in led.items() if group[0] == "s" and group != "s0"}
-        coordinators = [int(group[1:]) for group, node in led.items() if group[0] == "c" and node == victim]
+        victim = self.cluster.node_ids[(number - 1) % len(self.cluster.node_ids)]
+        leaders = elections.leaders(self.cluster.status())
+        shards = {int(group[1:]): node for group, node in leaders.items() if group[0] == "s" and group != "s0"}
+        coordinators = [int(group[1:]) for group, node in leaders.items() if group[0] == "c" and node == victim]
         shard = self.rng.choice([shard for shard, node in shards.items() if node == victim])
         other = self.rng.choice([shard for shard, node in shards.items() if node != victim])
         return FailoverTarget(number, victim, shard, self.rng.choice(coordinators), other)
 
-    def _work(self) -> None:
+    def _resume_clients(self) -> None:
         self.collector.new_round()
         self.collector.reset()
         self.collector.violations.clear()
-        self.shared.work()
+        self.shared.resume()
 
     def _fail_node(self, result: FailoverRound) -> None:
-        lost = Moment(time.monotonic(), time.time())
+        fault = Instant(time.monotonic(), time.time())
         inject = self.cluster.kill if result.action == KILL else self.cluster.pause
         inject(result.target.victim)
-        self._wait(lambda: self.collector.first(SHARD, lost.at) and self.collector.first(TRANSFER, lost.at))
+        self._wait(lambda: self.collector.first(SHARD, fault.at) and self.collector.first(TRANSFER, fault.at))
         result.load = os.getloadavg()[0]
-        shard, transfer = self.collector.first(SHARD, lost.at), self.collector.first(TRANSFER, lost.at)
+        shard, transfer = self.collector.first(SHARD, fault.at), self.collector.first(TRANSFER, fault.at)
         if shard is None or transfer is None:
             result.violations.append(f"not back {MAX_DOWNTIME_S:.0f} s after the loss")
             return
-        result.shard_s, result.transfer_s = shard.ended - lost.at, transfer.ended - lost.at
+        result.shard_s, result.transfer_s = shard.ended - fault.at, transfer.ended - fault.at
         with suppress(StoreError):
-            self._split_into_phases(result, lost, max(shard, transfer, key=lambda write: write.ended))
-        self._wait(lambda: self.collector.slowest(KEYED, lost.at) and self.collector.slowest(UNKEYED, lost.at))
-        keyed, unkeyed = self.collector.slowest(KEYED, lost.at), self.collector.slowest(UNKEYED, lost.at)
-        result.keyed_s, result.unkeyed_s = (each.ended - lost.at if each else None for each in (keyed, unkeyed))
+            self._split_into_phases(result, fault, max(shard, transfer, key=lambda write: write.ended))
+        self._wait(lambda: self.collector.slowest(KEYED, fault.at) and self.collector.slowest(UNKEYED, fault.at))
+        keyed, unkeyed = self.collector.slowest(KEYED, fault.at), self.collector.slowest(UNKEYED, fault.at)
+        result.keyed_s, result.unkeyed_s = (each.ended - fault.at if each else None for each in (keyed, unkeyed))
 
     @staticmethod
-    def _wait(holds: Callable[[], object]) -> None:
+    def _wait(condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + MAX_DOWNTIME_S
-        while not holds() and time.monotonic() < deadline:
+        while not condition() and time.monotonic() < deadline:
             time.sleep(0.01)
 
-    def _split_into_phases(self, result: FailoverRound, lost: Moment, write: Write) -> None:
+    def _split_into_phases(self, result: FailoverRound, fault: Instant, write: Write) -> None:
         """Splits this write's time into its parts. It records nothing if the nodes' reports are incomplete."""
-        survivors = [node for node in self.cluster.numbers if node != result.target.victim]
+        survivors = [node for node in self.cluster.node_ids if node != result.target.victim]
         with self.cluster.client(*survivors, timeout=10.0) as client:
             steps = client.trace(write.id, timeout=10).steps
             status = client.status(timeout=10)
         needed = {f"s{result.target.shard}"} | ({f"c{result.target.coordinator}"} if write.kind == TRANSFER else set())
         needed |= {"c1"} if elections.preferred(status)["c1"] == result.target.victim else set()  # the oracle
-        served = [elections.leads_at(status, group, lost.wall) for group in sorted(needed)]
-        answered = [step.at_us / 1e6 for step in steps if step.step == ANSWERED and not step.group]
-        known = [at for at in served if at is not None]
-        if answered and len(known) == len(served):
-            result.election_s = max(known) - lost.wall
-            result.recovery_s = answered[-1] - max(known)
-            result.client_s = write.ended - lost.at - result.election_s - result.recovery_s
+        elected = [elections.elected_at(status, group, fault.wall) for group in sorted(needed)]
+        replied = [step.at_us / 1e6 for step in steps if step.step == ANSWERED and not step.group]
+        times = [at for at in elected if at is not None]
+        if replied and len(times) == len(elected):
+            result.election_s = max(times) - fault.wall
+            result.recovery_s = replied[-1] - max(times)
+            result.client_s = write.ended - fault.at - result.election_s - result.recovery_s
 
     def _restore_node(self, result: FailoverRound) -> None:
         begun = time.monotonic()
-        back = self.cluster.start if result.action == KILL else self.cluster.resume
-        back(result.target.victim)
+        restore = self.cluster.start if result.action == KILL else self.cluster.resume
+        restore(result.target.victim)
         try:
             self.cluster.wait_ready(TIMEOUT_S, caught_up=True)
             result.caught_up_s = time.monotonic() - begun
@@ -188,13 +196,13 @@ class Failover:
 
     def _pause_and_verify(self) -> list[str]:
         """Pauses the clients, compares every row with their results, and returns the violations."""
-        wrong = [] if self.shared.pause(DRAIN_S) else [f"not every client had its answers after {DRAIN_S} s"]
+        violations = [] if self.shared.pause(DRAIN_S) else [f"not every client had its answers after {DRAIN_S} s"]
         self.collector.catch_up(60)
         query = bank.read_request((bank.READ_ACCOUNTS, []), (bank.READ_COUNTERS, []))
         accounts, counters = ({row[0]: row[1] for row in each.rows} for each in self.client.submit(query).results)
-        wrong += self.collector.verify("accounts", accounts, failover_clients.START_BALANCE)
-        wrong += self.collector.verify("counters", counters, 0)
-        return wrong + self.collector.violations + self.cluster.unexpected
+        violations += self.collector.verify("accounts", accounts, failover_clients.START_BALANCE)
+        violations += self.collector.verify("counters", counters, 0)
+        return violations + self.collector.violations + self.cluster.crashes
 
     # -- no fault
 
@@ -204,35 +212,37 @@ class Failover:
         before = last = elections.epochs(self.cluster.status())
         self.shared.rate.value = UNLIMITED_RATE
         self.shared.target = FailoverTarget()
-        self._work()
+        self._resume_clients()
         begun, reported_at, loads = time.monotonic(), 0.0, [os.getloadavg()[0]]
-        while (passed := time.monotonic() - begun) < minutes * 60:
-            time.sleep(min(SAMPLE_S, minutes * 60 - passed))
-            last = self._sample(last, passed)
-            if passed - reported_at >= REPORT_EVERY_S:
-                reported_at = passed
+        while (elapsed := time.monotonic() - begun) < minutes * 60:
+            time.sleep(min(SAMPLE_S, minutes * 60 - elapsed))
+            last = self._sample(last, elapsed)
+            if elapsed - reported_at >= REPORT_EVERY_S:
+                reported_at = elapsed
                 loads.append(os.getloadavg()[0])
-                print(f"{passed / 60:5.1f} min  {self._rate(passed):6.0f} writes/s  load {loads[-1]:.2f}", flush=True)
-        writes, wrong = self._rate(time.monotonic() - begun), self._pause_and_verify()
+                print(f"{elapsed / 60:5.1f} min  {self._rate(elapsed):6.0f} writes/s  load {loads[-1]:.2f}", flush=True)
+        writes, violations = self._rate(time.monotonic() - begun), self._pause_and_verify()
         after = elections.epochs(self.cluster.status())
-        return SteadyState(minutes, elections.elections_between(before, after), writes, statistics.mean(loads), wrong)
+        return SteadyState(
+            minutes, elections.elections_between(before, after), writes, statistics.mean(loads), violations
+        )
 
-    def _sample(self, last: dict[str, int], passed: float) -> dict[str, int]:
+    def _sample(self, last: dict[str, int], elapsed: float) -> dict[str, int]:
         """Returns the current epochs, and prints those that rose."""
         try:
             now = elections.epochs(self.client.status())
         except StoreError as error:
-            print(f"{passed / 60:5.1f} min  no status: {error}", flush=True)
+            print(f"{elapsed / 60:5.1f} min  no status: {error}", flush=True)
             return last
-        if rose := elections.elections_between(last, now):
-            print(f"{passed / 60:5.1f} min  elections: {rose}, load {os.getloadavg()[0]:.2f}", flush=True)
+        if increases := elections.elections_between(last, now):
+            print(f"{elapsed / 60:5.1f} min  elections: {increases}, load {os.getloadavg()[0]:.2f}", flush=True)
         return now
 
     def _rate(self, seconds: float) -> float:
-        return self.collector.happened / max(seconds, 0.001)
+        return self.collector.committed / max(seconds, 0.001)
 
 
-class Moment(NamedTuple):
+class Instant(NamedTuple):
     """`at` is monotonic time and `wall` is wall-clock time, both in seconds."""
 
     at: float
@@ -258,14 +268,14 @@ def run(directory: Path, rounds: int, minutes: float, seed: int, rate: float) ->
     with Failover(directory, seed, rate) as failover:
         results = run_rounds(failover, rounds)
         print("\n".join(summary(results)), flush=True)
-        missed = missed_by(results)
+        missed = missed_limits(results)
         violations = [each for result in results for each in result.violations]
         if minutes:
-            calm = failover.run_steady_state(minutes)
-            violations += calm.violations
-            missed += calm.missed()
-            print(calm.line(), flush=True)
-        print(f"outcomes: {dict(sorted(failover.collector.counted.items()))}")
+            steady = failover.run_steady_state(minutes)
+            violations += steady.violations
+            missed += steady.missed()
+            print(steady.line(), flush=True)
+        print(f"outcomes: {dict(sorted(failover.collector.counts.items()))}")
         for reason, count in failover.collector.refused.most_common(12):
             print(f"  {count} x {reason}")
     print(f"{len(violations)} violations")
@@ -284,7 +294,7 @@ def main() -> int:
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txstore-failover-"))
     seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
-    return kept_if_failed(directory, lambda: run(directory, options.rounds, options.minutes, seed, options.rate))
+    return keep_on_failure(directory, lambda: run(directory, options.rounds, options.minutes, seed, options.rate))
 
 
 if __name__ == "__main__":

@@ -77,7 +77,7 @@ class Write(NamedTuple):
     answered: bool
     id: str
     changes: list[tuple[str, int, int]]
-    why: str
+    reason: str
 
 
 @dataclass
@@ -93,25 +93,27 @@ def rows_of(shards: int) -> dict[int, list[int]]:
     """Returns the row ids on each shard, which are the same in both tables."""
     found: dict[int, list[int]] = {shard: [] for shard in range(1, shards + 1)}
     row = 0
-    while any(len(known) < ROWS for known in found.values()):
+    while any(len(row_ids) < ROWS for row_ids in found.values()):
         row += 1
-        known = found[bank.account_shard(row, shards)]
-        if len(known) < ROWS:
-            known.append(row)
+        row_ids = found[bank.account_shard(row, shards)]
+        if len(row_ids) < ROWS:
+            row_ids.append(row)
     return found
 
 
 def create(cluster: Cluster, rows: dict[int, list[int]]) -> None:
     """Creates the tables and their rows."""
-    every = sorted(row for known in rows.values() for row in known)
+    all_ids = sorted(row for row_ids in rows.values() for row in row_ids)
     for table in TABLES:
         cluster.execute(table)
-    cluster.execute(f"INSERT INTO accounts (id, balance) VALUES {', '.join(f'({r}, {START_BALANCE})' for r in every)}")
-    cluster.execute(f"INSERT INTO counters (id, value) VALUES {', '.join(f'({row}, 0)' for row in every)}")
+    cluster.execute(
+        f"INSERT INTO accounts (id, balance) VALUES {', '.join(f'({r}, {START_BALANCE})' for r in all_ids)}"
+    )
+    cluster.execute(f"INSERT INTO counters (id, value) VALUES {', '.join(f'({row}, 0)' for row in all_ids)}")
 
 
 class Writer(ClientThread):
-    """Writes rows. `client_avoiding(lost)` returns a client that avoids that node."""
+    """Writes rows. `client_avoiding(victim)` returns a client that avoids that node."""
 
     kind = LOAD
 
@@ -120,27 +122,27 @@ class Writer(ClientThread):
         self.writer_group, self.failover_state = writer_group, shared
         self._clusters: dict[int, Cluster] = {}
 
-    def client_avoiding(self, lost: int) -> Cluster:
-        if lost not in self._clusters:
-            self._clusters[lost] = self.writer_group.client(
-                *(node for node in self.writer_group.addresses if node != lost)
+    def client_avoiding(self, victim: int) -> Cluster:
+        if victim not in self._clusters:
+            self._clusters[victim] = self.writer_group.client(
+                *(node for node in self.writer_group.addresses if node != victim)
             )
-        return self._clusters[lost]
+        return self._clusters[victim]
 
-    def any_key(self) -> uuid.UUID:
+    def random_key(self) -> uuid.UUID:
         return uuid.UUID(int=self.rng.getrandbits(128), version=4)
 
-    def increment(self, lost: int, shard: int, key: str = "") -> None:
+    def increment(self, victim: int, shard: int, key: str = "") -> None:
         row = self.rng.choice(self.writer_group.rows[shard])
         request = Request([Statement(bank.INCREMENT, [row], 1)], key=key)
-        self._write(self.client_avoiding(lost), request, [("counters", row, 1)])
+        self._write(self.client_avoiding(victim), request, [("counters", row, 1)])
 
-    def transfer(self, lost: int, shards: tuple[int, int], key: str) -> None:
-        amount = self.rng.randint(1, bank.MAX_MOVED)
+    def transfer(self, victim: int, shards: tuple[int, int], key: str) -> None:
+        amount = self.rng.randint(1, bank.MAX_AMOUNT)
         source, target = (self.rng.choice(self.writer_group.rows[shard]) for shard in shards)
         debit, credit, _ = bank.Transfer(0, source, target, amount).statements()
         changes = [("accounts", source, -amount), ("accounts", target, amount)]
-        self._write(self.client_avoiding(lost), Request([debit, credit], key=key), changes)
+        self._write(self.client_avoiding(victim), Request([debit, credit], key=key), changes)
 
     def _write(self, cluster: Cluster, request: Request, changes: list[tuple[str, int, int]]) -> None:
         begun = time.monotonic()
@@ -185,7 +187,7 @@ class LoadWriter(Writer):
         if self.rng.random() < 0.5:
             self.increment(0, shards[0])
         else:
-            self.transfer(0, (shards[0], shards[1]), str(self.any_key()))
+            self.transfer(0, (shards[0], shards[1]), str(self.random_key()))
 
 
 class FailoverProbe(Writer):
@@ -206,13 +208,13 @@ class FailoverProbe(Writer):
             pair = (target.shard, target.other) if self.rng.random() < 0.5 else (target.other, target.shard)
             self.transfer(target.victim, pair, self._key(target.coordinator))
         else:
-            key = str(self.any_key()) if self.kind == KEYED else ""
+            key = str(self.random_key()) if self.kind == KEYED else ""
             self.increment(target.victim if self.kind == SHARD else 0, target.shard, key)
 
     def _key(self, coordinator: int) -> str:
         """Returns a new key whose commit group is that coordinator group."""
         while True:
-            key = self.any_key()
+            key = self.random_key()
             if ids.commit_group_of_key(key.bytes, min(3, len(self.writer_group.addresses))) == f"c{coordinator}":
                 return str(key)
 
@@ -243,17 +245,17 @@ class WriteCollector(Collector):
         self.acknowledged: list[Write] = []  # of probes, since `reset`
         self.sums: Counter[tuple[str, int]] = Counter()  # the certain change of each (table, row)
         self.indeterminate: Counter[tuple[str, int]] = Counter()  # the possible additional change
-        self.happened = 0  # writes of all kinds, since `reset`
+        self.committed = 0  # writes of all kinds, since `reset`
         self.refused: Counter[str] = Counter()  # counts failed and unanswered writes by kind and reason
 
     def reset(self) -> None:
-        self.acknowledged, self.happened = [], 0
+        self.acknowledged, self.committed = [], 0
 
     def _on_write(self, write: Write) -> None:
-        self.counted[f"{write.kind}, {write.outcome}"] += 1
-        self.happened += write.outcome == HAPPENED
-        if write.why:
-            self.refused[f"{write.kind}, {write.why[:90]}"] += 1
+        self.counts[f"{write.kind}, {write.outcome}"] += 1
+        self.committed += write.outcome == HAPPENED
+        if write.reason:
+            self.refused[f"{write.kind}, {write.reason[:90]}"] += 1
         if write.kind != LOAD and write.answered and write.outcome == HAPPENED:
             self.acknowledged.append(write)
         if write.outcome in (HAPPENED, UNKNOWN):
@@ -276,9 +278,9 @@ class WriteCollector(Collector):
 
     def verify(self, table: str, values: dict[int, int], start: int) -> list[str]:
         """Describes each row with an impossible value. Unnamed writes have no key, and can only increase a value."""
-        wrong = []
+        violations = []
         for row, value in values.items():
             expected, extra = start + self.sums[table, row], self.indeterminate[table, row]
             if not expected <= value <= expected + extra:
-                wrong.append(f"{table} {row} is {value}, {expected} was acknowledged, {extra} more are unknown")
-        return wrong
+                violations.append(f"{table} {row} is {value}, {expected} was acknowledged, {extra} more are unknown")
+        return violations

@@ -12,7 +12,7 @@ from tests.e2e.faults.failover_clients import PROBES, FailoverTarget
 
 KILL, STOP = "kill", "stop"
 MAX_DOWNTIME_S = 30.0
-MEDIAN_S, WORST_S, MAX_NEEDLESS_ELECTIONS = 1.5, 3.0, 1
+MEDIAN_S, WORST_S, MAX_SPURIOUS_ELECTIONS = 1.5, 3.0, 1
 PHASES = ("election", "recovery", "client")
 
 
@@ -54,12 +54,12 @@ class FailoverRound:
 
         groups = f"s{self.target.shard} c{self.target.coordinator}"
         verdict = "" if not self.violations else f"  {len(self.violations)} VIOLATIONS"
-        by_hand = f" ({self.manual_transfers} asked for)" if self.manual_transfers else ""
+        manual = f" ({self.manual_transfers} asked for)" if self.manual_transfers else ""
         return (
             f"{self.number:>5}  {self.action} n{self.target.victim:<6} {groups:8} {seconds(self.shard_s):>7} "
             f"{seconds(self.transfer_s):>8} = {seconds(self.election_s):>8} {seconds(self.recovery_s):>8} "
             f"{seconds(self.client_s):>7}  {seconds(self.keyed_s):>7} {seconds(self.unkeyed_s):>7} "
-            f"{seconds(self.caught_up_s):>9} {seconds(self.rebalance_s):>7}  {self.load:>5.2f}{by_hand}{verdict}"
+            f"{seconds(self.caught_up_s):>9} {seconds(self.rebalance_s):>7}  {self.load:>5.2f}{manual}{verdict}"
         )
 
 
@@ -74,26 +74,26 @@ class SteadyState:
     violations: list[str] = field(default_factory=list)
 
     @property
-    def needless(self) -> int:
+    def spurious(self) -> int:
         return sum(self.elections.values())
 
     def missed(self) -> list[str]:
         """Returns a message if the limit is missed."""
-        needless = f"{self.needless} needless elections, at most {MAX_NEEDLESS_ELECTIONS} is allowed"
-        return [needless] if self.needless > MAX_NEEDLESS_ELECTIONS else []
+        spurious = f"{self.spurious} needless elections, at most {MAX_SPURIOUS_ELECTIONS} is allowed"
+        return [spurious] if self.spurious > MAX_SPURIOUS_ELECTIONS else []
 
     def line(self) -> str:
         groups = f" ({self.elections})" if self.elections else ""
         return (
-            f"full load for {self.minutes:g} minutes: {self.needless} needless elections{groups}, "
+            f"full load for {self.minutes:g} minutes: {self.spurious} needless elections{groups}, "
             f"{self.writes_per_second:.0f} writes/s, load {self.load:.2f}"
         )
 
 
 def format_percentiles(values: list[float]) -> str:
     """Formats the median, the 90th percentile and the maximum."""
-    high = statistics.quantiles(values, n=10, method="inclusive")[-1] if len(values) > 1 else values[0]
-    return f"median {statistics.median(values):.2f} s, p90 {high:.2f} s, most {max(values):.2f} s"
+    p90 = statistics.quantiles(values, n=10, method="inclusive")[-1] if len(values) > 1 else values[0]
+    return f"median {statistics.median(values):.2f} s, p90 {p90:.2f} s, most {max(values):.2f} s"
 
 
 def by_fault(rounds: list[FailoverRound]) -> dict[str, list[FailoverRound]]:
@@ -101,33 +101,33 @@ def by_fault(rounds: list[FailoverRound]) -> dict[str, list[FailoverRound]]:
     chosen = {
         action: [result for result in rounds if action in (result.action, "all")] for action in (KILL, STOP, "all")
     }
-    return {f"{action}, {len(known)} rounds": known for action, known in chosen.items() if known}
+    return {f"{action}, {len(subset)} rounds": subset for action, subset in chosen.items() if subset}
 
 
 def summary(rounds: list[FailoverRound]) -> list[str]:
     """Formats the figures for each fault and for all rounds."""
-    message = []
+    lines = []
     for name, chosen in by_fault(rounds).items():
-        message.append(f"{name}: the slower write back {format_percentiles([result.downtime_s for result in chosen])}")
-        message += [
+        lines.append(f"{name}: the slower write back {format_percentiles([result.downtime_s for result in chosen])}")
+        lines += [
             f"  {kind} {format_percentiles([getattr(result, f'{kind}_s') or MAX_DOWNTIME_S for result in chosen])}"
             for kind in PROBES
         ]
-        known = [result for result in chosen if result.election_s]
-        total = sum(result.election_s + result.recovery_s + result.client_s for result in known)
-        for share in PHASES if known else ():
-            values = [getattr(result, f"{share}_s") for result in known]
-            message.append(f"  {share} {format_percentiles(values)}, {sum(values) / total:.0%} of the time")
-    return message
+        subset = [result for result in chosen if result.election_s]
+        total = sum(result.election_s + result.recovery_s + result.client_s for result in subset)
+        for phase in PHASES if subset else ():
+            values = [getattr(result, f"{phase}_s") for result in subset]
+            lines.append(f"  {phase} {format_percentiles(values)}, {sum(values) / total:.0%} of the time")
+    return lines
 
 
-def missed_by(rounds: list[FailoverRound]) -> list[str]:
+def missed_limits(rounds: list[FailoverRound]) -> list[str]:
     """Returns a message for each missed limit, per fault and overall."""
     missed = []
     for name, chosen in by_fault(rounds).items():
-        back = [result.downtime_s for result in chosen]
-        if statistics.median(back) > MEDIAN_S:
-            missed.append(f"{name}: median {statistics.median(back):.2f} s, at most {MEDIAN_S} s is allowed")
-        if max(back) > WORST_S:
-            missed.append(f"{name}: most {max(back):.2f} s, at most {WORST_S} s is allowed")
+        downtimes = [result.downtime_s for result in chosen]
+        if statistics.median(downtimes) > MEDIAN_S:
+            missed.append(f"{name}: median {statistics.median(downtimes):.2f} s, at most {MEDIAN_S} s is allowed")
+        if max(downtimes) > WORST_S:
+            missed.append(f"{name}: most {max(downtimes):.2f} s, at most {WORST_S} s is allowed")
     return missed

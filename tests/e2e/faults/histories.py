@@ -23,14 +23,14 @@ from typing import Any
 from monitoring.checks.states import OK
 from monitoring.selfcheck.run import SelfCheckOptions, WorkloadResult, run
 from tests.e2e.faults.proxy import NO_FAULTS, MessageFaults, Proxies
-from tests.support.clocks import library
+from tests.support.clocks import faketime_path
 from tests.support.cluster import HOST, LocalCluster, free_ports
 
 LOSSY = MessageFaults(dropped=0.05)
 SLOW = MessageFaults(delayed=0.3, delay_s=0.3)
 DUPLICATING = MessageFaults(repeated=0.3)
 MIXED = MessageFaults(dropped=0.03, repeated=0.1, delayed=0.1, delay_s=1.0)
-HOURS = (-30, -3, 3, 30)
+SKEW_HOURS = (-30, -3, 3, 30)
 FAULT_S, QUIET_S, STOP_S = 2.0, 1.0, 3.0
 
 
@@ -39,9 +39,9 @@ class FaultyCluster(LocalCluster):
 
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
-        self.hours = dict.fromkeys(self.numbers, 0)
+        self.skew_hours = dict.fromkeys(self.node_ids, 0)
         proxy_ports = {node: _port(address) for node, address in self.addresses.items()}
-        node_ports = dict(zip(self.numbers, free_ports(len(self.numbers)), strict=True))
+        node_ports = dict(zip(self.node_ids, free_ports(len(self.node_ids)), strict=True))
         self.addresses = {node: f"{HOST}:{port}" for node, port in node_ports.items()}
         for node, port in node_ports.items():
             config = self.data_dir(node) / "config.toml"
@@ -52,9 +52,13 @@ class FaultyCluster(LocalCluster):
 
     def wrapper_of(self, node: int) -> Sequence[str]:
         """`env` execs the node, so the pid stays the same."""
-        if not self.hours[node]:
+        if not self.skew_hours[node]:
             return self.wrapper
-        clock = [f"FAKETIME={self.hours[node]:+d}h", "FAKETIME_DONT_FAKE_MONOTONIC=1", f"LD_PRELOAD={library()}"]
+        clock = [
+            f"FAKETIME={self.skew_hours[node]:+d}h",
+            "FAKETIME_DONT_FAKE_MONOTONIC=1",
+            f"LD_PRELOAD={faketime_path()}",
+        ]
         return [*self.wrapper, "env", *clock]
 
 
@@ -81,7 +85,7 @@ class Nemesis:
         }
 
     @property
-    def turn_s(self) -> float:
+    def cycle_s(self) -> float:
         """Estimates the time that all faults take."""
         return len(self.faults) * (FAULT_S + QUIET_S) + 2
 
@@ -94,18 +98,18 @@ class Nemesis:
         self.cluster.proxies.message_faults = NO_FAULTS
 
     def _random_node(self) -> int:
-        return self.rng.choice(self.cluster.numbers)
+        return self.rng.choice(self.cluster.node_ids)
 
     def kill_one(self) -> None:
         self.cluster.kill(self._random_node())
         time.sleep(FAULT_S)
 
     def kill_all(self) -> None:
-        self.cluster.kill(*self.cluster.numbers)
+        self.cluster.kill(*self.cluster.node_ids)
         time.sleep(FAULT_S)
 
     def stop_one(self) -> None:
-        self.cluster.stop_continue(self._random_node(), STOP_S)
+        self.cluster.pause_for(self._random_node(), STOP_S)
 
     def message_faults(self, message_faults: MessageFaults) -> None:
         self.cluster.proxies.message_faults = message_faults
@@ -115,12 +119,12 @@ class Nemesis:
     def set_clock(self) -> None:
         """Restarts one node with a wrong clock, and corrects any other node's clock."""
         node = self._random_node()
-        for other in self.cluster.numbers:
-            was, self.cluster.hours[other] = self.cluster.hours[other], 0
-            if was and other != node:
+        for other in self.cluster.node_ids:
+            previous, self.cluster.skew_hours[other] = self.cluster.skew_hours[other], 0
+            if previous and other != node:
                 self.cluster.kill(other)
-        self.cluster.hours[node] = self.rng.choice(HOURS)
-        self.report(f"n{node} is {self.cluster.hours[node]:+d} h off")
+        self.cluster.skew_hours[node] = self.rng.choice(SKEW_HOURS)
+        self.report(f"n{node} is {self.cluster.skew_hours[node]:+d} h off")
         self.cluster.kill(node)
         time.sleep(FAULT_S)
 
@@ -141,7 +145,7 @@ def faulty_cluster(directory: Path) -> Iterator[FaultyCluster]:
     finally:
         cluster.terminate()
         cluster.proxies.stop()
-    assert not cluster.unexpected, cluster.unexpected
+    assert not cluster.crashes, cluster.crashes
 
 
 def one_round(cluster: FaultyCluster, clients: int, report: Callable[[str], None]) -> list[WorkloadResult]:
@@ -149,7 +153,7 @@ def one_round(cluster: FaultyCluster, clients: int, report: Callable[[str], None
     nemesis = Nemesis(cluster, report)
     found: list[WorkloadResult] = []
     begun = threading.Event()
-    options = SelfCheckOptions(nemesis.turn_s, clients)
+    options = SelfCheckOptions(nemesis.cycle_s, clients)
 
     def check() -> None:
         with cluster.client(timeout=10.0) as client:
@@ -188,14 +192,14 @@ def main() -> int:
     with faulty_cluster(directory / "cluster") as cluster:
         for number in range(1, arguments.rounds + 1):
             findings = one_round(cluster, arguments.clients, lambda message: print(f"  {message}", flush=True))
-            wrong = failures(findings)
-            failed += bool(wrong)
+            problems = failures(findings)
+            failed += bool(problems)
             counts = ", ".join(
                 f"{each.workload} {each.happened}/{each.did_not_happen}/{each.unknown}" for each in findings
             )
             message_faults = ", ".join(f"{count} {what}" for what, count in sorted(cluster.proxies.counts.items()))
             print(f"round {number}: {counts} (happened/did not/unknown); messages: {message_faults}", flush=True)
-            print("\n".join(wrong), end="\n" if wrong else "", flush=True)
+            print("\n".join(problems), end="\n" if problems else "", flush=True)
             cluster.wait_ready(60)
     print(f"{arguments.rounds} rounds, {failed} with anomalies" + (f"; the data is in {directory}" if failed else ""))
     if not failed:

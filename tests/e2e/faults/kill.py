@@ -1,7 +1,7 @@
 """Moves money while nodes are killed: `python -m tests.e2e.faults.kill --rounds N` (`make kill N=100`).
 
 In each round, one fault strikes (`node_faults.py`) and the recovery is timed. The clients then pause, and the bank is
-checked on one snapshot (`verification.py`). After a violation, the exit status is 1 and the data is kept.
+checked on one snapshot (`tests/support/audit.py`). After a violation, the exit status is 1 and the data is kept.
 
 `transfer` is the time from a kill -9 until a transfer that began after it is acknowledged. `shards` is the same for a
 write on the slowest shard. Its limits apply in `main`, but not to the three rounds in the test suite.
@@ -26,7 +26,7 @@ from tests.e2e.faults import clients, node_faults
 from tests.e2e.faults.observer import IN_DOUBT_MAX_MS, Collector, Observer
 from tests.e2e.faults.shared_state import SharedState
 from tests.support import audit, bank
-from tests.support.cluster import LocalCluster, NotReady, kept_if_failed
+from tests.support.cluster import LocalCluster, NotReady, keep_on_failure
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
@@ -35,7 +35,7 @@ from txstore.protocol.requests import Reply
 PYTHON_CLIENTS, REST_CLIENTS = 4, 3
 WORST_S, MEDIAN_S = 3.0, 1.5
 DRAIN_S = clients.RESOLVE_S + 15
-QUIET_S, AFTER_S = 1.0, 0.7
+QUIET_S, COOLDOWN_S = 1.0, 0.7
 
 
 @dataclass
@@ -59,7 +59,7 @@ class Round:
     def line(self) -> str:
         def count(response: str, status: str = "") -> int:
             return sum(
-                transfer.answer == response and status in ("", transfer.final_status) for transfer in self.transfers
+                transfer.outcome == response and status in ("", transfer.final_status) for transfer in self.transfers
             )
 
         def seconds(value: float | None) -> str:
@@ -87,7 +87,7 @@ class BankTest:
         self.web = WebServer(self.cluster)
         context = multiprocessing.get_context("spawn")
         shards = self.cluster.shards
-        workers = PYTHON_CLIENTS + REST_CLIENTS + shards + len(self.cluster.numbers)
+        workers = PYTHON_CLIENTS + REST_CLIENTS + shards + len(self.cluster.node_ids)
         self.shared = SharedState(context, PYTHON_CLIENTS + REST_CLIENTS, workers, shards)
         self.collector, self.observer = Collector(self.shared), Observer(self.cluster, self.shared)
         self.injector = node_faults.NodeFaultInjector(self.cluster, self.shared, self.rng, self.observer.leader)
@@ -98,7 +98,7 @@ class BankTest:
         ]
         self.balances: dict[int, int] = {}
         self.entries = 0
-        self.read_from = {client: client * bank.NUMBERS_PER_CLIENT for client in range(PYTHON_CLIENTS + REST_CLIENTS)}
+        self.read_from = {client: client * bank.IDS_PER_CLIENT for client in range(PYTHON_CLIENTS + REST_CLIENTS)}
 
     def _client_groups(self, seed: int, rate: float) -> list[clients.ClientGroup]:
         python_clients, rest_clients = (
@@ -110,7 +110,7 @@ class BankTest:
         first = clients.ClientGroup(
             *common, 0, python_clients=python_clients, probes=list(range(1, cluster.shards + 1))
         )
-        second = clients.ClientGroup(*common, first.workers, rest_clients=rest_clients, readers=cluster.numbers)
+        second = clients.ClientGroup(*common, first.workers, rest_clients=rest_clients, readers=cluster.node_ids)
         second.web, second.token = self.web.address, self.web.token
         return [first, second]
 
@@ -135,7 +135,7 @@ class BankTest:
         self.observer.start()
         for process in self.processes:
             process.start()
-        self.stack.callback(self.shared.end_with, self.processes)
+        self.stack.callback(self.shared.stop_and_join, self.processes)
 
     def __exit__(self, *_: object) -> None:
         self.shared.end()
@@ -146,12 +146,12 @@ class BankTest:
         begun = time.monotonic()
         self.collector.new_round()
         self.collector.violations.clear()
-        self.shared.work()
+        self.shared.resume()
         time.sleep(QUIET_S)
         self.shared.fast_probing.value = 1
         try:
             result, majority_at = self._inject(number, fault)
-            time.sleep(AFTER_S)
+            time.sleep(COOLDOWN_S)
         finally:
             self.shared.fast_probing.value = 0
             drained = self.shared.pause(DRAIN_S)
@@ -161,7 +161,7 @@ class BankTest:
         result.in_doubt_ms, too_old = self.observer.in_doubt(begun, majority_at)
         result.violations += too_old
         self.verify(result)
-        result.violations += self.collector.violations + self.cluster.unexpected
+        result.violations += self.collector.violations + self.cluster.crashes
         return result
 
     def _inject(self, number: int, fault: node_faults.Fault) -> tuple[Round, float]:
@@ -207,7 +207,7 @@ class BankTest:
         """Checks the accounts, the new ledger entries and the ledger's size on one snapshot."""
         self.collector.catch_up()
         round_result.transfers = self.collector.transfers
-        parts = [(bank.READ_LEDGER, [low, (client + 1) * bank.NUMBERS_PER_CLIENT])
+        parts = [(bank.READ_LEDGER, [low, (client + 1) * bank.IDS_PER_CLIENT])
                  for client, low in self.read_from.items()]  # fmt: skip
         reply = self._read((bank.READ_ACCOUNTS, []), (bank.READ_SIZE, []), (bank.READ_COUNTERS, []), *parts)
         after = {row[0]: row[1] for row in reply.results[0].rows}
@@ -221,7 +221,7 @@ class BankTest:
         self._verify_counters(round_result, {row[0]: row[1] for row in reply.results[2].rows})
         self.balances = after
         for transfer in round_result.transfers:
-            client = transfer.number // bank.NUMBERS_PER_CLIENT
+            client = transfer.number // bank.IDS_PER_CLIENT
             self.read_from[client] = max(self.read_from[client], transfer.number + 1)
 
     def _verify_counters(self, result: Round, values: dict[int, int]) -> None:
@@ -246,20 +246,20 @@ def run_rounds(directory: Path, rounds: int, seed: int, rate: float) -> Iterator
     with BankTest(LocalCluster(directory), seed, rate) as bank_test:
         for number in range(1, rounds + 1):
             yield bank_test.round(number, node_faults.FAULT_CYCLE[(number - 1) % len(node_faults.FAULT_CYCLE)])
-        print(f"seen: {dict(sorted(bank_test.collector.counted.items()))}")
+        print(f"seen: {dict(sorted(bank_test.collector.counts.items()))}")
 
 
 def summary(rounds: list[Round]) -> tuple[str, list[str]]:
     """Returns a summary of all rounds, and the missed limits."""
-    back = [result.shards_recovery_s for result in rounds if result.shards_recovery_s is not None]
-    if not back:
+    times = [result.shards_recovery_s for result in rounds if result.shards_recovery_s is not None]
+    if not times:
         return "no kill -9 in these rounds", []
-    median, worst = statistics.median(back), max(back)
+    median, worst = statistics.median(times), max(times)
     transfer = statistics.median(
         [result.transfer_recovery_s or 0 for result in rounds if result.shards_recovery_s is not None]
     )
     message = (
-        f"service back after {len(back)} kill -9: every shard median {median:.2f} s, worst {worst:.2f} s; "
+        f"service back after {len(times)} kill -9: every shard median {median:.2f} s, worst {worst:.2f} s; "
         f"any transfer median {transfer:.2f} s; oldest in doubt {max(result.in_doubt_ms for result in rounds)} ms"
     )
     missed = [f"the worst return took {worst:.2f} s, at most {WORST_S} s is allowed"] if worst > WORST_S else []
@@ -294,7 +294,7 @@ def main() -> int:
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txstore-kill-"))
     seed = options.seed if options.seed is not None else secrets.randbelow(1_000_000)
-    return kept_if_failed(directory, lambda: run(directory, options.rounds, seed, options.rate, enforce_limits=True))
+    return keep_on_failure(directory, lambda: run(directory, options.rounds, seed, options.rate, enforce_limits=True))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from tests.e2e.faults.clients import Freshness
+from tests.e2e.faults.clients import StaleReadCheck
 from tests.e2e.faults.shared_state import SharedState
 from tests.support import bank
 from tests.support.cluster import LocalCluster
@@ -60,14 +60,14 @@ class NodeFaultInjector:
     def targets(self, target: str) -> list[int]:
         """Chooses the nodes to hit. For a 2PC leader, it waits until a transfer is running."""
         if target == ALL:
-            return list(self.cluster.numbers)
+            return list(self.cluster.node_ids)
         if target == RANDOM:
-            return [self.rng.choice(self.cluster.numbers)]
+            return [self.rng.choice(self.cluster.node_ids)]
         if target == ORACLE:
-            return [self.leader("c1") or self.rng.choice(self.cluster.numbers)]
-        return [self._leader_of_running()]
+            return [self.leader("c1") or self.rng.choice(self.cluster.node_ids)]
+        return [self._participant_leader()]
 
-    def _leader_of_running(self) -> int:
+    def _participant_leader(self) -> int:
         """Returns the leader of the debited shard of a transfer that began about a millisecond ago."""
         deadline = time.monotonic() + 5
         before = list(self.shared.running)
@@ -79,7 +79,7 @@ class NodeFaultInjector:
                     return self.leader(f"s{shard}")
             before = now
             time.sleep(0.0005)
-        return self.rng.choice(self.cluster.numbers)
+        return self.rng.choice(self.cluster.node_ids)
 
     def kill(self, nodes: list[int]) -> float:
         """Kills the nodes and returns the monotonic time."""
@@ -108,13 +108,13 @@ class ReadOnResume:
     def __init__(self, cluster: LocalCluster, shared: SharedState, node: int) -> None:
         host, _, port = cluster.addresses[node].rpartition(":")
         self.node, self.shared = node, shared
-        self.freshness = Freshness(cluster.shards, shared)
+        self.freshness = StaleReadCheck(cluster.shards, shared)
         self.connection = run(Connection.open(BlockingEnvironment(), (host, int(port)), cluster.secret, 2.0))
 
     def send(self) -> None:
         """Sends the read, and checks the reply in a thread. An error or silence is fine, because it is not stale."""
-        verify = self.freshness.note()
-        call = ExecuteRequest(1, bank.read_request(*Freshness.QUERIES, timeout_ms=5000))
+        verify = self.freshness.begin_read()
+        call = ExecuteRequest(1, bank.read_request(*StaleReadCheck.QUERIES, timeout_ms=5000))
         run(self.connection.send(msgspec.msgpack.encode(call), 2.0))
         threading.Thread(target=self._await, args=(verify,), daemon=True).start()
 
@@ -128,4 +128,4 @@ class ReadOnResume:
         if isinstance(response, ExecuteResponse):
             for message in verify(response.reply):
                 self.shared.violation(f"n{self.node}, right after SIGCONT, served {message}")
-        self.shared.report("standby", isinstance(response, ExecuteResponse))
+        self.shared.report("resume_read", isinstance(response, ExecuteResponse))

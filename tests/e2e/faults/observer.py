@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.e2e.faults.shared_state import SharedState
 from tests.support.audit import COMMITTED, Transfer
-from tests.support.cluster import LocalCluster, number_of
+from tests.support.cluster import LocalCluster, node_id_of
 from txstore.errors import HAPPENED, UNKNOWN, StoreError
 
 STATUS_EVERY_S = 0.2
@@ -25,8 +25,8 @@ class Collector(threading.Thread):
         self.shared = shared
         self.violations: list[str] = []
         self.handled = 0
-        self.counted: Counter[str] = Counter()
-        self.probed: Counter[tuple[int, str]] = Counter()
+        self.counts: Counter[str] = Counter()
+        self.probe_counts: Counter[tuple[int, str]] = Counter()
         self.new_round()
 
     def new_round(self) -> None:
@@ -40,7 +40,7 @@ class Collector(threading.Thread):
             except queue.Empty:
                 continue
             getattr(self, f"_on_{kind}")(payload)
-            self.counted[kind] += 1
+            self.counts[kind] += 1
             self.handled += 1
 
     def catch_up(self, timeout: float = 10) -> None:
@@ -52,12 +52,12 @@ class Collector(threading.Thread):
 
     def _on_transfer(self, transfer: Transfer) -> None:
         self.transfers.append(transfer)
-        if transfer.answer == COMMITTED:
+        if transfer.outcome == COMMITTED:
             self.writes += [(shard, transfer.begun, transfer.ended) for shard in transfer.shards]
 
     def _on_probe(self, payload: tuple[int, float, float, str]) -> None:
         shard, begun, ended, outcome = payload
-        self.probed[shard, outcome] += 1
+        self.probe_counts[shard, outcome] += 1
         if outcome == HAPPENED:
             self.writes.append((shard, begun, ended))
 
@@ -65,22 +65,22 @@ class Collector(threading.Thread):
         self.violations.append(message)
 
     def _on_read(self, node: int) -> None:
-        self.counted[f"read n{node}"] += 1
+        self.counts[f"read n{node}"] += 1
 
-    def _on_standby(self, answered: bool) -> None:
-        self.counted["standby answered"] += answered
+    def _on_resume_read(self, answered: bool) -> None:
+        self.counts["resume_read answered"] += answered
 
     def counter_bounds(self, shard: int) -> tuple[int, int]:
         """Returns the lowest and highest counter value that fit the probe's results."""
-        happened = self.probed[shard, HAPPENED]
-        return happened, happened + self.probed[shard, UNKNOWN]
+        committed = self.probe_counts[shard, HAPPENED]
+        return committed, committed + self.probe_counts[shard, UNKNOWN]
 
     def transfer_recovery_s(self, since: float) -> float | None:
         """Returns the seconds until a transfer that began after `since` was first acknowledged, or None."""
         ends = [
             transfer.ended
             for transfer in list(self.transfers)
-            if transfer.begun >= since and transfer.answer == COMMITTED
+            if transfer.begun >= since and transfer.outcome == COMMITTED
         ]
         return min(ends) - since if ends else None
 
@@ -107,15 +107,15 @@ class Observer(threading.Thread):
             while not self.shared.ended:
                 try:
                     status = client.status(wide=True, timeout=2)
-                    self._note(status)
+                    self._record(status)
                 except (StoreError, OSError):
                     pass
                 time.sleep(STATUS_EVERY_S)
 
-    def _note(self, status: dict[str, Any]) -> None:
-        doubt = status["in_doubt"]
-        self.leaders.update({group["group"]: number_of(group["leader"] or 0) for group in status["groups"]})
-        self.ages.append((time.monotonic(), int(doubt["count"]), int(doubt["oldest_ms"] or 0)))
+    def _record(self, status: dict[str, Any]) -> None:
+        in_doubt = status["in_doubt"]
+        self.leaders.update({group["group"]: node_id_of(group["leader"] or 0) for group in status["groups"]})
+        self.ages.append((time.monotonic(), int(in_doubt["count"]), int(in_doubt["oldest_ms"] or 0)))
 
     def leader(self, group: str) -> int:
         return self.leaders.get(group, 0)

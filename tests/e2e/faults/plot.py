@@ -22,8 +22,8 @@ def plot(title: str, series: list[Series], x_name: str) -> str:
         f'<rect width="{WIDTH}" height="{height}" fill="white"/>',
         f'<text x="{LEFT}" y="24" font-size="18">{escape(title)}</text>',
     ]
-    for worker_id, each in enumerate(series):
-        parts += _panel(each, TOP + worker_id * PANEL)
+    for index, each in enumerate(series):
+        parts += _panel(each, TOP + index * PANEL)
     parts.append(f'<text x="{WIDTH - 90}" y="{height - 8}" font-size="12">{escape(x_name)}</text></svg>')
     return "\n".join(parts) + "\n"
 

@@ -40,17 +40,17 @@ NO_FAULTS = MessageFaults()
 
 
 class Proxies:
-    """Runs all proxies on one event loop in a thread. `message_faults` and `cut_off` may be set at any time. `cut_off`
+    """Runs all proxies on one event loop in a thread. `message_faults` and `isolated` may change any time. `isolated`
     names a node that can neither send to the others nor receive from them."""
 
     def __init__(self, proxy_ports: Mapping[int, int], node_ports: Mapping[int, int]) -> None:
         """`proxy_ports` has the port of each node's proxy, and `node_ports` the node's own port."""
-        self.message_faults, self.cut_off = NO_FAULTS, 0
+        self.message_faults, self.isolated = NO_FAULTS, 0
         self.counts: Counter[str] = Counter()
         self._ports = {node: (proxy_ports[node], node_ports[node]) for node in proxy_ports}
         self._rng = Random(0)
         self._loop = asyncio.new_event_loop()
-        self._ready, self._ending = threading.Event(), asyncio.Event()
+        self._ready, self._stopping = threading.Event(), asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=[self._serve()], daemon=True)
 
     def start(self) -> None:
@@ -58,7 +58,7 @@ class Proxies:
         assert self._ready.wait(30), "the proxies listen"
 
     def stop(self) -> None:
-        self._loop.call_soon_threadsafe(self._ending.set)
+        self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(30)
         self._loop.close()
 
@@ -67,11 +67,11 @@ class Proxies:
 
     async def _serve(self) -> None:
         servers = [
-            await asyncio.start_server(lambda *ends, node=node: self._relay(*ends, node), HOST, front)
-            for node, (front, _) in self._ports.items()
+            await asyncio.start_server(lambda *streams, node=node: self._relay(*streams, node), HOST, port)
+            for node, (port, _) in self._ports.items()
         ]
         self._ready.set()
-        await self._ending.wait()
+        await self._stopping.wait()
         for server in servers:
             server.close()
         others = asyncio.all_tasks() - {asyncio.current_task()}
@@ -85,35 +85,35 @@ class Proxies:
         except OSError:  # the node is down, so its proxy must look down too
             writer.close()
             return
-        ways = [
-            asyncio.ensure_future(self._frames(reader, upstream, node)),
+        tasks = [
+            asyncio.ensure_future(self._relay_frames(reader, upstream, node)),
             asyncio.ensure_future(_copy(responses, writer)),
         ]
         try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
             upstream.close()
             writer.close()
 
-    async def _frames(self, reader: asyncio.StreamReader, upstream: asyncio.StreamWriter, node: int) -> None:
+    async def _relay_frames(self, reader: asyncio.StreamReader, upstream: asyncio.StreamWriter, node: int) -> None:
         """Forwards one message at a time until the connection ends."""
-        opening: list[Any] = []
+        handshake: list[Any] = []
         while True:
-            with_length = await reader.readexactly(LENGTH_BYTES)
-            frame = with_length + await reader.readexactly(int.from_bytes(with_length, "big"))
-            if len(opening) < HANDSHAKE_FRAMES:
-                opening.append(msgspec.msgpack.decode(frame[LENGTH_BYTES:]))
+            header = await reader.readexactly(LENGTH_BYTES)
+            frame = header + await reader.readexactly(int.from_bytes(header, "big"))
+            if len(handshake) < HANDSHAKE_FRAMES:
+                handshake.append(msgspec.msgpack.decode(frame[LENGTH_BYTES:]))
                 upstream.write(frame)
-            elif self.cut_off and self.cut_off in (node, _dialler(opening)):
+            elif self.isolated and self.isolated in (node, _dialler(handshake)):
                 self.counts["cut off"] += 1
             else:
-                self._pass(frame, upstream)
+                self._forward(frame, upstream)
             await upstream.drain()
 
-    def _pass(self, frame: bytes, upstream: asyncio.StreamWriter) -> None:
+    def _forward(self, frame: bytes, upstream: asyncio.StreamWriter) -> None:
         message_faults, rng = self.message_faults, self._rng
         roll = rng.random()
         self.counts["all"] += 1
@@ -121,20 +121,20 @@ class Proxies:
             self.counts["dropped"] += 1
         elif roll < message_faults.dropped + message_faults.delayed:
             self.counts["delayed"] += 1
-            self._later(rng.uniform(0, message_faults.delay_s), frame, upstream)
+            self._send_later(rng.uniform(0, message_faults.delay_s), frame, upstream)
         else:
             upstream.write(frame)
             if rng.random() < message_faults.repeated:
                 self.counts["repeated"] += 1
-                self._later(rng.uniform(0, REPEATED_WITHIN_S), frame, upstream)
+                self._send_later(rng.uniform(0, REPEATED_WITHIN_S), frame, upstream)
 
-    def _later(self, delay_s: float, frame: bytes, upstream: asyncio.StreamWriter) -> None:
+    def _send_later(self, delay_s: float, frame: bytes, upstream: asyncio.StreamWriter) -> None:
         self._loop.call_later(delay_s, lambda: None if upstream.is_closing() else upstream.write(frame))
 
 
-def _dialler(opening: Sequence[Any]) -> int:
+def _dialler(handshake: Sequence[Any]) -> int:
     """Returns the node that sent this handshake (greeting, proof, introduction), or 0 if it is not a node."""
-    (_, role, _), _, introduction = opening
+    (_, role, _), _, introduction = handshake
     return int(msgspec.msgpack.decode(introduction[1])[1]) if role == NODE else 0
 
 

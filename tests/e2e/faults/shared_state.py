@@ -19,7 +19,7 @@ class SharedState:
     """Workers run while `phase` is even, pause while it is odd, and exit at END. `running[i]` is the shard of client
     i's running transfer, or 0.
 
-    `acknowledged[shard]` is the highest acknowledged value of the shard's counter, and `newest` the highest
+    `acknowledged[shard]` is the highest acknowledged value of the shard's counter, and `max_commit_ts` the highest
     acknowledged commit timestamp. While `fast_probing` is set, probes write as fast as they can.
     """
 
@@ -29,12 +29,12 @@ class SharedState:
         self.running = context.Array("i", clients, lock=False)
         self.idle = context.Array("i", workers, lock=False)
         self.acknowledged = context.Array("q", shards + 1, lock=False)
-        self.newest = context.Value("Q", 0)
+        self.max_commit_ts = context.Value("Q", 0)
         self.reports: Any = context.Queue()
         self.report_count = context.Value("Q", 0)
 
     # -- the test's side
-    def work(self) -> None:
+    def resume(self) -> None:
         assert self.phase.value % 2 == 1, "work can only resume from a pause"
         self.phase.value += 1
 
@@ -51,7 +51,7 @@ class SharedState:
     def end(self) -> None:
         self.phase.value = END
 
-    def end_with(self, processes: Sequence[BaseProcess]) -> None:
+    def stop_and_join(self, processes: Sequence[BaseProcess]) -> None:
         """Stops the workers and waits for their processes."""
         self.end()
         for process in processes:
@@ -73,8 +73,8 @@ class SharedState:
 
     def record_commit(self, commit_ts: int) -> None:
         """Records a commit timestamp that was acknowledged to a client."""
-        with self.newest.get_lock():
-            self.newest.value = max(self.newest.value, commit_ts)
+        with self.max_commit_ts.get_lock():
+            self.max_commit_ts.value = max(self.max_commit_ts.value, commit_ts)
 
     def report(self, kind: str, payload: object) -> None:
         """Sends an observation to the collector. `report_count` counts them, so that it knows when it has all."""

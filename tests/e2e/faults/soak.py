@@ -1,7 +1,7 @@
 """Runs full load for a long time: `python -m tests.e2e.faults.soak --minutes 30` (`make soak MINUTES=30`).
 
 Clients move money as fast as they can, and the nodes' memory and disk use is sampled every few seconds. After each
-turn, the clients pause, the bank is checked on one snapshot (`verification.py`), and the ledger is deleted so that user
+turn, the clients pause, the bank is checked on one snapshot (`audit.py`), and the ledger is deleted so that user
 data does not grow. The run ends with a plot and the slopes. The exit status is 1 after a violation, if a transaction
 stays in doubt, or if memory or disk use grows.
 
@@ -28,10 +28,10 @@ from tests.support import audit, bank
 from tests.support.cluster import LocalCluster
 
 CONSTANTS = {"outcomes_kept_ms": 180_000, "txn_age_max_ms": 60_000, "history_kept_ms": 60_000}
-TURN_S, SAMPLE_S = 20.0, 2.0
+ROUND_S, SAMPLE_S = 20.0, 2.0
 MB = 1 << 20
 MAX_GROWTH = 1.15  # the last quarter against the second
-SETTLED_MINUTES = 8.0  # a shorter run does not reach a steady state
+STEADY_MINUTES = 8.0  # a shorter run does not reach a steady state
 
 
 @dataclass
@@ -71,38 +71,38 @@ class Soak:
 
     def sample(self) -> Sample:
         cluster = self.bank_test.cluster
-        folders = [cluster.data_dir(node) / "data" for node in cluster.numbers]
+        folders = [cluster.data_dir(node) / "data" for node in cluster.node_ids]
         found = Sample(
             time.monotonic() - self.begun,
-            sum(pss_mb(cluster.processes[node].pid) for node in cluster.numbers),
+            sum(pss_mb(cluster.processes[node].pid) for node in cluster.node_ids),
             files_mb([path for folder in folders for path in folder.glob("segment-*")]),
             files_mb([path for folder in folders for path in (folder / "engines").iterdir()]),
         )
         self.samples.append(found)
         return found
 
-    def turn(self, number: int, seconds: float) -> None:
+    def run_round(self, number: int, seconds: float) -> None:
         """Runs the load, pauses, checks the bank and clears the ledger."""
         bank_test = self.bank_test
         bank_test.collector.new_round()
         bank_test.collector.violations.clear()
-        bank_test.shared.work()
-        end, taken = time.monotonic() + seconds, []
+        bank_test.shared.resume()
+        end, samples = time.monotonic() + seconds, []
         while time.monotonic() < end:
             time.sleep(SAMPLE_S)
-            taken.append(self.sample())
+            samples.append(self.sample())
         result = Round(number, None, [])  # type: ignore[arg-type]
         if not bank_test.shared.pause(DRAIN_S):
             result.violations.append(f"not every client had its answers after {DRAIN_S} s")
         bank_test.wait_resolved(result)
         bank_test.verify(result)
-        committed = sum(transfer.answer == audit.COMMITTED for transfer in result.transfers)
-        for each in taken:
+        committed = sum(transfer.outcome == audit.COMMITTED for transfer in result.transfers)
+        for each in samples:
             each.rate = committed / seconds
         self.transfers += committed
-        self.violations += result.violations + bank_test.collector.violations + bank_test.cluster.unexpected
+        self.violations += result.violations + bank_test.collector.violations + bank_test.cluster.crashes
         bank_test.entries -= bank_test.client.execute(bank.CLEAR_LEDGER).row_count
-        last = taken[-1]
+        last = samples[-1]
         print(
             f"{last.at / 60:6.1f} min  {committed / seconds:7.1f}/s  memory {last.memory_mb:7.1f} MB  "
             f"journal {last.journal_mb:7.1f} MB  stores {last.stores_mb:7.1f} MB  {len(self.violations)} violations",
@@ -124,7 +124,7 @@ class Soak:
 
     def verify(self, minutes: float) -> list[str]:
         """Prints how memory and disk use developed, and returns the violations."""
-        wrong = list(dict.fromkeys(self.violations))
+        violations = list(dict.fromkeys(self.violations))
         columns = {
             "memory of the nodes": [sample.memory_mb for sample in self.samples],
             "journals": [sample.journal_mb for sample in self.samples],
@@ -133,9 +133,11 @@ class Soak:
         for name, values in columns.items():
             growth, slope = self.growth(values), self.slope_mb_per_hour(values)
             print(f"{name}: at most {max(values):.1f} MB, last quarter / second {growth:.2f}, {slope:+.1f} MB an hour")
-            if minutes >= SETTLED_MINUTES and growth > MAX_GROWTH:
-                wrong.append(f"{name} are not flat: {growth:.2f} times as much in the last quarter as in the second")
-        return wrong
+            if minutes >= STEADY_MINUTES and growth > MAX_GROWTH:
+                violations.append(
+                    f"{name} are not flat: {growth:.2f} times as much in the last quarter as in the second"
+                )
+        return violations
 
 
 def draw(soak: Soak, path: Path) -> None:
@@ -166,15 +168,15 @@ def main() -> int:
         number = 0
         while time.monotonic() - soak.begun < options.minutes * 60:
             number += 1
-            soak.turn(number, min(TURN_S, options.minutes * 60))
-        wrong = soak.verify(options.minutes)
+            soak.run_round(number, min(ROUND_S, options.minutes * 60))
+        violations = soak.verify(options.minutes)
     draw(soak, options.plot)
     print(f"{soak.transfers} transfers committed; plot: {options.plot}")
-    for message in wrong[:20]:
+    for message in violations[:20]:
         print(message)
-    if not wrong:
+    if not violations:
         shutil.rmtree(directory, ignore_errors=True)
-    return 1 if wrong else 0
+    return 1 if violations else 0
 
 
 if __name__ == "__main__":

@@ -45,32 +45,32 @@ WITH_STATEMENTS = {
 }
 GET_STATUS = "GET /api/v1/transactions/{id}"
 # A membership change may be refused with these messages.
-OF_NODES = ("for 3 replicas", "there is a node")
+MEMBERSHIP_ERRORS = ("for 3 replicas", "there is a node")
 
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def map_body(context: Any, body: Any) -> Any:
     """Replaces the statements of a valid body. Invalid bodies are intentional and stay unchanged."""
-    shape = WITH_STATEMENTS.get(context.operation.label)
-    if shape is None or not _validator(context.operation, shape).is_valid(body) or "statements" not in body:
+    schema_name = WITH_STATEMENTS.get(context.operation.label)
+    if schema_name is None or not _validator(context.operation, schema_name).is_valid(body) or "statements" not in body:
         return body
-    return {**body, "statements": [_with_meaning(each) for each in body["statements"]]}
+    return {**body, "statements": [_with_real_sql(each) for each in body["statements"]]}
 
 
 @functools.cache
-def _validator(operation: Any, shape: str) -> Draft202012Validator:
+def _validator(operation: Any, schema_name: str) -> Draft202012Validator:
     components = operation.schema.raw_schema["components"]
-    return Draft202012Validator({"$ref": f"#/components/schemas/{shape}", "components": components})
+    return Draft202012Validator({"$ref": f"#/components/schemas/{schema_name}", "components": components})
 
 
-def _with_meaning(statement: Any) -> Any:
+def _with_real_sql(statement: Any) -> Any:
     """Returns one of STATEMENTS, sometimes with the generated row count, or else the generated statement."""
-    at = zlib.crc32(repr(statement).encode(errors="backslashreplace"))
-    if at % 3 == 0:
+    digest = zlib.crc32(repr(statement).encode(errors="backslashreplace"))
+    if digest % 3 == 0:
         return statement
-    sql, params = STATEMENTS[at % len(STATEMENTS)]
-    kept = {"expect_rows": statement["expect_rows"]} if at % 5 == 0 and "expect_rows" in statement else {}
-    return {"sql": sql, "params": params, **kept}
+    sql, params = STATEMENTS[digest % len(STATEMENTS)]
+    extra = {"expect_rows": statement["expect_rows"]} if digest % 5 == 0 and "expect_rows" in statement else {}
+    return {"sql": sql, "params": params, **extra}
 
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
@@ -99,14 +99,14 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     if failure.code != "ST202" or response.status_code not in (400, 413, 422):
         return True
     problem = response.json()
-    if "/api/v1/nodes/" in case.operation.label and any(message in problem["detail"] for message in OF_NODES):
+    if "/api/v1/nodes/" in case.operation.label and any(message in problem["detail"] for message in MEMBERSHIP_ERRORS):
         return False
     if "takes no Idempotency-Key" in problem["detail"]:
         return False
-    return not (problem.get("sqlstate") or ("must be an integer" in problem["detail"] and _has_point(case.body)))
+    return not (problem.get("sqlstate") or ("must be an integer" in problem["detail"] and _has_whole_float(case.body)))
 
 
-def _has_point(value: Any) -> bool:
+def _has_whole_float(value: Any) -> bool:
     if isinstance(value, dict | list):
-        return any(map(_has_point, value.values() if isinstance(value, dict) else value))
+        return any(map(_has_whole_float, value.values() if isinstance(value, dict) else value))
     return isinstance(value, float) and value.is_integer()

@@ -18,15 +18,15 @@ import psutil
 import pytest
 
 from monitoring.selfcheck.run import WORKLOADS
-from tests.support.health import PATH, HealthObserver, now, stopped_without_a_lock
+from tests.support.health import PATH, HealthObserver, now, try_pause
 from tests.support.redis import redis_server
 from tests.support.tiers import long
-from tests.support.up import Up, assert_clean_logs, end, node_pid, ports
+from tests.support.up import Up, assert_clean_logs, node_pid, ports, terminate
 from tests.support.waiting import eventually
-from tests.support.webhook import receiving
+from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 
-AWAY_S = 14.0
+DOWN_S = 14.0
 MAX_MEMORY_MB = 90
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
@@ -35,13 +35,13 @@ INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.sel
 def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HealthObserver]:
     data_dir = DataDir(tmp_path_factory.mktemp(request.param) / "cluster")
     with contextlib.ExitStack() as stack:
-        receiver = stack.enter_context(receiving())
-        variables = {**ports(), "TXSTORE_RESTART_S": str(AWAY_S), "TXSTORE_NOTIFY_URL": receiver.url}
+        receiver = stack.enter_context(webhook_server())
+        variables = {**ports(), "TXSTORE_RESTART_S": str(DOWN_S), "TXSTORE_NOTIFY_URL": receiver.url}
         broker = {}
         if request.param == "redis":
             broker["TXSTORE_BROKER_URL"] = stack.enter_context(redis_server()).url
         up = Up(data_dir, **variables, **broker)
-        stack.callback(end, up)
+        stack.callback(terminate, up)
         up.wait_ready()
         found = HealthObserver(data_dir, f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", receiver, broker)
         eventually(lambda: found.state() == "ok")
@@ -57,7 +57,7 @@ def test_a_server_that_hangs_is_reported(observer, module, scheme):
     (server,) = [each["subject"] for each in check["subjects"] if each["subject"].startswith(scheme)]
     observer.set_interval("server_answers", 3)
     pid, stopped_at = observer.pid_of(module), now()
-    eventually(lambda: stopped_without_a_lock(pid, observer.data_dir))
+    eventually(lambda: try_pause(pid, observer.data_dir))
     try:
         eventually(lambda: ("ok", "fail") in observer.notified(server, stopped_at, "server_answers"))
         assert scheme == "http" or f"{server} has not answered" in observer.admin.get("/admin/cluster/")
@@ -67,7 +67,7 @@ def test_a_server_that_hangs_is_reported(observer, module, scheme):
 
 
 def test_a_killed_node_is_shown_and_its_return_too(observer):
-    observer.receiver.about = {"check": "node_answers", "subject": "n2"}  # an earlier test's events may still arrive
+    observer.receiver.match = {"check": "node_answers", "subject": "n2"}  # an earlier test's events may still arrive
     observer.receiver.statuses = [503]  # the first notification fails and is retried
     killed_at, killed = now(), node_pid(observer.data_dir, 2)
     os.kill(killed, signal.SIGKILL)
@@ -103,16 +103,16 @@ def test_checks_go_on_after_beat_was_killed(observer):
 @pytest.mark.long
 def test_runs_that_waited_too_long_are_dropped(observer):
     worker = observer.pid_of("worker")
-    eventually(lambda: stopped_without_a_lock(worker, observer.data_dir))
+    eventually(lambda: try_pause(worker, observer.data_dir))
     try:
-        slept_at = now()
+        paused_at = now()
         time.sleep(30)
     finally:
-        woken_at = now()
+        resumed_at = now()
         os.kill(worker, signal.SIGCONT)
-    eventually(lambda: observer.results("node_answers", woken_at + timedelta(seconds=6)))
+    eventually(lambda: observer.results("node_answers", resumed_at + timedelta(seconds=6)))
     # Six runs became due while it was stopped. Only those from the last ten seconds still run.
-    late = [at for at in observer.results("node_answers", slept_at) if at < woken_at + timedelta(seconds=4)]
+    late = [at for at in observer.results("node_answers", paused_at) if at < resumed_at + timedelta(seconds=4)]
     assert len(late) <= 4, late
     eventually(lambda: observer.state() == "ok")
 

@@ -21,7 +21,7 @@ from tests.support.admin import AdminClient
 from tests.support.cluster import ROOT
 from tests.support.redis import redis_server
 from tests.support.rest import ApiClient
-from tests.support.up import Up, assert_clean_logs, end, ports
+from tests.support.up import Up, assert_clean_logs, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir, Topology
 
@@ -86,18 +86,18 @@ def database(url: str, name: str) -> str:
 def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_path, kind):
     """SQLite has no queue for its lock, so on a busy machine a writer can wait for longer than its 20 s."""
     data_dir = new_data_dir(tmp_path / "cluster")
-    known = environment(data_dir, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
-    prepare(known)
-    with reading(data_dir) if kind == "sqlite" else nullcontext():
+    env = environment(data_dir, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
+    prepare(env)
+    with open_read_txn(data_dir) if kind == "sqlite" else nullcontext():
         command = [sys.executable, "-c", WRITER, "20"]
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        writers = [subprocess.Popen(command, env=known, **output) for _ in range(4)]
+        writers = [subprocess.Popen(command, env=env, **output) for _ in range(4)]
         printed = [writer.communicate()[0].decode() for writer in writers]
     assert [writer.returncode for writer in writers] == [0] * 4, printed
 
 
 @contextmanager
-def reading(data_dir: DataDir) -> Iterator[None]:
+def open_read_txn(data_dir: DataDir) -> Iterator[None]:
     """Holds a read transaction open, as a slow page does."""
     with closing(sqlite3.connect(data_dir.database_file, isolation_level=None)) as connection:
         connection.execute("BEGIN")
@@ -105,12 +105,12 @@ def reading(data_dir: DataDir) -> Iterator[None]:
         yield
 
 
-def prepare(known: dict[str, str]) -> None:
+def prepare(env: dict[str, str]) -> None:
     command = [sys.executable, str(ROOT / "manage.py"), "prepare"]
-    subprocess.run(command, env=known, check=True, timeout=TIMEOUT_S)
+    subprocess.run(command, env=env, check=True, timeout=TIMEOUT_S)
 
 
-def cut_off(url: str, name: str, seconds: float) -> None:
+def disconnect_all(url: str, name: str, seconds: float) -> None:
     """Imitates a restart by closing all connections to a database and refusing new ones for a while."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
@@ -121,9 +121,9 @@ def cut_off(url: str, name: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("pool", ["false", "true"])
 def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
-    data_dir, mine = DataDir(tmp_path / "cluster"), database(url, f"front_{pool}")
+    data_dir, db_url = DataDir(tmp_path / "cluster"), database(url, f"front_{pool}")
     variables = ports()
-    up = Up(data_dir, **variables, DATABASE_URL=f"{mine}?pool={pool}")
+    up = Up(data_dir, **variables, DATABASE_URL=f"{db_url}?pool={pool}")
     try:
         up.wait_ready()
         address = f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}"
@@ -131,31 +131,31 @@ def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
         eventually(lambda: api.request("GET", "/api/v1/health").body["state"] == "ok")
         admin.log_in(data_dir.admin_password())
         assert "n1 answers" in admin.get("/admin/monitoring/checkstate/")
-        with psycopg.connect(mine) as connection:
+        with psycopg.connect(db_url) as connection:
             checks = connection.execute("SELECT DISTINCT check_name FROM monitoring_checkresult").fetchall()
             users = connection.execute("SELECT username FROM auth_user ORDER BY 1").fetchall()
         assert {name for (name,) in checks} - {WATCHDOG} == set(CHECKS)
         assert users == [("admin",), ("txstore-health-check",)]
         assert not data_dir.database_file.exists()
         assert_clean_logs(data_dir)
-        cut_off(url, f"front_{pool}", seconds=8.0)
-        with psycopg.connect(mine, autocommit=True) as connection:
+        disconnect_all(url, f"front_{pool}", seconds=8.0)
+        with psycopg.connect(db_url, autocommit=True) as connection:
             count = "SELECT count(*) FROM monitoring_checkresult"
             before = connection.execute(count).fetchone()[0]
             eventually(lambda: connection.execute(count).fetchone()[0] >= before + 2 * len(CHECKS))
         assert up.process.poll() is None
         assert "n1 answers" in admin.get("/admin/monitoring/checkstate/")
     finally:
-        end(up)
+        terminate(up)
 
 
 @contextmanager
-def worker_and_beat(known: dict[str, str], folder: Path) -> Iterator[dict[str, Path]]:
+def worker_and_beat(env: dict[str, str], folder: Path) -> Iterator[dict[str, Path]]:
     """Runs only the worker and beat, and yields their logs. Neither may exit by itself."""
     celery = [sys.executable, "-m", "celery", "--app", "txstore.celery"]
     programs = {"worker": [*celery, "worker", "--pool=threads"], "beat": [*celery, "beat", "--pidfile="]}
     logs = {name: folder / name for name in programs}
-    running = [start(command, known, logs[name]) for name, command in programs.items()]
+    running = [start(command, env, logs[name]) for name, command in programs.items()]
     try:
         yield logs
         assert all(process.poll() is None for process in running)
@@ -166,28 +166,28 @@ def worker_and_beat(known: dict[str, str], folder: Path) -> Iterator[dict[str, P
 
 
 def test_worker_and_beat_wait_for_the_migration_and_then_go_on(url, tmp_path):
-    mine = database(url, "late")
-    known = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=mine)
-    with worker_and_beat(known, tmp_path) as logs:
+    db_url = database(url, "late")
+    env = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=db_url)
+    with worker_and_beat(env, tmp_path) as logs:
         for log in logs.values():
             eventually(lambda log=log: "waiting for Django's database" in log.read_text())
-        prepare(known)
-        with psycopg.connect(mine, autocommit=True) as connection:
+        prepare(env)
+        with psycopg.connect(db_url, autocommit=True) as connection:
             count = "SELECT count(*) FROM monitoring_checkresult"
             eventually(lambda: connection.execute(count).fetchone()[0] >= 6)
         assert not any("Traceback" in log.read_text() for log in logs.values())
 
 
 def test_checks_resume_after_a_redis_outage(url, tmp_path):
-    mine = database(url, "without_redis")
-    with redis_server() as redis, psycopg.connect(mine, autocommit=True) as connection:
-        known = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=mine, TXSTORE_BROKER_URL=redis.url)
-        prepare(known)
+    db_url = database(url, "without_redis")
+    with redis_server() as redis, psycopg.connect(db_url, autocommit=True) as connection:
+        env = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=db_url, TXSTORE_BROKER_URL=redis.url)
+        prepare(env)
 
         def results() -> int:
             return int(connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()[0])
 
-        with worker_and_beat(known, tmp_path):
+        with worker_and_beat(env, tmp_path):
             eventually(lambda: results() >= 6)
             with Celery(broker=redis.url, set_as_current=False) as app, Redis.from_url(redis.url) as broker:
                 id = app.send_task("monitoring.thin", countdown=3_600).id  # the worker holds it unacknowledged
@@ -199,16 +199,16 @@ def test_checks_resume_after_a_redis_outage(url, tmp_path):
             eventually(lambda: results() >= before + 12)
 
 
-def start(command: list[str], known: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
+def start(command: list[str], env: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
     with log.open("wb") as file:
-        return subprocess.Popen(command, env=known, stdout=file, stderr=file, cwd=ROOT)
+        return subprocess.Popen(command, env=env, stdout=file, stderr=file, cwd=ROOT)
 
 
 def test_the_monitoring_tests_also_pass_on_postgresql(url):
     tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
     without_database = f"--ignore={ROOT}/tests/monitoring/alerts/test_rules_agree.py"
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", without_database, *tests]
-    ended = subprocess.run(
+    result = subprocess.run(
         command,
         env={**os.environ, "DATABASE_URL": url},
         cwd=ROOT,
@@ -217,4 +217,4 @@ def test_the_monitoring_tests_also_pass_on_postgresql(url):
         timeout=280,
         check=False,
     )
-    assert ended.returncode == 0, ended.stdout[-5_000:]
+    assert result.returncode == 0, result.stdout[-5_000:]

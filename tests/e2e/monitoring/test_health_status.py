@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.support.health import PATH, HealthObserver, now, stopped_without_a_lock, time_of
-from tests.support.up import Up, end, node_pid, ports
+from tests.support.health import PATH, HealthObserver, now, time_of, try_pause
+from tests.support.up import Up, node_pid, ports, terminate
 from tests.support.waiting import eventually
-from tests.support.webhook import receiving
+from tests.support.webhook import webhook_server
 from txstore.client import Cluster
 from txstore.server.config.data_dir import DataDir
 
@@ -30,28 +30,28 @@ pytestmark = pytest.mark.alone
 
 CLUSTER, LIST = "/admin/cluster/live/", "/admin/monitoring/checkstate/"
 MOVE = "UPDATE txstore_canary SET turns = turns + $1 WHERE id = 8"
-PRECISE = timedelta(seconds=1)
+TOLERANCE = timedelta(seconds=1)
 
 
 class HealthView(NamedTuple):
     """Holds one interface's overall state, with its reasons or with the state of each check."""
 
     state: str
-    why: frozenset[str]
+    reasons: frozenset[str]
 
 
 class HealthPoller:
     """Queries all interfaces in turn, and records every disagreement."""
 
     def __init__(self, observer: HealthObserver) -> None:
-        self._watch = observer
+        self._observer = observer
         self.polls = 0
         self.states: list[str] = []
         self.differences: list[Any] = []
 
     def health(self) -> tuple[HealthView, HealthView]:
         """Returns the API's verdict twice: with its reasons, and with its checks."""
-        body = self._watch.api.request("GET", PATH).body
+        body = self._observer.api.request("GET", PATH).body
         checks = {f"{check['check']} {check['state']}" for check in body["checks"] if check["enabled"]}
         reasons = {reason["words"] for reason in body["reasons"]}
         return HealthView(body["state"], frozenset(reasons)), HealthView(body["state"], frozenset(checks))
@@ -66,13 +66,13 @@ class HealthPoller:
 
     def ready(self) -> HealthView:
         """Returns the verdict of `/readyz`, which is public and must not contain names, addresses or errors."""
-        text = str(self._watch.api.request("GET", "/readyz?fresh").body)  # a query turns off the reuse of answers
+        text = str(self._observer.api.request("GET", "/readyz?fresh").body)  # a query turns off the reuse of answers
         first, *lines = [line.split("\t") for line in text.splitlines()]
         assert re.search(r"n\d|\d\.\d|answer ", text) is None, text
         return HealthView(first[0], frozenset(f"{check} {state}" for state, check in lines))
 
     def page(self, path: str) -> HealthView:
-        text = self._watch.admin.get(path)
+        text = self._observer.admin.get(path)
         (state,) = re.findall(r'data-state="(\w+)"', text)
         return HealthView(state, frozenset(map(html.unescape, re.findall(r'class="tx-words">([^<]*)<', text))))
 
@@ -97,7 +97,7 @@ def polling(poller: HealthPoller) -> Iterator[None]:
 @pytest.fixture
 def observer(tmp_path: Path) -> Iterator[HealthObserver]:
     data_dir = DataDir(tmp_path / "cluster")
-    with receiving() as receiver:
+    with webhook_server() as receiver:
         variables = {**ports(), "TXSTORE_RESTART_S": "20", "TXSTORE_NOTIFY_URL": receiver.url}
         up = Up(data_dir, **variables)
         try:
@@ -106,7 +106,7 @@ def observer(tmp_path: Path) -> Iterator[HealthObserver]:
             eventually(lambda: found.state() == "ok")
             yield found
         finally:
-            end(up)
+            terminate(up)
 
 
 def reasons(observer: HealthObserver) -> dict[tuple[str, str], dict[str, Any]]:
@@ -117,7 +117,7 @@ def reasons(observer: HealthObserver) -> dict[tuple[str, str], dict[str, Any]]:
 
 def notified(observer: HealthObserver) -> set[tuple[str, str]]:
     """Returns (check, subject) of each problem that is still open according to the webhook."""
-    last = {(event["check"], event["subject"]): event["after"] for event in observer.receiver.got}
+    last = {(event["check"], event["subject"]): event["after"] for event in observer.receiver.received}
     return {subject for subject, state in last.items() if state in ("warn", "fail")}
 
 
@@ -132,8 +132,8 @@ def wait_until_reported(observer: HealthObserver, poller: HealthPoller, *subject
         )
 
     eventually(is_reported)
-    looks = poller.polls
-    eventually(lambda: poller.polls > looks + 1)
+    polls = poller.polls
+    eventually(lambda: poller.polls > polls + 1)
 
 
 def test_all_interfaces_agree_at_every_moment(observer: HealthObserver) -> None:
@@ -141,12 +141,12 @@ def test_all_interfaces_agree_at_every_moment(observer: HealthObserver) -> None:
     with polling(poller):
         for program in ("worker", "beat"):
             pid = observer.pid_of(program)
-            eventually(lambda pid=pid: stopped_without_a_lock(pid, observer.data_dir))
+            eventually(lambda pid=pid: try_pause(pid, observer.data_dir))
             stopped_at = now()
             try:
                 wait_until_reported(observer, poller, "watch", program)
                 since = time_of(reasons(observer)["watch", program]["since"])
-                assert stopped_at - timedelta(seconds=8) < since < stopped_at + PRECISE, "its last heartbeat"
+                assert stopped_at - timedelta(seconds=8) < since < stopped_at + TOLERANCE, "its last heartbeat"
             finally:
                 os.kill(pid, signal.SIGCONT)
             wait_until_reported(observer, poller)
@@ -155,7 +155,7 @@ def test_all_interfaces_agree_at_every_moment(observer: HealthObserver) -> None:
         os.kill(node_pid(observer.data_dir, 2), signal.SIGKILL)
         wait_until_reported(observer, poller, "node_answers", "n2")
         since = time_of(reasons(observer)["node_answers", "n2"]["since"])
-        assert abs(since - killed_at) < PRECISE
+        assert abs(since - killed_at) < TOLERANCE
         assert f"n2 has not answered since {since:%H:%M}" in observer.admin.get(CLUSTER)
         wait_until_reported(observer, poller)
 

@@ -84,17 +84,17 @@ def test_the_first_break_is_named_although_it_healed_and_the_verdict_fails_until
 
 @pytest.mark.long
 def test_a_slow_change_by_hand_is_found_with_its_statement_among_thousands_of_transfers(bank):
-    by_hand = f"UPDATE {bank.table} SET balance = 5 WHERE id = 99"
+    manual_sql = f"UPDATE {bank.table} SET balance = 5 WHERE id = 99"
     with bank.client.transaction() as txn:
         for _ in range(6):  # its id is then more than a page older than its commit
-            txn.execute(by_hand)
+            txn.execute(manual_sql)
             bank.transfers(100)
     bank.transfers(NEWEST_KEPT + 100)
     began = time.monotonic()
     violation = bank.check()
     print(f"check and search took {time.monotonic() - began:.1f} s")
     assert blamed(violation) == [txn.id]
-    assert by_hand in violation.breaks[0]["statements"]
+    assert manual_sql in violation.breaks[0]["statements"]
     assert "checked every commit" not in violation.conclusion
 
 
@@ -109,7 +109,7 @@ def test_an_interrupted_search_names_the_transaction_after_all_nodes_were_killed
         patch.setattr(collect, "cluster", unreachable)
         assert bank.check().conclusion == ""
         assert [each.state for each in checking.samples()] == ["fail"]
-    local_cluster.kill(*local_cluster.numbers)
+    local_cluster.kill(*local_cluster.node_ids)
     local_cluster.wait_ready(caught_up=True)
     assert blamed(bank.check()) == [culprit]
 
@@ -132,12 +132,12 @@ def test_nobody_is_blamed_when_the_history_is_gone(tmp_path, monkeypatch):
         bank = Bank(client, monkeypatch)
         broke_at = client.txn_status(bank.add(1, 5)).commit_ts
 
-        def work_until_forgotten():
+        def write_until_gc():
             while client.query(bank.query, as_of=broke_at):
                 bank.transfers(1)
 
         with pytest.raises(SnapshotTooOld):
-            work_until_forgotten()
+            write_until_gc()
         violation = bank.check()
     assert blamed(violation) == []
     assert violation.conclusion.startswith("No transaction can be named")
@@ -156,9 +156,9 @@ def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(
         assert "The store refuses this query" in admin_client.post(path, fields | {"query": query}).text
     bank.add(1, 1)
     assert bank.check().result == "100001"
-    overtaken = Invariant.objects.get()
+    stale = Invariant.objects.get()
     assert admin_client.post(path, fields).status_code == 302
-    checking.check(overtaken)
+    checking.check(stale)
     assert bank.check().ended_at is not None
     assert Violation.objects.count() == 1
     assert admin_client.post(f"{PAGE}{bank.invariant.pk}/delete/", {"post": "yes"}).status_code == 302

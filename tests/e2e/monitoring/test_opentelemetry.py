@@ -26,7 +26,7 @@ from txstore.client import Cluster
 from txstore.server.tracing import traceparent
 
 POST = f"POST {PATH}"
-OWN_TEXT = {"database": "billing", "sql": "SELECT current_query(); -- of the caller"}
+ECHO_QUERY = {"database": "billing", "sql": "SELECT current_query(); -- of the caller"}
 (FROM, SOURCE), (TO, TARGET), *_ = ((f"s{shard}", account) for shard, account in bank.counter_ids(6).items())
 
 
@@ -162,7 +162,7 @@ def test_only_sampled_requests_of_users_are_exported(web: WebServer, collector: 
 
 def test_registered_databases_take_part_in_the_trace(testbed: DatabaseTestbed, collector: SpanCollector) -> None:
     parent = new_parent()
-    response = post(testbed.web, parent, add(-1, 1, "billing"), add(1, 1, "shipping"), OWN_TEXT)
+    response = post(testbed.web, parent, add(-1, 1, "billing"), add(1, 1, "shipping"), ECHO_QUERY)
     phases = [
         f"{phase} {name}"
         for phase in ("statement", "PREPARE TRANSACTION", "COMMIT PREPARED")
@@ -170,8 +170,8 @@ def test_registered_databases_take_part_in_the_trace(testbed: DatabaseTestbed, c
     ]
     spans = collector.wait_for(parent, POST, "transaction", *phases)
     assert {parents(spans)[name] for name in ("transaction", *phases)} == {POST}
-    passed_on = f"{parent[:36]}{spans['statement billing'].span_id.hex()}-01"
-    assert response.body["results"][2]["rows"][0][0].endswith(f"{OWN_TEXT['sql']}\n/*traceparent='{passed_on}'*/")
+    propagated = f"{parent[:36]}{spans['statement billing'].span_id.hex()}-01"
+    assert response.body["results"][2]["rows"][0][0].endswith(f"{ECHO_QUERY['sql']}\n/*traceparent='{propagated}'*/")
 
 
 @pytest.mark.long
@@ -179,13 +179,13 @@ def test_registered_databases_take_part_in_the_trace(testbed: DatabaseTestbed, c
 def test_traceparent_is_passed_on_without_a_working_collector(
     testbed: DatabaseTestbed, local_cluster: LocalCluster, has_endpoint: bool
 ) -> None:
-    with socket.create_server((HOST, 0)) as deaf:
-        url = f"http://{HOST}:{deaf.getsockname()[1]}" if has_endpoint else ""
+    with socket.create_server((HOST, 0)) as blackhole:
+        url = f"http://{HOST}:{blackhole.getsockname()[1]}" if has_endpoint else ""
         settings = {"OTEL_EXPORTER_OTLP_TIMEOUT": "600", "OTEL_BSP_SCHEDULE_DELAY": "1"}
         other = WebServer(local_cluster, OTEL_EXPORTER_OTLP_ENDPOINT=url, **settings)
         try:
             other.start()
             for parent in (new_parent() for _ in range(10)):
-                assert parent[:36] in post(other, parent, OWN_TEXT).body["results"][0]["rows"][0][0]
+                assert parent[:36] in post(other, parent, ECHO_QUERY).body["results"][0]["rows"][0][0]
         finally:
             other.stop()

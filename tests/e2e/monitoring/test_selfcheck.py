@@ -48,9 +48,9 @@ def run_failing(data_dir: Path, *options: str) -> tuple[int, str]:
     """Returns (exit status, standard error) of a run that should fail."""
     command = [sys.executable, str(ROOT / "manage.py"), "selfcheck", *options]
     environment = {"TXSTORE_HOME": str(data_dir), "PATH": "/usr/bin:/bin"}
-    ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert "Traceback" not in ended.stderr
-    return ended.returncode, ended.stderr
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert "Traceback" not in result.stderr
+    return result.returncode, result.stderr
 
 
 class SelfCheckOutput(NamedTuple):

@@ -32,7 +32,7 @@ def pair_of_two_shards(bank: Cluster) -> tuple[int, int]:
     raise AssertionError("all accounts lie on one shard")
 
 
-def complete(client: Cluster, id: str) -> Trace:
+def wait_for_trace(client: Cluster, id: str) -> Trace:
     """Waits for a trace from all nodes in which every shard has applied the outcome. Shards do that after the reply,
     and on a busy machine a node may report too late."""
 
@@ -43,7 +43,7 @@ def complete(client: Cluster, id: str) -> Trace:
             for step in trace.steps
             if step.step in (trace_events.ENDED, trace_events.COMMITTED, trace_events.ABORTED)
         ]
-        if not trace.silent and trace.transaction is not None and len(ended) >= len(trace.transaction.shards) > 0:
+        if not trace.unreachable and trace.transaction is not None and len(ended) >= len(trace.transaction.shards) > 0:
             return trace
         return None
 
@@ -52,18 +52,18 @@ def complete(client: Cluster, id: str) -> Trace:
 
 def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluster, local_cluster: LocalCluster) -> None:
     reply = transfer(bank, *pair_of_two_shards(bank))
-    trace = complete(bank, reply.id)
+    trace = wait_for_trace(bank, reply.id)
     assert trace.status is not None
     assert trace.transaction is not None
-    assert (trace.status.state, trace.status.commit_ts, trace.silent) == ("committed", reply.commit_ts, [])
+    assert (trace.status.state, trace.status.commit_ts, trace.unreachable) == ("committed", reply.commit_ts, [])
     assert trace.transaction.gateway == ids.node_of(ids.from_text(reply.id))
     assert [(one.sql, one.params) for one in trace.transaction.statements] == [
         (DEBIT, ["integer", "integer"]),
         (CREDIT, ["integer", "integer"]),
     ]
     for shard in reply.shards:
-        own = [step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT]
-        assert own == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.PREPARED, trace_events.ENDED]
+        shard_steps = [step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT]
+        assert shard_steps == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.PREPARED, trace_events.ENDED]
     decisions = [step for step in trace.steps if step.step == trace_events.DECISION]
     assert {(step.group, step.detail["slot"], step.detail["commit_ts"]) for step in decisions} == {
         ("c1", decisions[0].detail["slot"], reply.commit_ts)
@@ -71,23 +71,23 @@ def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluste
     gateway = [step.step for step in trace.steps if step.group == ""]
     assert gateway[0] == trace_events.BEGUN
     assert gateway[-2:] == [trace_events.DECIDED, trace_events.ANSWERED]
-    assert sorted(trace.since_us) == local_cluster.numbers
-    for node in local_cluster.numbers:
+    assert sorted(trace.since_us) == local_cluster.node_ids
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
-            assert {(s.node, s.group, s.step, s.at_us) for s in complete(client, reply.id).steps} >= {
+            assert {(s.node, s.group, s.step, s.at_us) for s in wait_for_trace(client, reply.id).steps} >= {
                 (s.node, s.group, s.step, s.at_us) for s in trace.steps
             }
 
 
-def test_every_node_returns_a_programs_notes_in_the_trace(bank: Cluster, local_cluster: LocalCluster) -> None:
+def test_every_node_returns_annotations_in_the_trace(bank: Cluster, local_cluster: LocalCluster) -> None:
     id, at_us = transfer(bank, 1, 2).id, time.time_ns() // 1_000
-    notes = [(id, at_us, "prepared", "billing", ""), (id, at_us + 700, "committed", "billing", "by recovery")]
+    annotations = [(id, at_us, "prepared", "billing", ""), (id, at_us + 700, "committed", "billing", "by recovery")]
     with pytest.raises(Forbidden):
-        bank.on_behalf_of(7).annotate(notes)
+        bank.on_behalf_of(7).annotate(annotations)
     with pytest.raises(BadRequest):
-        bank.annotate([*notes, (id, 0, "committed", "sales", "")])
-    bank.annotate(notes)
-    for node in local_cluster.numbers:
+        bank.annotate([*annotations, (id, 0, "committed", "sales", "")])
+    bank.annotate(annotations)
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
             assert [step for step in from_all_nodes(client.trace, id).steps if not step.node] == [
                 TraceStep(at_us, 0, "billing", "prepared"),
@@ -103,7 +103,7 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
         for account in accounts:
             txn.query("SELECT balance FROM accounts WHERE id = $1 FOR UPDATE", [account])
     assert txn.reply is not None
-    for node in local_cluster.numbers:
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
             trace = from_all_nodes(client.trace, txn.id)
             assert trace.status is not None
@@ -111,8 +111,10 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
             assert (trace.status.state, trace.status.commit_ts, trace.transaction.commit_ts) == ("committed", 0, 0)
             assert (trace.transaction.state, trace.transaction.shards) == ("committed", txn.reply.shards)
             for shard in txn.reply.shards:
-                own = [step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT]
-                assert own == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.RELEASED]
+                shard_steps = [
+                    step.step for step in trace.steps if step.group == shard and step.step != trace_events.LOCK_WAIT
+                ]
+                assert shard_steps == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.RELEASED]
             gateway = [step.step for step in trace.steps if step.group == ""]
             assert gateway[-3:] == [trace_events.CONFIRMED, trace_events.CONFIRMED, trace_events.ANSWERED]
 
@@ -144,7 +146,7 @@ def test_a_refused_statement_is_listed_as_aborted_with_its_cause(bank: Cluster) 
     found = {one.id: one for one in from_all_nodes(bank.transactions, "aborted").transactions}
     one = found[caught.value.info.transaction]
     assert (one.state, one.code, one.cause) == ("aborted", "constraint", str(caught.value))
-    trace = complete(bank, one.id)
+    trace = wait_for_trace(bank, one.id)
     assert trace_events.ABORTED in [step.step for step in trace.steps]
 
 
@@ -182,8 +184,8 @@ def test_invalid_filters_and_ids_are_refused(bank: Cluster) -> None:
 
 
 def test_an_id_that_was_never_begun_has_no_steps_and_a_status(bank: Cluster) -> None:
-    known = ids.from_text(transfer(bank, 1, 2).id)
-    unused = ids.to_text(ids.new_txn_id(ids.time_of(known), 1, 1, 1 << 39, "c2", known[22:]))
+    real_id = ids.from_text(transfer(bank, 1, 2).id)
+    unused = ids.to_text(ids.new_txn_id(ids.time_of(real_id), 1, 1, 1 << 39, "c2", real_id[22:]))
     trace = bank.trace(unused)
     assert trace.status is not None
     assert (trace.steps, trace.transaction, trace.status.state) == ([], None, "undecided")
@@ -193,12 +195,12 @@ def test_an_id_that_was_never_begun_has_no_steps_and_a_status(bank: Cluster) -> 
 @pytest.mark.long
 def test_a_restarted_node_does_not_trace_replayed_entries(bank: Cluster, local_cluster: LocalCluster) -> None:
     id = transfer(bank, *pair_of_two_shards(bank)).id
-    complete(bank, id)
-    victim = next(node for node in local_cluster.numbers if node != ids.node_of(ids.from_text(id)))
+    wait_for_trace(bank, id)
+    victim = next(node for node in local_cluster.node_ids if node != ids.node_of(ids.from_text(id)))
     local_cluster.kill(victim)
     local_cluster.wait_ready(caught_up=True)
     after = bank.trace(id)
-    assert (after.silent, [step for step in after.steps if step.node == victim]) == ([], [])
+    assert (after.unreachable, [step for step in after.steps if step.node == victim]) == ([], [])
     assert after.status is not None
     assert after.status.state == "committed"
 

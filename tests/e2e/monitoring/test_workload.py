@@ -29,11 +29,11 @@ def waiting(client: Cluster) -> list[str]:
     return [each.id for each in client.running().locks if each.blocker]
 
 
-def look_at(window: Window, name: str) -> None:
+def check_page(window: Window, name: str) -> None:
     for window.width in (390, 1440):
         window.page.set_viewport_size({"width": window.width, "height": 900})
         window.page.reload()
-        window.shoot(name)
+        window.screenshot(name)
         assert (window.overflow(), window.errors) == (0, [])
 
 
@@ -58,7 +58,7 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
         tree = page.locator("section", has_text="One transaction blocks 2 others")
         expect(tree.locator(".tx-depth-0")).to_contain_text(re.compile("root cause.*idle in.*FOR UPDATE", re.S))
         expect(tree.locator(".tx-depth-2")).to_contain_text("the row (id) = (2) of accounts")
-        look_at(window, "running")
+        check_page(window, "running")
         page.get_by_label(f"End {root.id}").click()
         page.get_by_role("button", name="End it").click()
         expect(page.get_by_text("It was ended")).to_be_visible()
@@ -74,14 +74,14 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
 
     wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .* Calls 13 Rows 13 .* Lock waits [\d.]+ m?s"
     eventually(lambda: re.match(wanted, max_waiting()))
-    look_at(window, "statements")
+    check_page(window, "statements")
     window.open("/admin/tables/")
     table = page.locator("section", has=page.get_by_role("heading", name="accounts"))
     expect(table).to_contain_text(re.compile(r"It has 20 rows.*Hottest keys: 7 ", re.S))
-    look_at(window, "tables")
+    check_page(window, "tables")
     table.get_by_role("link").first.click()
     expect(page.locator(".tx-line")).to_have_count(13)
-    look_at(window, "search")
+    check_page(window, "search")
     eventually(lambda: client.transactions(search=TxnSearch("txstore_canary")).transactions)
     assert "txstore_canary" not in repr(client.transactions(limit=200))
 

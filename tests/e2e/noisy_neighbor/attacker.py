@@ -69,16 +69,16 @@ class Attacker:
             with contextlib.suppress(BrokenPipeError, ConnectionResetError):
                 connection.request(method, path, data, sent)
             response = connection.getresponse()
-            return self._note(response.status, response.read())
+            return self._record(response.status, response.read())
         except TimeoutError:
-            self._hang_up("hung up")
+            self._disconnect("hung up")
         except (OSError, http.client.HTTPException) as error:
-            self._hang_up(type(error).__name__)
+            self._disconnect(type(error).__name__)
         finally:
             self.is_waiting = False
         return None
 
-    def _note(self, status: int, text: bytes) -> Any:
+    def _record(self, status: int, text: bytes) -> Any:
         try:
             response = json.loads(text)
         except ValueError:
@@ -87,7 +87,7 @@ class Attacker:
         self.responses[f"{status} {code}".strip()] += 1
         return response
 
-    def _hang_up(self, reason: str) -> None:
+    def _disconnect(self, reason: str) -> None:
         self.responses[reason] += 1
         if self._connection is not None:
             self._connection.close()
@@ -97,7 +97,7 @@ class Attacker:
         self, *statements: str | tuple[str, list[Any]], timeout: float = DEFAULT_TIMEOUT_S, **fields: Any
     ) -> Any:
         """Sends all these statements in one request."""
-        return self.request("POST", TRANSACTIONS, {"statements": listed(statements), **fields}, timeout)
+        return self.request("POST", TRANSACTIONS, {"statements": to_json(statements), **fields}, timeout)
 
     def begin(self, **fields: Any) -> str:
         """Begins an interactive transaction and returns its path, or "" if that fails."""
@@ -112,14 +112,14 @@ class Attacker:
         self, path: str, *statements: str | tuple[str, list[Any]], timeout: float = DEFAULT_TIMEOUT_S
     ) -> Any:
         """Runs statements in an interactive transaction."""
-        return self.request("POST", f"{path}/statements", {"statements": listed(statements)}, timeout)
+        return self.request("POST", f"{path}/statements", {"statements": to_json(statements)}, timeout)
 
     # -- connections that are held
 
-    def hold(self, port: int, first: bytes, limit: int, drip: bytes = b"") -> None:
-        """Opens and holds one more connection, and sends `first`. Once it has `limit`, it sends `drip` on each."""
+    def hold(self, port: int, initial: bytes, limit: int, drip: bytes = b"") -> None:
+        """Opens and holds one more connection, and sends `initial`. Once it has `limit`, it sends `drip` on each."""
         if len(self.held) < limit:
-            self._open(port, first)
+            self._open(port, initial)
         else:
             time.sleep(0.2)
         for each in list(self.held):
@@ -127,7 +127,7 @@ class Attacker:
                 self.held.remove(each)
                 each.close()
 
-    def _open(self, port: int, first: bytes) -> None:
+    def _open(self, port: int, initial: bytes) -> None:
         try:
             opened = socket.create_connection((HOST, port), DEFAULT_TIMEOUT_S, (self.source, 0))
         except OSError as error:
@@ -136,7 +136,7 @@ class Attacker:
         self.held.append(opened)
         self.responses[HELD] += 1
         with contextlib.suppress(OSError):
-            opened.sendall(first)
+            opened.sendall(initial)
         opened.setblocking(False)
 
     def _is_open(self, held: socket.socket, drip: bytes) -> bool:
@@ -156,13 +156,13 @@ class Attacker:
 
     def hold_unread(self, request: bytes, limit: int) -> None:
         """Sends a whole request and does not read its answer; with `limit` such connections the oldest is closed."""
-        with socket.socket() as fresh, contextlib.suppress(OSError):
-            fresh.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            fresh.settimeout(DEFAULT_TIMEOUT_S)
-            fresh.bind((self.source, 0))
-            fresh.connect((HOST, self.plan.web))
-            fresh.sendall(request)
-            self.held.append(socket.socket(fileno=fresh.detach()))
+        with socket.socket() as sock, contextlib.suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            sock.settimeout(DEFAULT_TIMEOUT_S)
+            sock.bind((self.source, 0))
+            sock.connect((HOST, self.plan.web))
+            sock.sendall(request)
+            self.held.append(socket.socket(fileno=sock.detach()))
         self.responses["asked, not read"] += 1
         if len(self.held) > limit:
             time.sleep(0.2)
@@ -178,7 +178,7 @@ class Attacker:
             self._connection = None
 
 
-def listed(statements: tuple[str | tuple[str, list[Any]], ...]) -> list[dict[str, Any]]:
+def to_json(statements: tuple[str | tuple[str, list[Any]], ...]) -> list[dict[str, Any]]:
     """Converts statements to their JSON form."""
     pairs = (each if isinstance(each, tuple) else (each, []) for each in statements)
     return [{"sql": sql, "params": params} if params else {"sql": sql} for sql, params in pairs]

@@ -30,15 +30,16 @@ def try_until(attacker: Attacker, attack: Attack, end: float) -> None:
     attacker.close_connections()
 
 
-def run_sequence(plan: AttackPlan, sequence: list[str], tried: list[tuple[str, Attacker]]) -> None:
+def run_sequence(plan: AttackPlan, sequence: list[str], started: list[tuple[str, Attacker]]) -> None:
     """Runs the attacks of one sequence in turn, each for an equal share of the time."""
-    known = all_attacks()
-    for place, name in enumerate(sequence, 1):
-        end = plan.starts_at + plan.seconds * place / len(sequence)
-        attackers = [Attacker(plan) for _ in range(known[name].concurrency)]
-        tried += [(name, attacker) for attacker in attackers]
+    attacks = all_attacks()
+    for index, name in enumerate(sequence, 1):
+        end = plan.starts_at + plan.seconds * index / len(sequence)
+        attackers = [Attacker(plan) for _ in range(attacks[name].concurrency)]
+        started += [(name, attacker) for attacker in attackers]
         threads = [
-            threading.Thread(target=try_until, args=(attacker, known[name], end), daemon=True) for attacker in attackers
+            threading.Thread(target=try_until, args=(attacker, attacks[name], end), daemon=True)
+            for attacker in attackers
         ]
         for thread in threads:
             thread.start()
@@ -46,42 +47,43 @@ def run_sequence(plan: AttackPlan, sequence: list[str], tried: list[tuple[str, A
             thread.join(max(0.0, end - time.monotonic()))
 
 
-def tally(tried: list[tuple[str, Attacker]]) -> dict[str, Counter[str]]:
+def tally(started: list[tuple[str, Attacker]]) -> dict[str, Counter[str]]:
     """Counts the answers by attack. Unanswered requests count as abandoned."""
     found: dict[str, Counter[str]] = {}
-    for name, attacker in tried:
+    for name, attacker in started:
         responses = found.setdefault(name, Counter())
         responses.update(dict(attacker.responses))
         responses.update(["abandoned"] if attacker.is_waiting else [])
     return found
 
 
-broken = threading.Event()  # an attack has raised an exception
+failed = threading.Event()  # an attack has raised an exception
 
 
-def note_fault(fault: threading.ExceptHookArgs) -> None:
+def on_exception(fault: threading.ExceptHookArgs) -> None:
     """Prints the exception and makes the process exit with 1, because a broken attack proves nothing."""
-    broken.set()
+    failed.set()
     threading.__excepthook__(fault)
 
 
 def main() -> None:
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))  # in real life it has a machine of its own
-    threading.excepthook = note_fault
+    threading.excepthook = on_exception
     all_attacks()
     print(READY, flush=True)
     plan = AttackPlan(**json.loads(sys.stdin.readline()))
-    tried: list[tuple[str, Attacker]] = []
+    started: list[tuple[str, Attacker]] = []
     time.sleep(max(0.0, plan.starts_at - time.monotonic()))
     sequences = [
-        threading.Thread(target=run_sequence, args=(plan, sequence, tried), daemon=True) for sequence in plan.sequences
+        threading.Thread(target=run_sequence, args=(plan, sequence, started), daemon=True)
+        for sequence in plan.sequences
     ]
     for sequence in sequences:
         sequence.start()
     for sequence in sequences:
         sequence.join()  # a sequence ends in time, but on a busy machine it may not have reached its last attack yet
-    print(json.dumps(tally(list(tried))), flush=True)
-    os._exit(1 if broken.is_set() else 0)  # closes every connection that is still open
+    print(json.dumps(tally(list(started))), flush=True)
+    os._exit(1 if failed.is_set() else 0)  # closes every connection that is still open
 
 
 if __name__ == "__main__":

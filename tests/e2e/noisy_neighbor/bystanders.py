@@ -18,7 +18,7 @@ from random import Random
 from tests.support.rest import PATH, statement, transfer
 from tests.support.waiting import TIMEOUT_S
 
-ACCOUNTS, START = 100, 1_000_000
+ACCOUNTS, BALANCE = 100, 1_000_000
 EVERY_S = 0.05
 QUIET_S, MAX_HEALTHY_LATENCY_S = (
     2.0,
@@ -38,7 +38,7 @@ class Sample:
 
     kind: str
     at: float
-    took: float
+    latency: float
     refused: str = ""
 
 
@@ -57,15 +57,15 @@ def latency_stats(samples: list[Sample]) -> LatencyStats:
     """Computes percentiles over all samples, including refused requests."""
     if not samples:
         return LatencyStats()
-    times = sorted(1000 * sample.took for sample in samples)
+    times = sorted(1000 * sample.latency for sample in samples)
     refused = [sample.refused for sample in samples if sample.refused]
     return LatencyStats(len(times), times[len(times) // 2], times[int(len(times) * 0.99)], times[-1], refused)
 
 
-def due(kind: str, at: float, took: float, refused: str) -> list[Sample]:
+def samples_for(kind: str, at: float, latency: float, refused: str) -> list[Sample]:
     """Returns samples for this request and for those that became due while it ran."""
-    delays = [n * PERIODS_S[kind] for n in range(1, int(took / PERIODS_S[kind]) + 1)]
-    return [Sample(kind, at, took, refused), *(Sample(kind, at + delay, took - delay) for delay in delays)]
+    delays = [n * PERIODS_S[kind] for n in range(1, int(latency / PERIODS_S[kind]) + 1)]
+    return [Sample(kind, at, latency, refused), *(Sample(kind, at + delay, latency - delay) for delay in delays)]
 
 
 class Bystanders:
@@ -74,7 +74,7 @@ class Bystanders:
     def __init__(self, address: str, reader: str, writer: str, joiner: str) -> None:
         self._samples: list[Sample] = []
         self._in_flight: dict[str, float] = {}
-        self._ending = threading.Event()
+        self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=self._work, args=(kind, address, token), daemon=True)
             for kind, token in ((READ, reader), (TRANSFER, writer), (JOIN, joiner))
@@ -86,7 +86,7 @@ class Bystanders:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ending.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
 
@@ -94,13 +94,13 @@ class Bystanders:
         # httpx would reconnect silently, and hide that the server has dropped a connection.
         connection = HTTPConnection(address, timeout=TIMEOUT_S)
         random = Random(kind)
-        while not self._ending.is_set():
+        while not self._stopping.is_set():
             at = self._in_flight[kind] = time.monotonic()
-            refused = ask(connection, token, kind, random)
-            took = time.monotonic() - at
-            self._samples += due(kind, at, took, refused)
+            refused = send_request(connection, token, kind, random)
+            latency = time.monotonic() - at
+            self._samples += samples_for(kind, at, latency, refused)
             del self._in_flight[kind]
-            self._ending.wait(PERIODS_S[kind] - took)
+            self._stopping.wait(PERIODS_S[kind] - latency)
         connection.close()
 
     def between(self, since: float, until: float, kind: str = "") -> list[Sample]:
@@ -114,21 +114,23 @@ class Bystanders:
         begun = time.monotonic()
         while (now := time.monotonic()) < begun + timeout_s + QUIET_S:
             late = [at for at in list(self._in_flight.values()) if at < now - MAX_HEALTHY_LATENCY_S]
-            lately = [each for each in list(self._samples) if each.at + each.took > now - QUIET_S]
-            bad = [each.at + each.took for each in lately if each.refused or each.took > MAX_HEALTHY_LATENCY_S]
+            recent = [each for each in list(self._samples) if each.at + each.latency > now - QUIET_S]
+            bad = [each.at + each.latency for each in recent if each.refused or each.latency > MAX_HEALTHY_LATENCY_S]
             if not late and not bad and now > begun + QUIET_S:
-                return self._last_trouble(begun)
+                return self._recovery_time(begun)
             time.sleep(0.1)
         return None
 
-    def _last_trouble(self, begun: float) -> float:
+    def _recovery_time(self, begun: float) -> float:
         ends = [
-            each.at + each.took for each in list(self._samples) if each.refused or each.took > MAX_HEALTHY_LATENCY_S
+            each.at + each.latency
+            for each in list(self._samples)
+            if each.refused or each.latency > MAX_HEALTHY_LATENCY_S
         ]
         return max(0.0, max(ends, default=begun) - begun)
 
 
-def ask(connection: HTTPConnection, token: str, kind: str, random: Random) -> str:
+def send_request(connection: HTTPConnection, token: str, kind: str, random: Random) -> str:
     """Sends one request of this kind. Returns why it was refused, or ""."""
     source, target = random.sample(range(1, ACCOUNTS + 1), 2)
     moves = [statement(*step) for step in transfer(source, target, 1)]

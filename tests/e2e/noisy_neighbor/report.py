@@ -20,11 +20,13 @@ HEADER = (
 def latency_line(result: AttackRound) -> str:
     """Formats what the other users experienced in a round."""
     refused = sum(len(latencies.refused) for latencies in result.latencies.values())
-    back, lost = (
-        ("never", "not known") if result.recovery_s is None else (f"{result.recovery_s:.1f} s", str(len(result.lost)))
+    recovery, lost = (
+        ("never", "not known")
+        if result.recovery_s is None
+        else (f"{result.recovery_s:.1f} s", str(len(result.lost_leaders)))
     )
     times = "".join(f"  {times_of(result.latencies[kind]):>24}" for kind in KINDS)
-    return f"{times}{refused:>9}{lost:>14}{back:>17}"
+    return f"{times}{refused:>9}{lost:>14}{recovery:>17}"
 
 
 def times_of(latencies: LatencyStats) -> str:
@@ -40,14 +42,14 @@ def attack_line(attack: Attack, counts: Counter[str]) -> str:
     return f"{attack.name:24}{attack.role:10}{counts.total():>8}"
 
 
-def each_lines(attack: Attack, result: AttackRound) -> str:
+def format_single(attack: Attack, result: AttackRound) -> str:
     """Formats an attack that ran alone, with its effect on other users and the answers that it got."""
     counts = result.responses.get(attack.name, Counter())
     line = attack_line(attack, counts) + latency_line(result)
     return f"{line}\n    {attack.description} Answers: {format_responses(counts)}"
 
 
-def together_lines(attacks: Sequence[Attack], result: AttackRound) -> str:
+def format_combined(attacks: Sequence[Attack], result: AttackRound) -> str:
     """Formats a line for each attack, and one for their combined effect on other users."""
     tallies = ((attack, result.responses.get(attack.name, Counter())) for attack in attacks)
     lines = [f"{attack_line(attack, counts)}  {format_responses(counts)}" for attack, counts in tallies]

@@ -31,7 +31,7 @@ class AttackRound:
     name: str
     responses: dict[str, Counter[str]] = field(default_factory=dict)
     latencies: dict[str, LatencyStats] = field(default_factory=dict)
-    lost: list[str] = field(default_factory=list)
+    lost_leaders: list[str] = field(default_factory=list)
     recovery_s: float | None = None
 
     def missed(self, check_latency: bool = True) -> list[str]:
@@ -44,8 +44,8 @@ class AttackRound:
                 message.append(f"p99 of a {kind} was {latencies.p99:.0f} ms, at most {MAX_P99_MS:.0f} ms is allowed")
             if latencies.refused:
                 message.append(f"{len(latencies.refused)} times a {kind} was refused: {latencies.refused[0]}")
-        if self.lost:
-            message.append(f"leaders were lost: {', '.join(self.lost)}")
+        if self.lost_leaders:
+            message.append(f"leaders were lost: {', '.join(self.lost_leaders)}")
         if self.recovery_s is None:
             message.append(f"{MAX_RECOVERY_S:.0f} s after the attack the others were not answered as before")
         return [f"{self.name}: {each}" for each in message]
@@ -53,10 +53,12 @@ class AttackRound:
 
 def sequences_of(number: int, role: str, attacks: Sequence[Attack]) -> list[list[str]]:
     """Splits the attacks into sequences. Attackers start at different points, so that all attacks always run."""
-    fitting = [attack.name for attack in attacks if attack.is_for(role)]
-    start = number * len(fitting) // ANONYMOUS_CLIENTS
-    turned = fitting[start:] + fitting[:start]
-    return [sequence for sequence in (turned[first::PARALLEL_ATTACKS] for first in range(PARALLEL_ATTACKS)) if sequence]
+    allowed = [attack.name for attack in attacks if attack.is_for(role)]
+    start = number * len(allowed) // ANONYMOUS_CLIENTS
+    rotated = allowed[start:] + allowed[:start]
+    return [
+        sequence for sequence in (rotated[first::PARALLEL_ATTACKS] for first in range(PARALLEL_ATTACKS)) if sequence
+    ]
 
 
 class Attackers:
@@ -94,14 +96,14 @@ class Attackers:
 def attack_plans(testbed: NoisyNeighborTestbed, attacks: Sequence[Attack]) -> list[AttackPlan]:
     """Returns the plans for 8 readers, 8 writers and 16 anonymous callers."""
     tokens = testbed.tokens
-    who = [(READER, token) for token in tokens[READER]] + [(WRITER, token) for token in tokens[WRITER]]
-    who += [(ANONYMOUS, "")] * ANONYMOUS_CLIENTS
-    assert len(who) == READERS + WRITERS + ANONYMOUS_CLIENTS
+    identities = [(READER, token) for token in tokens[READER]] + [(WRITER, token) for token in tokens[WRITER]]
+    identities += [(ANONYMOUS, "")] * ANONYMOUS_CLIENTS
+    assert len(identities) == READERS + WRITERS + ANONYMOUS_CLIENTS
     web = int(testbed.web.address.rpartition(":")[2])
     nodes = [int(address.rpartition(":")[2]) for address in testbed.cluster.addresses.values()]
     return [
         AttackPlan(number, role, token, web, nodes, sequences_of(number % ANONYMOUS_CLIENTS, role, attacks), 0.0, 0.0)
-        for number, (role, token) in enumerate(who)
+        for number, (role, token) in enumerate(identities)
     ]
 
 
@@ -117,5 +119,5 @@ def run_round(
     result.recovery_s = bystanders.wait_for_recovery(MAX_RECOVERY_S)
     result.latencies = {kind: latency_stats(bystanders.between(since, until, kind)) for kind in KINDS}
     if result.recovery_s is not None:
-        result.lost = [name for name, led in testbed.leaders().items() if led != leaders.get(name)]
+        result.lost_leaders = [name for name, leader in testbed.leaders().items() if leader != leaders.get(name)]
     return result

@@ -16,7 +16,7 @@ import psutil
 
 from tests.e2e.faults.soak import pss_mb
 from tests.e2e.noisy_neighbor.attack import READER, WRITER
-from tests.e2e.noisy_neighbor.bystanders import ACCOUNTS, START
+from tests.e2e.noisy_neighbor.bystanders import ACCOUNTS, BALANCE
 from tests.support.cluster import LocalCluster
 from tests.support.processes import descendants
 from tests.support.rest import ApiClient
@@ -24,7 +24,7 @@ from tests.support.web import WebServer
 
 READERS, WRITERS, ANONYMOUS_CLIENTS = 8, 8, 16
 GOODS, PRIVATE_ROWS = 10_000, 1_200
-MAKE_USERS = f"""
+CREATE_USERS = f"""
 import json
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
@@ -54,29 +54,29 @@ class NoisyNeighborTestbed:
         self.cluster, self.web = cluster, web
         self.api = ApiClient(web.address, web.token)
         self.tokens: dict[str, list[str]] = json.loads(
-            web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1]
+            web.manage("shell", "--verbosity", "0", "-c", CREATE_USERS).splitlines()[-1]
         )
 
     def make_tables(self) -> None:
-        self._make("accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))")
-        self._insert("accounts (id, balance)", [f"({n}, {START})" for n in range(1, ACCOUNTS + 1)])
-        self._make("goods (id BIGINT PRIMARY KEY, kind INT NOT NULL, label TEXT NOT NULL)")
+        self._create_table("accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))")
+        self._insert("accounts (id, balance)", [f"({n}, {BALANCE})" for n in range(1, ACCOUNTS + 1)])
+        self._create_table("goods (id BIGINT PRIMARY KEY, kind INT NOT NULL, label TEXT NOT NULL)")
         self._insert("goods (id, kind, label)", [f"({n}, {n % 97}, '{str(n) * 60}')" for n in range(GOODS)])
         for table in self.writable():
-            self._make(f"{table} (id BIGINT PRIMARY KEY, v BIGINT NOT NULL, t TEXT NOT NULL DEFAULT '')")
+            self._create_table(f"{table} (id BIGINT PRIMARY KEY, v BIGINT NOT NULL, t TEXT NOT NULL DEFAULT '')")
             self._insert(f"{table} (id, v)", [f"({n}, 0)" for n in range(PRIVATE_ROWS)])
 
     def writable(self) -> list[str]:
         """Returns the tables that attackers write."""
         return ["arena", *(f"mine{number}" for number in range(READERS, READERS + WRITERS))]
 
-    def _make(self, definition: str) -> None:
+    def _create_table(self, definition: str) -> None:
         response = self.api.transact((f"CREATE TABLE {definition}", []))
         assert response.status == 200, response
 
-    def _insert(self, columns: str, rows: list[str], at_once: int = 300) -> None:
-        for first in range(0, len(rows), at_once):
-            sql = f"INSERT INTO {columns} VALUES {', '.join(rows[first : first + at_once])}"
+    def _insert(self, columns: str, rows: list[str], batch_size: int = 300) -> None:
+        for first in range(0, len(rows), batch_size):
+            sql = f"INSERT INTO {columns} VALUES {', '.join(rows[first : first + batch_size])}"
             response = self.api.transact((sql, []))
             assert response.status == 200, response
 
@@ -94,7 +94,7 @@ class NoisyNeighborTestbed:
 
     def resources(self) -> dict[str, Resources]:
         """Measures each node with its workers, and the web server with its worker."""
-        pids = {node: self.cluster.processes[node].pid for node in self.cluster.numbers}
+        pids = {node: self.cluster.processes[node].pid for node in self.cluster.node_ids}
         nodes = {f"n{node}": [pid, *descendants(pid)] for node, pid in pids.items()}
         return {name: resources(pids) for name, pids in {**nodes, "web": self.web.pids()}.items()}
 
@@ -110,7 +110,7 @@ class NoisyNeighborTestbed:
 
     def balance_drift(self) -> int:
         """Returns the change of the total balance, which is 0 unless a transfer was only half done."""
-        return int(self.api.rows("SELECT sum(balance) FROM accounts")[0][0]) - ACCOUNTS * START
+        return int(self.api.rows("SELECT sum(balance) FROM accounts")[0][0]) - ACCOUNTS * BALANCE
 
 
 def resources(pids: list[int]) -> Resources:
@@ -125,17 +125,17 @@ def resources(pids: list[int]) -> Resources:
 
 
 @contextlib.contextmanager
-def prepared(directory: Path, **constants: int) -> Iterator[NoisyNeighborTestbed]:
-    """Yields a Field on a new cluster in `directory`. `constants` override the defaults."""
+def running_testbed(directory: Path, **constants: int) -> Iterator[NoisyNeighborTestbed]:
+    """Yields a testbed on a new cluster in `directory`. `constants` override the defaults."""
     cluster = LocalCluster(directory, constants=constants)
     web = WebServer(cluster)
     try:
         cluster.start_all()
         cluster.wait_ready()
         web.start()
-        field = NoisyNeighborTestbed(cluster, web)
-        field.make_tables()
-        yield field
+        testbed = NoisyNeighborTestbed(cluster, web)
+        testbed.make_tables()
+        yield testbed
     finally:
         web.stop()
         cluster.terminate()

@@ -65,14 +65,14 @@ def _call(line: str, delay: float) -> Syscall | None:
     return Syscall(name, path, data, int(result), float(begun), returned)
 
 
-def synced_at(of_node: Sequence[Syscall], mark: bytes) -> float | None:
-    """Returns when the first journal write that contains `mark` became durable through a later sync of its file."""
-    write = next((call for call in of_node if _writes_journal(call) and mark in call.data), None)
+def synced_at(trace: Sequence[Syscall], marker: bytes) -> float | None:
+    """Returns when the first journal write that contains `marker` became durable through a later sync of its file."""
+    write = next((call for call in trace if _writes_journal(call) and marker in call.data), None)
     if write is None:
         return None
     syncs = [
         call.returned
-        for call in of_node
+        for call in trace
         if call.name in SYNCS and call.target == write.target and call.begun >= write.returned and call.result == 0
     ]
     return min(syncs, default=None)
@@ -82,13 +82,13 @@ def _writes_journal(call: Syscall) -> bool:
     return call.name in WRITES and JOURNAL_FILE in call.target
 
 
-def sent_at(of_nodes: Iterable[Sequence[Syscall]], mark: bytes, ports: set[int]) -> float | None:
-    """Returns when the first message that contains `mark` was sent to a client on one of these ports."""
+def sent_at(traces: Iterable[Sequence[Syscall]], marker: bytes, ports: set[int]) -> float | None:
+    """Returns when the first message that contains `marker` was sent to a client on one of these ports."""
     sends = [
         call.begun
-        for of_node in of_nodes
-        for call in of_node
-        if call.name in SENDS and mark in call.data and _remote_port(call.target) in ports
+        for trace in traces
+        for call in trace
+        if call.name in SENDS and marker in call.data and _remote_port(call.target) in ports
     ]
     return min(sends, default=None)
 

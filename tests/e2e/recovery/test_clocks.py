@@ -21,7 +21,7 @@ from txstore.client import Cluster
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.requests import Reply, Request, Statement
 
-ASKED_FOR_S = 3.0  # long enough for six advances of the watermarks
+RETRY_FOR_S = 3.0  # long enough for six advances of the watermarks
 
 
 @pytest.fixture
@@ -44,8 +44,8 @@ def test_a_payment_happens_once_under_its_key_however_clocks_are_set(cluster: Cl
     with cluster.client() as client:
         first = pay(cluster, client, key)
 
-        def asked_again() -> None:
-            until = time.monotonic() + ASKED_FOR_S
+        def check_retries() -> None:
+            until = time.monotonic() + RETRY_FOR_S
             while time.monotonic() < until:
                 pay(cluster, client, str(uuid4()))  # so that there is something to forget
                 again = pay(cluster, client, key)
@@ -53,10 +53,10 @@ def test_a_payment_happens_once_under_its_key_however_clocks_are_set(cluster: Cl
 
         for hours, nodes in ((2, ()), (-1, ()), (30, (1,)), (30, (2,)), (0, ())):
             cluster.set_clocks(hours, *nodes)
-            asked_again()
+            check_retries()
         cluster.set_clocks(5)
-        cluster.kill(*cluster.numbers)
-        asked_again()
+        cluster.kill(*cluster.node_ids)
+        check_retries()
 
 
 def test_a_relative_as_of_keeps_advancing_after_the_clocks_are_set_back(cluster: ClockedCluster) -> None:
@@ -83,8 +83,8 @@ def test_incomplete_requests_still_time_out_after_the_clock_is_set_back(cluster:
         set_clock(clock, -1)
         time.sleep(2)  # by then the server has read the new offset
         host, _, port = web.address.partition(":")
-        with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as line:
-            line.sendall(b"POST /api/v1/transactions HTTP/1.1\r\n")
-            assert b"did not arrive within 1 s" in line.recv(10_000)
+        with socket.create_connection((host, int(port)), timeout=TIMEOUT_S) as sock:
+            sock.sendall(b"POST /api/v1/transactions HTTP/1.1\r\n")
+            assert b"did not arrive within 1 s" in sock.recv(10_000)
     finally:
         web.stop()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.faults.chaos import PAGE_BYTES, change_bytes
+from tests.e2e.faults.chaos import PAGE_BYTES, flip_bits
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from tests.support.waiting import eventually
@@ -30,11 +30,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             client.execute("CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)")
             for number, note in NOTES.items():
                 client.execute("INSERT INTO notes (id, note) VALUES ($1, $2)", [number, note])
-            outgrow_journal(cluster, client, 3)
+            force_compaction(cluster, client, 3)
         yield cluster
 
 
-def outgrow_journal(cluster: LocalCluster, client: Cluster, node: int) -> None:
+def force_compaction(cluster: LocalCluster, client: Cluster, node: int) -> None:
     """Writes until the node's journal has lost the first entries of the shards, from which it could rebuild them."""
     shards = [f"s{number}" for number in range(1, cluster.shards + 1)]
     eventually(lambda: all(replicas(cluster, node)[shard]["first_slot"] > 1 for shard in shards), "logs are compacted")
@@ -45,14 +45,14 @@ def outgrow_journal(cluster: LocalCluster, client: Cluster, node: int) -> None:
 
 def replicas(cluster: LocalCluster, node: int) -> dict[str, dict[str, Any]]:
     """Returns the status of the node's replica in each group."""
-    return {group["group"]: group["replicas"][0] for group in cluster.statistics(node)["groups"]}
+    return {group["group"]: group["replicas"][0] for group in cluster.node_status(node)["groups"]}
 
 
 def files(cluster: LocalCluster, node: int) -> list[Path]:
     return sorted((cluster.data_dir(node) / "data" / "engines").glob("*.db"))
 
 
-def cut_off(file: Path) -> None:
+def truncate(file: Path) -> None:
     file.write_bytes(file.read_bytes()[: 2 * PAGE_BYTES])
 
 
@@ -61,7 +61,7 @@ def read_all(client: Cluster) -> dict[int, str]:
 
 
 @pytest.mark.parametrize(
-    "damage", [change_bytes, long(cut_off), long(Path.unlink)], ids=["changed", "cut off", "deleted"]
+    "damage", [flip_bits, long(truncate), long(Path.unlink)], ids=["changed", "cut off", "deleted"]
 )
 def test_a_node_whose_stores_are_damaged_gets_them_from_the_others(
     cluster: LocalCluster, damage: Callable[[Path], None]
@@ -90,19 +90,19 @@ def test_a_corrupt_byte_in_a_leaders_store_never_reaches_a_client(cluster: Local
         leader = cluster.leader_of(group)
         (file,) = [file for file in files(cluster, leader) if file.name.startswith(f"{group}.")]
         eventually(lambda: NOTES[7].encode() in file.read_bytes(), "the row is in the file")
-        change_bytes(file)
-        response: list[dict[int, str]] = []
+        flip_bits(file)
+        reads: list[dict[int, str]] = []
 
         def is_reported() -> bool:
             try:
                 client.execute_many([("INSERT INTO others (id) VALUES ($1)", [next(others)]) for _ in range(50)])
-                response.append(read_all(client))
+                reads.append(read_all(client))
             except Unavailable:
                 return False
             return ("replica stopped", group) in {(each["kind"], each["group"]) for each in cluster.status()["changes"]}
 
         eventually(is_reported, "the leader has noticed")
-        assert all(rows == NOTES for rows in response)
+        assert all(rows == NOTES for rows in reads)
         eventually(lambda: not replicas(cluster, leader)[group]["stopped"], "it has a store again")
         cluster.wait_ready(caught_up=True)
         assert read_all(client) == NOTES
@@ -116,7 +116,7 @@ def test_a_node_without_its_newest_journal_segment_names_it_and_takes_part_when_
     newest = max((cluster.data_dir(2) / "data").glob("segment-*"))
     shutil.move(newest, tmp_path)
     cluster.start(2)
-    assert cluster.wait_ended(2) == JOURNAL_FAILED
+    assert cluster.wait_exit(2) == JOURNAL_FAILED
     last = (cluster.data_dir(2) / "log").read_text().splitlines()[-1]
     assert "n2 cannot start: journal segment" in last
     assert f"{newest} has promises of this node" in last
@@ -125,4 +125,4 @@ def test_a_node_without_its_newest_journal_segment_names_it_and_takes_part_when_
     shutil.move(tmp_path / newest.name, newest)
     cluster.start(2)
     cluster.wait_ready(caught_up=True)
-    cluster.forget_refused_starts(2)
+    cluster.ignore_failed_starts(2)

@@ -57,18 +57,18 @@ def test_a_client_cannot_act_as_an_operator_or_end_foreign_transactions(local_cl
     with local_cluster.client() as client, local_cluster.operator() as operator:
         foreign = client.on_behalf_of(7).transaction()
         foreign.begin()
-        orders: list[Callable[[Cluster], object]] = [
+        commands: list[Callable[[Cluster], object]] = [
             lambda cluster: cluster.transfer_leader("s1", 1),
             lambda cluster: cluster.add_node(4),
-            lambda cluster: cluster.remove_node(3, fewer=True),
+            lambda cluster: cluster.remove_node(3, fewer_replicas=True),
             lambda cluster: cluster.replace_node(2, 3),
             lambda cluster: cluster.fence(foreign.id),
             lambda cluster: cluster.attach(foreign.id).rollback(),
         ]
         foreign.execute(bank.INCREMENT, [1])
-        for order in orders:
+        for command in commands:
             with pytest.raises(Forbidden):
-                order(client)
+                command(client)
         assert client.status()["gone"] == client.status()["leaving"] == []
         assert operator.fence(foreign.id).state == "aborted"
 
@@ -81,11 +81,11 @@ class WriteLoad:
         data_dir = DataDir(cluster.directory)
         self._client = Cluster.connect(",".join(cluster.addresses.values()), secret=data_dir.cluster_secret_file)
         self._rows = sorted(bank.counter_ids(cluster.shards).values())
-        self._is_over = threading.Event()
+        self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=(row,)) for row in self._rows[:4]]
 
     def _work(self, row: int) -> None:
-        while not self._is_over.is_set():
+        while not self._stopping.is_set():
             try:
                 self._client.execute(bank.INCREMENT, [row], expect_rows=1)
                 self.done += 1
@@ -98,7 +98,7 @@ class WriteLoad:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._is_over.set()
+        self._stopping.set()
         for thread in self._threads:
             thread.join()
         self._client.close()
@@ -127,6 +127,6 @@ def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_clus
         message = asyncio.run(refusal(port, number, role=role, secret=former[role], cluster=b""))
         assert "no credential of this cluster" in message
     secrets = [*former.values(), *(secret(local_cluster, role) for role in ROLES)]
-    response = "".join(log_of(local_cluster, node) for node in local_cluster.numbers)
-    assert not [text for text in secrets if text.decode() in response]
+    logs = "".join(log_of(local_cluster, node) for node in local_cluster.node_ids)
+    assert not [text for text in secrets if text.decode() in logs]
     local_cluster.secret = secret(local_cluster, CLIENT)

@@ -26,21 +26,21 @@ TABLE = "CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)"
 INSERT = "INSERT INTO notes (id, note) VALUES ($1, $2) RETURNING note"
 
 
-class Traced:
-    """Describes one write to a traced cluster: its reply, the marks in its rows, and the client's ports."""
+class TracedWrite:
+    """Describes one write to a traced cluster: its reply, the markers in its rows, and the client's ports."""
 
-    def __init__(self, reply: Reply, marks: list[bytes], ports: set[int]) -> None:
-        self.reply, self.marks, self.ports = reply, marks, ports
+    def __init__(self, reply: Reply, markers: list[bytes], ports: set[int]) -> None:
+        self.reply, self.markers, self.ports = reply, markers, ports
 
-    def unsafe(self, nodes: list[list[strace.Syscall]]) -> list[str]:
+    def unsynced(self, nodes: list[list[strace.Syscall]]) -> list[str]:
         """Lists the records that no quorum had synced when the reply was sent."""
-        sent = strace.sent_at(nodes, self.marks[0], self.ports)
+        sent = strace.sent_at(nodes, self.markers[0], self.ports)
         assert sent is not None, "the reply must be found in the trace"
         found = []
-        for mark in (*self.marks, self.reply.commit_ts.to_bytes(8, "big")):
-            safe = [at for at in (strace.synced_at(node, mark) for node in nodes) if at is not None and at < sent]
-            if len(safe) < QUORUM:
-                found.append(f"{mark!r} was safe on {len(safe)} nodes when the reply left")
+        for marker in (*self.markers, self.reply.commit_ts.to_bytes(8, "big")):
+            synced = [at for at in (strace.synced_at(node, marker) for node in nodes) if at is not None and at < sent]
+            if len(synced) < QUORUM:
+                found.append(f"{marker!r} was safe on {len(synced)} nodes when the reply left")
         return found
 
 
@@ -53,7 +53,7 @@ def key_pairs(shards: int) -> tuple[int, int, int]:
 def write_under_strace(directory: Path, code: Path) -> list[str]:
     """Writes to one shard and to two, on nodes that run `code`. Returns the durability violations."""
     cluster = LocalCluster(directory / "cluster", restart_s=None, code=code)
-    traces = {node: directory / f"trace-n{node}" for node in cluster.numbers}
+    traces = {node: directory / f"trace-n{node}" for node in cluster.node_ids}
     try:
         for node, prefix in traces.items():
             cluster.wrapper = tuple(strace.command(prefix, SYNC_DELAY_US))
@@ -61,21 +61,23 @@ def write_under_strace(directory: Path, code: Path) -> list[str]:
         cluster.wait_ready()
         with cluster.client() as client:
             client.execute(TABLE)
-            alone, *pair = key_pairs(cluster.shards)
-            writes = [write(client, [alone]), write(client, pair)]
+            single, *pair = key_pairs(cluster.shards)
+            writes = [write(client, [single]), write(client, pair)]
     finally:
         cluster.terminate()
-    assert not cluster.unexpected, cluster.unexpected
+    assert not cluster.crashes, cluster.crashes
     nodes = [strace.calls(prefix, SYNC_DELAY_US) for prefix in traces.values()]
-    return [message for each in writes for message in each.unsafe(nodes)]
+    return [message for each in writes for message in each.unsynced(nodes)]
 
 
-def write(client: Cluster, keys: list[int]) -> Traced:
+def write(client: Cluster, keys: list[int]) -> TracedWrite:
     """Inserts these keys in one transaction."""
-    marks = [f"mark-{uuid.uuid4()}" for _ in keys]
-    reply = client.execute_many([(INSERT, [key, mark]) for key, mark in zip(keys, marks, strict=True)], expect_rows=1)
+    markers = [f"mark-{uuid.uuid4()}" for _ in keys]
+    reply = client.execute_many(
+        [(INSERT, [key, marker]) for key, marker in zip(keys, markers, strict=True)], expect_rows=1
+    )
     assert len(reply.shards) == len(keys), "each key is on a shard of its own"
-    return Traced(reply, [mark.encode() for mark in marks], strace.own_ports())
+    return TracedWrite(reply, [marker.encode() for marker in markers], strace.own_ports())
 
 
 def test_a_reply_is_sent_only_after_a_quorum_has_synced_its_records(tmp_path: Path) -> None:

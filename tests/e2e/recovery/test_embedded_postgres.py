@@ -50,7 +50,7 @@ def server_is_up(client: Cluster) -> None:
     client.query(JOIN)
 
 
-def named(cluster: LocalCluster, name: str) -> list[int]:
+def pids_of(cluster: LocalCluster, name: str) -> list[int]:
     """Returns the pids of the node's descendants with this name, parents first."""
     found = []
     for pid in descendants(cluster.processes[1].pid):
@@ -60,7 +60,7 @@ def named(cluster: LocalCluster, name: str) -> list[int]:
 
 
 def directory_of(cluster: LocalCluster) -> Path:
-    return Path(psutil.Process(named(cluster, "postgres")[0]).cwd()).parent
+    return Path(psutil.Process(pids_of(cluster, "postgres")[0]).cwd()).parent
 
 
 def kill_all(pids: list[int]) -> None:
@@ -70,9 +70,9 @@ def kill_all(pids: list[int]) -> None:
 
 
 FAULTS: dict[str, Callable[[LocalCluster], None]] = {
-    "the server is killed": lambda cluster: kill_all(named(cluster, "postgres")[:1]),
-    "its other processes are killed": lambda cluster: kill_all(named(cluster, "postgres")[1:]),
-    "its supervisor is killed": lambda cluster: kill_all(named(cluster, "txstore-pgctl")),
+    "the server is killed": lambda cluster: kill_all(pids_of(cluster, "postgres")[:1]),
+    "its other processes are killed": lambda cluster: kill_all(pids_of(cluster, "postgres")[1:]),
+    "its supervisor is killed": lambda cluster: kill_all(pids_of(cluster, "txstore-pgctl")),
     "its files are deleted": lambda cluster: shutil.rmtree(directory_of(cluster), ignore_errors=True),
 }
 
@@ -80,35 +80,37 @@ FAULTS: dict[str, Callable[[LocalCluster], None]] = {
 @pytest.mark.parametrize("fault", sampled(FAULTS, 4))
 def test_it_comes_back_and_each_write_happens_once(local_cluster: LocalCluster, client: Cluster, fault: str) -> None:
     client.execute("UPDATE counters SET value = 0")
-    server, stop = named(local_cluster, "postgres")[0], threading.Event()
+    server, stop = pids_of(local_cluster, "postgres")[0], threading.Event()
 
     def write() -> list[float]:
-        took = []
+        latencies = []
         while not stop.is_set():
             begun = time.monotonic()
             client.execute(GATHERED_WRITE)
-            took.append(time.monotonic() - begun)
-        return took
+            latencies.append(time.monotonic() - begun)
+        return latencies
 
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write)
         try:
             assert client.query(JOIN)[0] == [2]
             FAULTS[fault](local_cluster)
-            eventually(lambda: named(local_cluster, "postgres")[:1] not in ([], [server]), "no new server has started")
+            eventually(
+                lambda: pids_of(local_cluster, "postgres")[:1] not in ([], [server]), "no new server has started"
+            )
             assert client.query(JOIN)[0] == [2]
         finally:
             stop.set()
-        took = writer.result()
-    print(f"the slowest of {len(took)} writes took {max(took):.2f} s")
-    assert client.query("SELECT value FROM counters WHERE id = 1")[0] == [len(took)]
+        latencies = writer.result()
+    print(f"the slowest of {len(latencies)} writes took {max(latencies):.2f} s")
+    assert client.query("SELECT value FROM counters WHERE id = 1")[0] == [len(latencies)]
 
 
 def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalCluster, client: Cluster) -> None:
     statements = ["SELECT value FROM counters WHERE id = $1", "UPDATE counters SET value = value + 1 WHERE id = $1"]
     for sql in statements:
         client.execute(sql, [1])
-    stopped = named(local_cluster, "postgres")
+    stopped = pids_of(local_cluster, "postgres")
     try:
         for pid in stopped:
             os.kill(pid, signal.SIGSTOP)
@@ -125,7 +127,9 @@ def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalClust
 @pytest.mark.long
 def test_a_session_that_does_not_end_is_killed(local_cluster: LocalCluster, client: Cluster) -> None:
     """PostgreSQL has loops that no signal ends. The next worker must do without the database of such a session."""
-    sessions = [pid for pid in named(local_cluster, "postgres") if "mirror" in " ".join(psutil.Process(pid).cmdline())]
+    sessions = [
+        pid for pid in pids_of(local_cluster, "postgres") if "mirror" in " ".join(psutil.Process(pid).cmdline())
+    ]
     assert sessions
     try:
         for pid in sessions:
@@ -134,26 +138,26 @@ def test_a_session_that_does_not_end_is_killed(local_cluster: LocalCluster, clie
             with suppress(StoreError):
                 client.query(JOIN, timeout=1)
         assert client.query(JOIN)[0] == [2]
-        eventually(lambda: set(sessions).isdisjoint(named(local_cluster, "postgres")))
+        eventually(lambda: set(sessions).isdisjoint(pids_of(local_cluster, "postgres")))
     finally:
-        for pid in set(sessions) & set(named(local_cluster, "postgres")):
+        for pid in set(sessions) & set(pids_of(local_cluster, "postgres")):
             os.kill(pid, signal.SIGCONT)
 
 
 def test_a_statement_that_needs_too_much_memory_fails_alone(local_cluster: LocalCluster, client: Cluster) -> None:
-    server = named(local_cluster, "postgres")[0]
+    server = pids_of(local_cluster, "postgres")[0]
     with pytest.raises(TooLarge) as caught:
         client.query("SELECT length(lpad('x', 268000000))")  # it asks for four bytes a character
     assert caught.value.info.sqlstate == "53200"
     assert client.query(JOIN)[0] == [2]
-    assert named(local_cluster, "postgres")[0] == server
+    assert pids_of(local_cluster, "postgres")[0] == server
 
 
 @pytest.mark.long
 def test_a_worker_does_not_take_in_a_huge_result(local_cluster: LocalCluster, client: Cluster) -> None:
     with pytest.raises(TooLarge):
         client.query("SELECT repeat('a', 30000000 + n) FROM generate_series(1, 99) AS n")
-    for pid in named(local_cluster, "txstore-worker"):
+    for pid in pids_of(local_cluster, "txstore-worker"):
         assert peak_rss_kb(pid) < 1_200_000
     assert client.query(JOIN)[0] == [2]
 
@@ -166,7 +170,7 @@ def test_no_statement_leaves_memory_behind_for_the_next(local_cluster: LocalClus
 
     def max_bytes() -> int:
         with suppress(psutil.NoSuchProcess):
-            return max(psutil.Process(pid).memory_info().data for pid in named(local_cluster, "postgres"))
+            return max(psutil.Process(pid).memory_info().data for pid in pids_of(local_cluster, "postgres"))
         return MAX_BACKEND_BYTES
 
     eventually(lambda: max_bytes() < MAX_BACKEND_BYTES)
@@ -188,7 +192,7 @@ def test_no_statement_fills_the_disk(local_cluster: LocalCluster, client: Cluste
         with ThreadPoolExecutor(1) as thread:
             running = thread.submit(client.execute, endless, timeout=TIMEOUT_S)
             eventually(lambda: used() > before + (50 << 20))
-            kill_all(named(local_cluster, "txstore-worker"))
+            kill_all(pids_of(local_cluster, "txstore-worker"))
             assert isinstance(running.exception(), StoreError)
     eventually(lambda: client.query(JOIN) and used() < before + (40 << 20))
 
@@ -236,10 +240,10 @@ def test_a_node_without_it_says_what_to_install(local_cluster: LocalCluster, tmp
 
 
 @pytest.mark.parametrize(
-    ("version", "mode", "is_taken"), [("18.1", 0o755, True), ("17.4", 0o755, False), ("18.1", 0o700, os.geteuid() != 0)]
+    ("version", "mode", "is_used"), [("18.1", 0o755, True), ("17.4", 0o755, False), ("18.1", 0o700, os.geteuid() != 0)]
 )
 def test_an_installed_one_is_preferred_if_it_has_the_right_version_and_its_user_can_reach_it(
-    monkeypatch: pytest.MonkeyPatch, version: str, mode: int, is_taken: bool
+    monkeypatch: pytest.MonkeyPatch, version: str, mode: int, is_used: bool
 ) -> None:
     with tempfile.TemporaryDirectory(dir="/tmp") as prefix:
         program = Path(prefix, "bin", "postgres")
@@ -249,25 +253,25 @@ def test_an_installed_one_is_preferred_if_it_has_the_right_version_and_its_user_
         Path(prefix).chmod(mode)
         monkeypatch.setenv("PATH", str(program.parent))
         monkeypatch.delenv("TXSTORE_POSTGRES", raising=False)
-        assert (installation() == program.parent) == is_taken
+        assert (installation() == program.parent) == is_used
 
 
 def test_its_programs_can_be_stopped_at_once_in_a_background_job() -> None:
     """`sleep` stands for a server that has not yet installed its signal handlers."""
-    server, usual = PostgresServer(), signal.signal(signal.SIGQUIT, signal.SIG_IGN)
+    server, previous = PostgresServer(), signal.signal(signal.SIGQUIT, signal.SIG_IGN)
     try:
         with server._start("/bin/sleep", str(TIMEOUT_S), stderr=None) as process:
             process.send_signal(signal.SIGQUIT)
         assert process.returncode == -signal.SIGQUIT
     finally:
-        signal.signal(signal.SIGQUIT, usual)
+        signal.signal(signal.SIGQUIT, previous)
         shutil.rmtree(server.socket_dir)
 
 
 def test_a_long_statement_loses_its_priority_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def lowered() -> list[int]:
+    def reniced() -> list[int]:
         with suppress(ProcessLookupError):
-            return [pid for pid in named(cluster, "postgres") if os.getpriority(os.PRIO_PROCESS, pid) == MAX_NICENESS]
+            return [pid for pid in pids_of(cluster, "postgres") if os.getpriority(os.PRIO_PROCESS, pid) == MAX_NICENESS]
         return []
 
     monkeypatch.delenv(KEEP_PRIORITY)
@@ -276,7 +280,7 @@ def test_a_long_statement_loses_its_priority_there(tmp_path: Path, monkeypatch: 
         cluster.client() as client,
         ThreadPoolExecutor(1) as pool,
     ):
-        assert not lowered()
+        assert not reniced()
         pool.submit(client.query, LONG)
-        eventually(lowered, "the statement kept its priority")
+        eventually(reniced, "the statement kept its priority")
         client.cancel(client.running().running[0].id)

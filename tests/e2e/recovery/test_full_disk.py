@@ -34,8 +34,8 @@ INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    with mounted(tmp_path / "disk") as place:
-        yield place
+    with mounted(tmp_path / "disk") as mount_point:
+        yield mount_point
 
 
 class Writer:
@@ -62,7 +62,7 @@ class Writer:
         self.acknowledged.append(self._next)
         return True
 
-    def until_taken(self, count: int = 1) -> None:
+    def write_acked(self, count: int = 1) -> None:
         """Writes until `count` more rows are acknowledged."""
         for _ in range(count):
             eventually(lambda: self.try_one(TIMEOUT_S), lambda: self.refused[-1])
@@ -88,7 +88,7 @@ def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path
 def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(disk: Path) -> None:
     with running_cluster(disk / "cluster", constants=SMALL) as cluster, cluster.client() as client:
         writer = Writer(client)
-        writer.until_taken(50)
+        writer.write_acked(50)
         with filled(disk):
             eventually(lambda: all(node["refusal"] for node in cluster.status()["nodes"]))
             assert not writer.try_one(timeout=6)
@@ -98,7 +98,7 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
             assert "MiB free" in str(refusal)
             assert str(disk) in str(refusal)
             assert writer.missing() == set()
-        writer.until_taken()
+        writer.write_acked()
         assert writer.missing() == set()
 
 
@@ -106,14 +106,14 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
 def test_nothing_is_lost_when_not_even_the_reserve_is_left_and_a_node_is_killed(disk: Path) -> None:
     with running_cluster(disk / "cluster", constants=SMALL) as cluster, cluster.client() as client:
         writer = Writer(client)
-        writer.until_taken(50)
+        writer.write_acked(50)
         with filled(disk, is_greedy=True):
             writer.write(4)
             cluster.kill(2)
             writer.write(4)
-        writer.until_taken()
+        writer.write_acked()
         cluster.wait_ready(caught_up=True)
-        cluster.forget_refused_starts(2)
+        cluster.ignore_failed_starts(2)
         assert writer.missing() == set()
 
 
@@ -133,12 +133,12 @@ def without_descriptors(pid: int) -> Iterator[None]:
 def test_a_node_without_free_descriptors_survives_and_catches_up_later(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         writer = Writer(client)
-        writer.until_taken(20)
-        local_cluster.is_disturbed = True
+        writer.write_acked(20)
+        local_cluster.is_dirty = True
         with without_descriptors(local_cluster.processes[1].pid):
             writer.write(12)
             assert local_cluster.alive(1)
-        writer.until_taken()
+        writer.write_acked()
         local_cluster.wait_ready(caught_up=True)
         assert writer.missing() == set()
         assert "n1 refuses writes: Too many open files" in (local_cluster.data_dir(1) / "log").read_text()
@@ -150,17 +150,17 @@ def test_a_web_server_without_a_free_descriptor_answers_again_when_it_has_some(l
     web.start()
     try:
         host, port = web.address.split(":")
-        with without_descriptors(web.pids()[0]), ExitStack() as held:
+        with without_descriptors(web.pids()[0]), ExitStack() as stack:
             for _ in range(50):
                 with suppress(OSError):
-                    held.enter_context(socket.create_connection((host, int(port)), timeout=0.2))
+                    stack.enter_context(socket.create_connection((host, int(port)), timeout=0.2))
             time.sleep(2)
 
-        def responses() -> bool:
+        def is_up() -> bool:
             with suppress(httpx.TransportError):
                 return ApiClient(web.address, web.token).request("GET", "/api/v1/cluster").status == 200
             return False
 
-        eventually(responses)
+        eventually(is_up)
     finally:
         web.stop()

@@ -48,62 +48,62 @@ def increment(client: Cluster, shards: int, times: int) -> str:
 
 def replicas_of(cluster: LocalCluster, node: int) -> dict[str, dict[str, Any]]:
     """Returns the status of the node's replica in each group."""
-    return {group["group"]: group["replicas"][0] for group in cluster.statistics(node)["groups"]}
+    return {group["group"]: group["replicas"][0] for group in cluster.node_status(node)["groups"]}
 
 
-def counted(client: Cluster) -> set[int]:
+def counter_values(client: Cluster) -> set[int]:
     """Reads the values of all counters on one snapshot."""
     return {value for _, value in client.query(bank.READ_COUNTERS)}
 
 
 def test_a_node_that_was_away_for_longer_than_logs_are_kept_installs_snapshots(cluster: LocalCluster) -> None:
-    ends = {group: replica["last_slot"] for group, replica in replicas_of(cluster, 3).items()}
+    last_slots = {group: replica["last_slot"] for group, replica in replicas_of(cluster, 3).items()}
     cluster.kill(3)
     with cluster.client(1, 2) as client:
-        before = counted(client)
+        before = counter_values(client)
         increment(client, cluster.shards, 150)
 
         def compacted() -> bool:
             """Checks both running nodes, because each leads some of the shards."""
             replicas = [replicas_of(cluster, node) for node in (1, 2)]
-            return all(each[f"s{s}"]["first_slot"] > ends[f"s{s}"] + 1 for each in replicas for s in range(1, 7))
+            return all(each[f"s{s}"]["first_slot"] > last_slots[f"s{s}"] + 1 for each in replicas for s in range(1, 7))
 
         eventually(compacted, "the logs are not compacted")
         cluster.start(3)
         cluster.wait_ready(caught_up=True)
-        taken_over = {group: replica["stores_taken_over"] for group, replica in replicas_of(cluster, 3).items()}
-        assert all(taken_over[f"s{shard}"] == 1 for shard in range(1, 7)), taken_over
+        snapshots = {group: replica["stores_taken_over"] for group, replica in replicas_of(cluster, 3).items()}
+        assert all(snapshots[f"s{shard}"] == 1 for shard in range(1, 7)), snapshots
     cluster.kill(1)  # now n3 is needed for every majority
     with cluster.client(2, 3) as client:
         last = increment(client, cluster.shards, 3)
         assert client.txn_status(last).state == COMMITTED
-        assert counted(client) == {value + 153 for value in before}
+        assert counter_values(client) == {value + 153 for value in before}
     cluster.start(1)
     cluster.wait_ready(caught_up=True)
 
 
 def test_all_data_survives_killing_all_nodes_after_old_segments_were_deleted(cluster: LocalCluster) -> None:
     with cluster.client() as client:
-        before = counted(client)
+        before = counter_values(client)
         times = 60
 
         def released() -> bool:
             nonlocal times
             increment(client, cluster.shards, 20)
             times += 20
-            return all(cluster.statistics(node)["journal"]["released"] > 1 for node in cluster.numbers)
+            return all(cluster.node_status(node)["journal"]["released"] > 1 for node in cluster.node_ids)
 
         eventually(released, "no segment of a journal was released")
         increment(client, cluster.shards, 60)
-    for node in cluster.numbers:
+    for node in cluster.node_ids:
         journal = cluster.data_dir(node) / "data"
         assert not (journal / "segment-000000000001").exists()
-    cluster.kill(*cluster.numbers)
-    for node in cluster.numbers:
+    cluster.kill(*cluster.node_ids)
+    for node in cluster.node_ids:
         cluster.start(node)
     cluster.wait_ready(caught_up=True)
     with cluster.client() as client:
-        assert counted(client) == {value + times for value in before}
+        assert counter_values(client) == {value + times for value in before}
 
 
 @pytest.mark.long
@@ -122,11 +122,11 @@ def test_statuses_expire(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.long
-def test_an_interrupted_copy_starts_again(cluster: LocalCluster) -> None:
+def test_an_interrupted_snapshot_transfer_starts_again(cluster: LocalCluster) -> None:
     cluster.kill(2)
     with cluster.client(1, 3) as client:
         increment(client, cluster.shards, 150)
-        before = counted(client)
+        before = counter_values(client)
         for pause_s in (0.3, 0.5, 0.7, 0.9):  # a node needs about half a second to start
             cluster.start(2)
             time.sleep(pause_s)
@@ -134,24 +134,24 @@ def test_an_interrupted_copy_starts_again(cluster: LocalCluster) -> None:
         cluster.start(2)
         cluster.wait_ready(caught_up=True)
         increment(client, cluster.shards, 1)
-        assert counted(client) == {value + 1 for value in before}
+        assert counter_values(client) == {value + 1 for value in before}
     cluster.kill(3)
     with cluster.client(1, 2) as client:
-        eventually(lambda: answers(client), "nobody serves without n3")
-        assert counted(client) == {value + 1 for value in before}
+        eventually(lambda: is_serving(client), "nobody serves without n3")
+        assert counter_values(client) == {value + 1 for value in before}
     cluster.start(3)
     cluster.wait_ready(caught_up=True)
 
 
-def answers(client: Cluster) -> bool:
+def is_serving(client: Cluster) -> bool:
     try:
-        return bool(counted(client))
+        return bool(counter_values(client))
     except StoreError:
         return False
 
 
 def test_no_unused_store_file_remains(cluster: LocalCluster) -> None:
-    for node in cluster.numbers:
+    for node in cluster.node_ids:
         folder: Path = cluster.data_dir(node) / "data" / "engines"
         names = [path.name for path in folder.iterdir() if not path.name.endswith(("-wal", "-shm"))]
         assert len(names) == len({name.split(".")[0] for name in names}) == 10, sorted(names)

@@ -47,11 +47,11 @@ def test_nothing_is_written_while_all_messages_between_nodes_are_dropped(cluster
 
 
 def test_a_node_whose_clock_is_hours_off_still_serves(cluster: FaultyCluster) -> None:
-    cluster.hours = dict.fromkeys(cluster.numbers, 0) | {2: 3}
-    cluster.kill(*cluster.numbers)
-    eventually(lambda: is_ahead(cluster, 2) == 3)
+    cluster.skew_hours = dict.fromkeys(cluster.node_ids, 0) | {2: 3}
+    cluster.kill(*cluster.node_ids)
+    eventually(lambda: skew_hours(cluster, 2) == 3)
     cluster.wait_ready()
-    assert [round((cluster.statistics(node)["clock_ms"] - time.time() * 1000) / HOUR_MS) for node in (1, 3)] == [0, 0]
+    assert [round((cluster.node_status(node)["clock_ms"] - time.time() * 1000) / HOUR_MS) for node in (1, 3)] == [0, 0]
     with cluster.client(2) as client:
         client.execute("CREATE TABLE IF NOT EXISTS early (id BIGINT PRIMARY KEY)")
         reply = client.execute_many([("INSERT INTO early (id) VALUES (1)", ())])
@@ -59,9 +59,9 @@ def test_a_node_whose_clock_is_hours_off_still_serves(cluster: FaultyCluster) ->
     assert abs(oracle_ms - time.time() * 1000) < HOUR_MS, "one clock moves nothing"
 
 
-def is_ahead(cluster: FaultyCluster, node: int) -> int | None:
+def skew_hours(cluster: FaultyCluster, node: int) -> int | None:
     """Returns the node's clock offset in hours, or None if it does not answer."""
     try:
-        return round((cluster.statistics(node)["clock_ms"] - time.time() * 1000) / HOUR_MS)
+        return round((cluster.node_status(node)["clock_ms"] - time.time() * 1000) / HOUR_MS)
     except StoreError:
         return None

@@ -18,7 +18,7 @@ from txstore.errors import NotFound, Unavailable
 def counters(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         bank.create(client, local_cluster.shards)
-    local_cluster.is_disturbed = True  # the tests move leaders
+    local_cluster.is_dirty = True  # the tests move leaders
 
 
 @pytest.fixture
@@ -47,14 +47,14 @@ def test_leadership_moves_to_the_requested_node_and_back(
 ) -> None:
     before = local_cluster.leader_of(group)
     other = before % 3 + 1
-    taken = client.transfer_leader(group, other)
-    assert (taken.group, taken.leader) == (group, other)
+    moved = client.transfer_leader(group, other)
+    assert (moved.group, moved.leader) == (group, other)
     assert local_cluster.leader_of(group) == other
     increment(client, local_cluster.shards)
-    assert client.transfer_leader(group, other) == taken  # a repeat changes nothing
+    assert client.transfer_leader(group, other) == moved  # a repeat changes nothing
     back = client.transfer_leader(group, before)
     assert back.leader == before
-    assert back.epoch > taken.epoch
+    assert back.epoch > moved.epoch
     increment(client, local_cluster.shards)
 
 
@@ -98,8 +98,8 @@ def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCl
 
 
 @pytest.mark.alone
-def test_a_node_that_is_stopped_hands_over_before_it_ends(local_cluster: LocalCluster) -> None:
+def test_a_node_transfers_leadership_before_it_exits(local_cluster: LocalCluster) -> None:
     """A node waits only a second for that. Without it, the others would begin their elections after its end."""
     assert local_cluster.stop(1) == 0
-    known = [group for node in (2, 3) for group in local_cluster.statistics(node)["groups"]]
-    assert {group["group"] for group in known if group["leader"] in (2, 3)} == {group["group"] for group in known}
+    groups = [group for node in (2, 3) for group in local_cluster.node_status(node)["groups"]]
+    assert {group["group"] for group in groups if group["leader"] in (2, 3)} == {group["group"] for group in groups}

@@ -20,7 +20,7 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, NotFound
 from txstore.server.operations import members
 
-STORED_S = 2.0  # by then the stores hold all applied entries, so a restarted node knows them at once
+FLUSH_S = 2.0  # by then the stores hold all applied entries, so a restarted node knows them at once
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def add_node(cluster: LocalCluster, client: Cluster, node: int) -> None:
     eventually(lambda: not members.joining_progress(client.status(), node), client.status)
 
 
-def wait_gone(client: Cluster, node: int) -> None:
+def wait_removed(client: Cluster, node: int) -> None:
     eventually(
         lambda: not members.leaving_progress(client.status(), node),
         lambda: members.leaving_progress(client.status(), node),
@@ -61,9 +61,9 @@ def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost
             transfer_load.wait_for_more(50)
             add_node(cluster, client, 4)
             assert client.replace_node(2, 4).leaving == {2: 4}
-            assert client.replace_node(2, 4).gone in ([], [2])  # a repeat is not an error
+            assert client.replace_node(2, 4).removed in ([], [2])  # a repeat is not an error
             client.add_node(4)
-            wait_gone(client, 2)
+            wait_removed(client, 2)
             transfer_load.wait_for_more(50)
         finally:
             transfer_load.stop()
@@ -74,9 +74,9 @@ def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost
         time.sleep(REMOVED_GRACE_S + 1)  # until the others refuse its connections
         for old in ("its data", "the mark that it was removed"):
             cluster.start(2)
-            assert cluster.wait_ended(2) == EXIT_NOT_A_MEMBER, old
-        assert client.replace_node(2, 4).gone == [2]
-        assert client.remove_node(2).gone == [2]
+            assert cluster.wait_exit(2) == EXIT_NOT_A_MEMBER, old
+        assert client.replace_node(2, 4).removed == [2]
+        assert client.remove_node(2).removed == [2]
         with pytest.raises(BadRequest, match="a number is given once"):
             client.add_node(2)
         eventually(lambda: all(group["leader"] for group in client.status()["groups"]), client.status)
@@ -93,16 +93,16 @@ def test_a_running_node_is_removed_if_another_can_take_its_replicas(cluster: Loc
             cluster.mark_removed(3)
             assert client.remove_node(3).leaving == {3: 0}
             client.remove_node(3)  # a repeat is not an error
-            wait_gone(client, 3)
-            assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+            wait_removed(client, 3)
+            assert cluster.wait_exit(3) == EXIT_NOT_A_MEMBER
             transfer_load.wait_for_more(20)
         finally:
             transfer_load.stop()
         cluster.wait_ready(caught_up=True)
         verify(client, transfer_load)
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 2, 4})}
-    with cluster.operator(4) as alone:  # the new node accepts requests like any other
-        verify(alone, transfer_load)
+    with cluster.operator(4) as new_node:  # the new node accepts requests like any other
+        verify(new_node, transfer_load)
 
 
 @pytest.mark.long
@@ -123,14 +123,14 @@ def test_impossible_changes_are_refused_and_missing_replicas_return_with_a_new_n
         status = client.status()
         assert (status["leaving"], status["gone"], status["waiting"]) == ([], [], [])
         cluster.mark_removed(3)
-        client.remove_node(3, fewer=True)
-        wait_gone(client, 3)
-        assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+        client.remove_node(3, fewer_replicas=True)
+        wait_removed(client, 3)
+        assert cluster.wait_exit(3) == EXIT_NOT_A_MEMBER
         assert set(map(frozenset, voters(client).values())) == {frozenset({1, 2})}
         rows = sorted(bank.counter_ids(cluster.shards).values())
         client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1)
         add_node(cluster, client, 4)
-        eventually(lambda: all(held == {1, 2, 4} for held in voters(client).values()), lambda: voters(client))
+        eventually(lambda: all(nodes == {1, 2, 4} for nodes in voters(client).values()), lambda: voters(client))
         cluster.kill(1)  # the cluster tolerates one failure again
         client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1, idempotency_key=uuid4())
 
@@ -141,16 +141,16 @@ def test_a_removed_node_without_data_learns_of_its_removal_from_freshly_restarte
 ) -> None:
     with cluster.operator(1, 2) as client:
         cluster.mark_removed(3)
-        client.remove_node(3, fewer=True)
-        wait_gone(client, 3)
-    assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+        client.remove_node(3, fewer_replicas=True)
+        wait_removed(client, 3)
+    assert cluster.wait_exit(3) == EXIT_NOT_A_MEMBER
     shutil.rmtree(cluster.data_dir(3) / "data")
     (cluster.data_dir(3) / "log").unlink()
-    time.sleep(STORED_S)
+    time.sleep(FLUSH_S)
     for node in (1, 2):
         cluster.kill(node)
     cluster.start(3)
-    assert cluster.wait_ended(3) == EXIT_NOT_A_MEMBER
+    assert cluster.wait_exit(3) == EXIT_NOT_A_MEMBER
     assert "replace it" not in (cluster.data_dir(3) / "log").read_text()
     assert (cluster.data_dir(3) / "data" / "removed").exists()
     cluster.wait_ready()
@@ -169,11 +169,11 @@ def test_a_node_that_lost_its_data_is_refused_under_its_number_and_comes_back_un
             shutil.rmtree(cluster.data_dir(lost) / "data")
             (cluster.data_dir(lost) / "data").mkdir()
             cluster.start(lost)
-            assert cluster.wait_ended(lost) == EXIT_NOT_A_MEMBER
+            assert cluster.wait_exit(lost) == EXIT_NOT_A_MEMBER
             assert f"was n{lost}; replace it" in (cluster.data_dir(lost) / "log").read_text()
             add_node(cluster, client, lost + 3)
             client.replace_node(lost, lost + 3)
-            wait_gone(client, lost)
+            wait_removed(client, lost)
         assert set(map(frozenset, voters(client).values())) <= {frozenset({1, 3, 5}), frozenset({1, 3, 7})}, voters(
             client
         )

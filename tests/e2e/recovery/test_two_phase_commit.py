@@ -13,15 +13,15 @@ from txstore.protocol.requests import ABORTED, IN_DOUBT
 
 
 def prepared_shards(client: Cluster) -> set[str]:
-    return {doubt.shard for each in client.transactions(IN_DOUBT).transactions for doubt in each.doubts}
+    return {doubt.shard for each in client.transactions(IN_DOUBT).transactions for doubt in each.prepared}
 
 
 def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_shards(tmp_path: Path) -> None:
     """With five nodes, the coordinator group can lose its majority while two shards keep theirs."""
     with running_cluster(tmp_path, nodes=5, shards=5, restart_s=None) as cluster, ThreadPoolExecutor(1) as thread:
         members = {group["group"]: group["members"] for group in cluster.status()["groups"]}
-        deciders = members["c1"][:2]
-        others = [node for node in cluster.numbers if node not in deciders]
+        coordinators = members["c1"][:2]
+        others = [node for node in cluster.node_ids if node not in coordinators]
         rows = {f"s{shard}": row for shard, row in bank.counter_ids(cluster.shards).items()}
         shards = {shard for shard in rows if set(members[shard][:2]) <= set(others)}
         assert len(shards) == 2
@@ -31,7 +31,7 @@ def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_sha
             txn = client.transaction()
             txn.begin()
             txn.execute_many(steps)
-            cluster.kill(*deciders)
+            cluster.kill(*coordinators)
             commit = thread.submit(txn.commit)
             eventually(lambda: prepared_shards(client) == shards)
 
@@ -40,7 +40,7 @@ def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_sha
                 cluster.start(node)
             eventually(lambda: prepared_shards(client) == shards, "the shards have forgotten their votes")
 
-            for node in deciders:
+            for node in coordinators:
                 cluster.start(node)
             cluster.wait_ready()
             eventually(lambda: not prepared_shards(client))

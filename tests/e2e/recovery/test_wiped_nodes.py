@@ -33,10 +33,10 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def test_an_emptied_node_is_refused_until_its_data_is_restored(cluster: LocalCluster) -> None:
-    _start_emptied(cluster, 2)
+    _start_wiped(cluster, 2)
     with cluster.client(1, 3) as client:
         client.execute("INSERT INTO notes VALUES (2, 'without n2')")
-    _bring_back(cluster, 2)
+    _restore(cluster, 2)
     cluster.wait_ready(caught_up=True)
     with cluster.client(2) as client:
         assert _rows(client) == [1, 2]
@@ -46,24 +46,24 @@ def test_an_emptied_node_is_refused_until_its_data_is_restored(cluster: LocalClu
 def test_nothing_is_served_after_a_majority_lost_its_data_until_one_node_is_restored(cluster: LocalCluster) -> None:
     """The remaining node has all the data but must not serve alone. It reports that there is no leader."""
     for node in (2, 3):
-        _start_emptied(cluster, node)
+        _start_wiped(cluster, node)
     with cluster.client(1) as client:
         eventually(lambda: not any(group["leader"] for group in client.status()["groups"]), "n1 goes on leading")
         for sql in ("INSERT INTO notes VALUES (2, 'alone')", "SELECT id FROM notes"):
             with pytest.raises(Unavailable, match=r"no leader that n1 knows of; .* does not reach n2, n3") as refused:
                 client.execute(sql, timeout=5.0)
             assert refused.value.info.outcome == DID_NOT_HAPPEN
-    _bring_back(cluster, 3)
+    _restore(cluster, 3)
     with cluster.client(1, 3) as client:
         eventually(lambda: _rows(client) == [1], "n1 and n3 do not serve together")
         client.execute("INSERT INTO notes VALUES (3, 'without n2')")
-    _bring_back(cluster, 2)
+    _restore(cluster, 2)
     cluster.wait_ready(caught_up=True)
     with cluster.client(2) as client:
         assert _rows(client) == [1, 3]
 
 
-def _start_emptied(cluster: LocalCluster, node: int) -> None:
+def _start_wiped(cluster: LocalCluster, node: int) -> None:
     """Starts the node without its data, and asserts that it exits with an explanation."""
     data = cluster.data_dir(node) / "data"
     cluster.kill(node)
@@ -73,7 +73,7 @@ def _start_emptied(cluster: LocalCluster, node: int) -> None:
     assert f"was n{node}; replace it" in (cluster.data_dir(node) / "log").read_text()
 
 
-def _bring_back(cluster: LocalCluster, node: int) -> None:
+def _restore(cluster: LocalCluster, node: int) -> None:
     data = cluster.data_dir(node) / "data"
     shutil.rmtree(data)
     data.with_name("away").rename(data)

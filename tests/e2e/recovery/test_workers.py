@@ -30,8 +30,8 @@ def table(local_cluster: LocalCluster) -> Iterator[Cluster]:
     with local_cluster.client() as client:
         client.execute("CREATE TABLE long_ones (id BIGINT PRIMARY KEY, value BIGINT NOT NULL, repeated TEXT)")
         for first in range(0, ROWS, 500):
-            marks = ", ".join(f"({number}, 0, $1)" for number in range(first, first + 500))
-            client.execute(f"INSERT INTO long_ones VALUES {marks}", ["ab" * 2_000])
+            values = ", ".join(f"({number}, 0, $1)" for number in range(first, first + 500))
+            client.execute(f"INSERT INTO long_ones VALUES {values}", ["ab" * 2_000])
         yield client
 
 
@@ -67,23 +67,23 @@ def are_idle(cluster: LocalCluster) -> bool:
 def test_a_long_statement_blocks_no_reads_and_stops_at_its_timeout(
     local_cluster: LocalCluster, table: Cluster, sql: str
 ) -> None:
-    for node in local_cluster.numbers:
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
             client.query(POINT_READ)  # from now on it needs no worker
-    led = {group["group"]: group["leader"] for group in local_cluster.status()["groups"]}
+    leaders = {group["group"]: group["leader"] for group in local_cluster.status()["groups"]}
     with ThreadPoolExecutor(1) as pool:
-        long_one = pool.submit(table.execute, sql, timeout=4.0)
-        took = []
-        while not long_one.done():
+        slow = pool.submit(table.execute, sql, timeout=4.0)
+        latencies = []
+        while not slow.done():
             begun = time.monotonic()
             table.query(POINT_READ)
-            took.append(time.monotonic() - begun)
+            latencies.append(time.monotonic() - begun)
         with pytest.raises(StoreError) as caught:
-            long_one.result()
-    print(f"{len(took)} point reads meanwhile, the slowest took {max(took) * 1000:.0f} ms")
+            slow.result()
+    print(f"{len(latencies)} point reads meanwhile, the slowest took {max(latencies) * 1000:.0f} ms")
     assert caught.value.info.outcome == "did_not_happen"
-    assert len(took) > 10, "point reads waited for the long statement"
-    assert {group["group"]: group["leader"] for group in local_cluster.status()["groups"]} == led
+    assert len(latencies) > 10, "point reads waited for the long statement"
+    assert {group["group"]: group["leader"] for group in local_cluster.status()["groups"]} == leaders
     wait_until_idle(local_cluster)
     assert table.query("SELECT sum(value) FROM long_ones")[0][0] in (0, "0")
 
@@ -94,26 +94,26 @@ def wait_until_idle(cluster: LocalCluster) -> None:
 
 def test_a_statement_ends_when_its_client_closes_the_connection(local_cluster: LocalCluster, table: Cluster) -> None:
     with ThreadPoolExecutor(6) as pool:
-        asked = [
+        pending = [
             pool.submit(table.query, f"SELECT count(*) FROM long_ones WHERE {SLOW} AND {i} = {i}", timeout=1.0)
             for i in range(6)
         ]
-        assert all(isinstance(each.exception(), StoreError) for each in asked)
+        assert all(isinstance(each.exception(), StoreError) for each in pending)
     wait_until_idle(local_cluster)
 
 
 def test_killing_a_worker_fails_only_its_statement(local_cluster: LocalCluster, table: Cluster) -> None:
     with ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(table.execute, f"UPDATE long_ones SET value = 2 WHERE {SLOW}", timeout=5.0)
+        pending = pool.submit(table.execute, f"UPDATE long_ones SET value = 2 WHERE {SLOW}", timeout=5.0)
 
         def kill_until_done() -> bool:
             for pid in processes(local_cluster, "txstore-worker"):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-            return asked.done()
+            return pending.done()
 
         eventually(kill_until_done)
-        assert isinstance(asked.exception(), StoreError)
+        assert isinstance(pending.exception(), StoreError)
     assert table.query("SELECT count(*), max(value) FROM long_ones")[0] == [ROWS, 0]
 
 

@@ -17,7 +17,7 @@ from tests.support.web import WebServer
 from txstore.server.config.data_dir import DataDir
 
 # Creates three users with their tokens, and one expired token.
-MAKE_USERS = """
+CREATE_USERS = """
 import json
 from datetime import timedelta
 from django.contrib.auth.models import Group, User
@@ -51,12 +51,12 @@ def data_dir(local_cluster: LocalCluster) -> DataDir:
 @pytest.fixture(scope="module")
 def apis(web: WebServer) -> dict[str, ApiClient]:
     """Returns a client for each user by name. `admin` has the data directory's token."""
-    tokens = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
+    tokens = json.loads(web.manage("shell", "--verbosity", "0", "-c", CREATE_USERS).splitlines()[-1])
     return {name: ApiClient(web.address, token) for name, token in {**tokens, "admin": web.token}.items()}
 
 
 @pytest.fixture(scope="module")
-def kept(apis: dict[str, ApiClient]) -> ApiClient:
+def admin_api(apis: dict[str, ApiClient]) -> ApiClient:
     """Creates a table with one row, and returns the admin's client."""
     admin = apis["admin"]
     assert admin.transact(("CREATE TABLE kept (id BIGINT PRIMARY KEY, b BIGINT)", [])).status == 200
@@ -65,8 +65,8 @@ def kept(apis: dict[str, ApiClient]) -> ApiClient:
 
 
 def test_the_openapi_examples_work_in_order(web: WebServer, apis: dict[str, ApiClient]) -> None:
-    reported = ApiClient(web.address, "").request("GET", "/api/schema/").body
-    content = reported["paths"][PATH]["post"]["requestBody"]["content"]["application/json"]
+    schema = ApiClient(web.address, "").request("GET", "/api/schema/").body
+    content = schema["paths"][PATH]["post"]["requestBody"]["content"]["application/json"]
     responses: list[ApiResponse] = []
     for example in content["examples"].values():
         body = example["value"]
@@ -80,31 +80,31 @@ def test_the_openapi_examples_work_in_order(web: WebServer, apis: dict[str, ApiC
     assert responses[3].body["results"][0]["rows"] == [[1, 90]]
     assert responses[4].body["results"][0]["rows"] == [["200", 2]]
     assert responses[5].body["results"][0]["row_count"] == 2
-    at = f"{PATH}/{responses[6].body['id']}"
-    for verb in ("statements", "savepoints"):
-        content = reported["paths"][f"{PATH}/{{id}}/{verb}"]["post"]["requestBody"]["content"]["application/json"]
+    url = f"{PATH}/{responses[6].body['id']}"
+    for action in ("statements", "savepoints"):
+        content = schema["paths"][f"{PATH}/{{id}}/{action}"]["post"]["requestBody"]["content"]["application/json"]
         for each in content["examples"].values():
-            response = apis["admin"].request("POST", f"{at}/{verb}", json.dumps(each["value"]).encode())
+            response = apis["admin"].request("POST", f"{url}/{action}", json.dumps(each["value"]).encode())
             assert response.status == 200, response
-    assert apis["admin"].request("POST", f"{at}/commit", b"{}").status == 200
+    assert apis["admin"].request("POST", f"{url}/commit", b"{}").status == 200
 
 
-def test_a_new_table_is_listed_at_every_node(kept: ApiClient, local_cluster: LocalCluster) -> None:
+def test_a_new_table_is_listed_at_every_node(admin_api: ApiClient, local_cluster: LocalCluster) -> None:
     for number in range(3):
         create = f"CREATE TABLE fresh{number} (id INT PRIMARY KEY, t TEXT DEFAULT 'x' NOT NULL)"
-        assert kept.transact((create, [])).status == 200
-        for node in local_cluster.numbers:
+        assert admin_api.transact((create, [])).status == 200
+        for node in local_cluster.node_ids:
             with local_cluster.client(node) as client:
                 assert f"fresh{number}" in [table.name for table in client.tables()]
-        shown = kept.request("GET", f"/api/v1/tables/fresh{number}")
-        assert shown.status == 200, shown
-        columns = [(column["name"], column["nullable"], column["default"]) for column in shown.body["columns"]]
+        response = admin_api.request("GET", f"/api/v1/tables/fresh{number}")
+        assert response.status == 200, response
+        columns = [(column["name"], column["nullable"], column["default"]) for column in response.body["columns"]]
         assert columns == [("id", False, None), ("t", False, "x")]
 
 
-def test_every_type_goes_in_and_out_as_the_values_table_says(kept: ApiClient) -> None:
+def test_every_type_goes_in_and_out_as_the_values_table_says(admin_api: ApiClient) -> None:
     types = "i INT, b BIGINT, d DOUBLE PRECISION, o BOOLEAN, t TEXT, y BYTEA, u UUID, z TIMESTAMPTZ DEFAULT now()"
-    assert kept.transact((f"CREATE TABLE typed (id INT PRIMARY KEY, {types})", [])).status == 200
+    assert admin_api.transact((f"CREATE TABLE typed (id INT PRIMARY KEY, {types})", [])).status == 200
     uuid = "0197a0b1-0000-7000-8000-0000000000ff"
     rows = [
         [1, -5, 2**53, 1.5, True, "é\u2028", "AP/+", uuid, "2026-01-02T03:04:05.000006Z"],
@@ -112,32 +112,32 @@ def test_every_type_goes_in_and_out_as_the_values_table_says(kept: ApiClient) ->
         [3, None, None, "-Infinity", None, None, None, None, None],
     ]
     insert = "INSERT INTO typed (id, i, b, d, o, t, y, u, z) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)"
-    made = kept.transact(*((insert, row) for row in rows))
-    assert made.status == 200, made
+    created = admin_api.transact(*((insert, row) for row in rows))
+    assert created.status == 200, created
     expected = [rows[0], [2, 7, *rows[1][2:8], "2026-01-02T03:04:05.500000Z"], rows[2]]
-    assert kept.rows("SELECT * FROM typed ORDER BY id") == expected
-    assert kept.rows("SELECT avg(i), sum(b) FROM typed WHERE id < 3") == [
+    assert admin_api.rows("SELECT * FROM typed ORDER BY id") == expected
+    assert admin_api.rows("SELECT avg(i), sum(b) FROM typed WHERE id < 3") == [
         ["1.00000000000000000000", str(2**63 - 1 + 2**53)]
     ]
-    response = kept.request("GET", "/api/v1/tables/typed").body["columns"]
+    response = admin_api.request("GET", "/api/v1/tables/typed").body["columns"]
     assert [column["type"] for column in response] == [
         "INT", "INT", "BIGINT", "DOUBLE PRECISION", "BOOLEAN", "TEXT", "BYTEA", "UUID", "TIMESTAMPTZ",
     ]  # fmt: skip
     assert (response[8]["has_default"], response[8]["default"], response[8]["default_is_now"]) == (True, None, True)
 
 
-def test_shards_have_the_leaders_that_the_cluster_has(kept: ApiClient) -> None:
-    def same() -> bool:
-        groups = {group["group"]: group for group in kept.request("GET", "/api/v1/cluster").body["groups"]}
-        shards = kept.request("GET", "/api/v1/shards").body["results"]
+def test_shards_have_the_leaders_that_the_cluster_has(admin_api: ApiClient) -> None:
+    def leaders_match() -> bool:
+        groups = {group["group"]: group for group in admin_api.request("GET", "/api/v1/cluster").body["groups"]}
+        shards = admin_api.request("GET", "/api/v1/shards").body["results"]
         assert [shard["name"] for shard in shards] == [f"s{number}" for number in range(7)]
         assert all(shard["members"] == groups[shard["name"]]["members"] for shard in shards)
         return all(shard["leader"] == groups[shard["name"]]["leader"] for shard in shards)
 
-    eventually(same)
+    eventually(leaders_match)
 
 
-def test_a_reader_reads_and_does_not_write(apis: dict[str, ApiClient], kept: ApiClient) -> None:
+def test_a_reader_reads_and_does_not_write(apis: dict[str, ApiClient], admin_api: ApiClient) -> None:
     reader = apis["reader"]
     assert reader.rows("SELECT * FROM kept") == [[1, 1]]
     for path in ("cluster", "tables", "shards", "tables/kept"):
@@ -148,10 +148,10 @@ def test_a_reader_reads_and_does_not_write(apis: dict[str, ApiClient], kept: Api
             assert problem["outcome"] == "did_not_happen"
     mixed = reader.transact(("SELECT * FROM kept", []), ("DELETE FROM kept", []))
     check_problem(mixed, 403, "forbidden", "42501")
-    assert kept.rows("SELECT * FROM kept") == [[1, 1]]
+    assert admin_api.rows("SELECT * FROM kept") == [[1, 1]]
 
 
-def test_a_key_does_not_make_a_reader_take_locks(apis: dict[str, ApiClient], kept: ApiClient) -> None:
+def test_a_key_does_not_make_a_reader_take_locks(apis: dict[str, ApiClient], admin_api: ApiClient) -> None:
     def send(sql: str) -> ApiResponse:
         body = json.dumps({"statements": [{"sql": sql}]}).encode()
         return apis["reader"].request("POST", "/api/v1/transactions", body, Idempotency_Key=str(uuid4()))
@@ -162,7 +162,7 @@ def test_a_key_does_not_make_a_reader_take_locks(apis: dict[str, ApiClient], kep
 
 
 def test_a_writer_writes_and_a_user_without_permissions_can_do_nothing(
-    apis: dict[str, ApiClient], kept: ApiClient
+    apis: dict[str, ApiClient], admin_api: ApiClient
 ) -> None:
     update = ("UPDATE kept SET b = b + 1 WHERE id = 1 RETURNING b", [])
     check_problem(apis["nobody"].transact(update), 403, "forbidden")
@@ -173,12 +173,12 @@ def test_a_writer_writes_and_a_user_without_permissions_can_do_nothing(
     for name, status in (("nobody", 403), ("reader", 403), ("writer", 200)):
         assert apis[name].fence(done.body["id"]).status == status
     assert apis["reader"].txn_status(done.body["id"]).body["state"] == "committed"
-    assert kept.transact(("UPDATE kept SET b = 1", [])).status == 200
+    assert admin_api.transact(("UPDATE kept SET b = 1", [])).status == 200
 
 
-def test_an_expired_token_is_refused(apis: dict[str, ApiClient], kept: ApiClient) -> None:
+def test_an_expired_token_is_refused(apis: dict[str, ApiClient], admin_api: ApiClient) -> None:
     check_problem(apis["expired"].transact(("DELETE FROM kept", [])), 401, "unauthenticated")
-    assert kept.rows("SELECT count(*) FROM kept") == [[1]]
+    assert admin_api.rows("SELECT count(*) FROM kept") == [[1]]
 
 
 @pytest.mark.long
@@ -186,11 +186,11 @@ def test_revocation_applies_at_once_here_and_within_seconds_from_another_process
     web: WebServer, apis: dict[str, ApiClient]
 ) -> None:
     def make() -> tuple[ApiClient, str]:
-        made = apis["reader"].request("POST", "/api/v1/tokens", b'{"lifetime_s": 600}')
-        assert made.status == 201, made
-        api = ApiClient(web.address, made.body["token"])
+        created = apis["reader"].request("POST", "/api/v1/tokens", b'{"lifetime_s": 600}')
+        assert created.status == 201, created
+        api = ApiClient(web.address, created.body["token"])
         assert api.request("GET", "/api/v1/cluster").status == 200
-        return api, made.headers["location"]
+        return api, created.headers["location"]
 
     here, location = make()
     assert apis["reader"].request("DELETE", location).status == 204

@@ -17,7 +17,7 @@ from tests.support.admin import AdminClient
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.logs import log_errors
 from tests.support.rest import ApiClient
-from tests.support.urls import addresses
+from tests.support.urls import all_paths
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
@@ -84,9 +84,9 @@ def test_every_answer_is_one_that_the_document_describes(
     eventually(lambda: api.request("GET", "/api/v1/cluster").body["in_doubt"]["count"] == 0)
 
 
-def addresses_to_try(rng: Random) -> Iterator[tuple[str, dict[str, str]]]:
+def random_requests(rng: Random) -> Iterator[tuple[str, dict[str, str]]]:
     """Yields pages with unexpected values in the parameters and headers that their libraries read."""
-    pages = [path for path in addresses() if not path.startswith("/api/v1/")]
+    pages = [path for path in all_paths() if not path.startswith("/api/v1/")]
     for _ in range(PAGES):
         path = rng.choice([*pages, "/static/", "/docs/", "/api/"]) + rng.choice(["", "", "", *VALUES])
         query = "&".join(f"{rng.choice(PARAMETERS)}={rng.choice(VALUES)}" for _ in range(rng.randrange(3)))
@@ -100,11 +100,11 @@ def test_no_page_fails_whatever_its_address_and_headers_say(
     """Each page is requested anonymously and as a superuser."""
     staff = AdminClient(web.address)
     staff.log_in(web.password)
-    for address, headers in addresses_to_try(Random(seed)):
+    for address, headers in random_requests(Random(seed)):
         for cookie in ("", staff.cookie()):
-            line = http.client.HTTPConnection(web.address, timeout=TIMEOUT_S)
-            with contextlib.closing(line):
-                line.request("GET", address, headers={"Cookie": cookie, **headers})
-                status = line.getresponse().status
+            connection = http.client.HTTPConnection(web.address, timeout=TIMEOUT_S)
+            with contextlib.closing(connection):
+                connection.request("GET", address, headers={"Cookie": cookie, **headers})
+                status = connection.getresponse().status
             assert status < 500 or status == 503, (status, address, headers)
     assert log_errors(local_cluster.directory) == []

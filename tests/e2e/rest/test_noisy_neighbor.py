@@ -13,9 +13,9 @@ import pytest
 from tests.e2e.noisy_neighbor.attack import READER, WRITER, all_attacks
 from tests.e2e.noisy_neighbor.attacks import planner
 from tests.e2e.noisy_neighbor.bystanders import KINDS, Bystanders, latency_stats
-from tests.e2e.noisy_neighbor.report import together_lines
+from tests.e2e.noisy_neighbor.report import format_combined
 from tests.e2e.noisy_neighbor.rounds import run_round
-from tests.e2e.noisy_neighbor.testbed import READERS, NoisyNeighborTestbed, prepared
+from tests.e2e.noisy_neighbor.testbed import READERS, NoisyNeighborTestbed, running_testbed
 from tests.support.rest import PATH, ApiClient, ApiResponse
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -32,13 +32,13 @@ SHORT_S = 20.0
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NoisyNeighborTestbed]:
     """The idle timeout is long, so that transactions stay open while a test opens many."""
-    with prepared(tmp_path_factory.mktemp("noisy-neighbor") / "cluster", interactive_idle_ms=120_000) as made:
-        yield made
-    assert made.cluster.unexpected == []
+    with running_testbed(tmp_path_factory.mktemp("noisy-neighbor") / "cluster", interactive_idle_ms=120_000) as started:
+        yield started
+    assert started.cluster.crashes == []
 
 
 @contextlib.contextmanager
-def unnoticed(testbed: NoisyNeighborTestbed) -> Iterator[None]:
+def with_bystanders(testbed: NoisyNeighborTestbed) -> Iterator[None]:
     """Other users work during the block and are never refused; no group loses its leader."""
     with Bystanders(testbed.web.address, *testbed.tokens["others"]) as bystanders:
         assert bystanders.wait_for_recovery(RECOVERY_S) is not None
@@ -60,7 +60,7 @@ def api(testbed: NoisyNeighborTestbed, role: str, number: int = 0) -> ApiClient:
 def test_texts_that_are_slow_to_plan_stop_nobody(testbed: NoisyNeighborTestbed) -> None:
     reader = api(testbed, READER)
     numbers = itertools.count(10**6)
-    with unnoticed(testbed), ThreadPoolExecutor(4) as pool:
+    with with_bystanders(testbed), ThreadPoolExecutor(4) as pool:
         texts = [[(planner.many_sort_keys(next(numbers)), []) for _ in range(14)] for _ in range(12)]
         responses = list(pool.map(lambda statements: reader.transact(*statements), texts))
     print([response.status for response in responses])
@@ -69,7 +69,7 @@ def test_texts_that_are_slow_to_plan_stop_nobody(testbed: NoisyNeighborTestbed) 
 def test_an_update_that_computes_much_for_each_row_stops_nobody(testbed: NoisyNeighborTestbed) -> None:
     writer = api(testbed, WRITER)
     sql = f"UPDATE mine{READERS} SET v = 1 WHERE CAST(id AS TEXT) || $1 LIKE $2"
-    with unnoticed(testbed):
+    with with_bystanders(testbed):
         response = writer.transact((sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"]))
     print(response)
 
@@ -98,12 +98,12 @@ def test_reads_whose_callers_have_left_keep_no_others_waiting(testbed: NoisyNeig
         f"substr(now()::text || id::text, 1, 40) <> '{number}'" for number in range(20)
     )
 
-    def give_up(client: Cluster) -> None:
+    def abandon_read(client: Cluster) -> None:
         with contextlib.suppress(StoreError):
             client.query(slow, timeout=ABANDONED_S)
 
-    with unnoticed(testbed), testbed.cluster.client() as client, ThreadPoolExecutor(12) as pool:
-        list(pool.map(give_up, [client] * 24))
+    with with_bystanders(testbed), testbed.cluster.client() as client, ThreadPoolExecutor(12) as pool:
+        list(pool.map(abandon_read, [client] * 24))
         assert list(client.query("SELECT count(*) FROM accounts WHERE id = 1")) == [[1]]
 
 
@@ -112,7 +112,7 @@ def test_all_attacks_at_once_cost_nobody_an_answer_or_a_leader(testbed: NoisyNei
     attacks = list(all_attacks().values())
     with Bystanders(testbed.web.address, *testbed.tokens["others"]) as bystanders:
         result = run_round(testbed, bystanders, "all at once", attacks, SHORT_S)
-    print(together_lines(attacks, result))
+    print(format_combined(attacks, result))
     assert set(result.responses) == {attack.name for attack in attacks}
     assert result.missed(check_latency=False) == []
     assert testbed.balance_drift() == 0
@@ -121,18 +121,18 @@ def test_all_attacks_at_once_cost_nobody_an_answer_or_a_leader(testbed: NoisyNei
 def test_one_user_cannot_take_all_open_transactions(testbed: NoisyNeighborTestbed) -> None:
     """The greedy user gets Retry-After, and another user can begin a transaction at once."""
 
-    def begin(at: ApiClient) -> ApiResponse:
-        return at.request("POST", PATH, b'{"mode": "interactive"}')
+    def begin(user: ApiClient) -> ApiResponse:
+        return user.request("POST", PATH, b'{"mode": "interactive"}')
 
-    greedy, modest = api(testbed, WRITER, 0), api(testbed, WRITER, 1)
+    greedy, other = api(testbed, WRITER, 0), api(testbed, WRITER, 1)
     responses: list[ApiResponse] = []
     with ThreadPoolExecutor(8) as pool:
-        with unnoticed(testbed):
-            while len(responses) < len(testbed.cluster.numbers) * MAX_OPEN_PER_NODE and all(
+        with with_bystanders(testbed):
+            while len(responses) < len(testbed.cluster.node_ids) * MAX_OPEN_PER_NODE and all(
                 each.status == 201 for each in responses
             ):
                 responses += pool.map(begin, [greedy] * 64)
-            response = begin(modest)
+            response = begin(other)
         begun = [each.headers["location"] for each in responses if each.status == 201]
         list(pool.map(lambda path: greedy.request("POST", f"{path}/rollback"), begun))
     refused = [each for each in responses if each.status != 201]

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 
 from tests.e2e.noisy_neighbor.attack import ANONYMOUS, READER, WRITER, all_attacks
-from tests.e2e.noisy_neighbor.bystanders import EVERY_S, READ, LatencyStats, due, latency_stats
+from tests.e2e.noisy_neighbor.bystanders import EVERY_S, READ, LatencyStats, latency_stats, samples_for
 from tests.e2e.noisy_neighbor.rounds import AttackRound, sequences_of
 
 
 def test_a_stall_counts_for_every_request_that_was_due_during_it() -> None:
     latencies = latency_stats(
-        due(READ, 0.0, 10.0, "") + [each for n in range(800) for each in due(READ, 10 + n * EVERY_S, 0.01, "")]
+        samples_for(READ, 0.0, 10.0, "")
+        + [each for n in range(800) for each in samples_for(READ, 10 + n * EVERY_S, 0.01, "")]
     )
     assert latencies.count == 1_001
     assert (latencies.p50, latencies.max) == (10, 10_000)
@@ -26,8 +27,8 @@ def test_every_limit_can_be_missed() -> None:
         "an attack", latencies={READ: LatencyStats(100, 5, 20, 30, ["503 unavailable"])}, recovery_s=0.0
     )
     unanswered = AttackRound("an attack", latencies={READ: LatencyStats()}, recovery_s=0.0)
-    lost = AttackRound("an attack", lost=["s1"], recovery_s=0.0)
-    for bad in (slow, refused, unanswered, lost, AttackRound("an attack")):
+    lost_leaders = AttackRound("an attack", lost_leaders=["s1"], recovery_s=0.0)
+    for bad in (slow, refused, unanswered, lost_leaders, AttackRound("an attack")):
         assert len(bad.missed()) == 1, bad
     assert slow.missed(check_latency=False) == []
 

@@ -22,8 +22,8 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
 FOR_EVER = "100000"
-THREADS, QUEUE = 4, 3  # the patient server's limits per user
-MAKE_USERS = """
+THREADS, QUEUE = 4, 3  # the lenient server's limits per user
+CREATE_USERS = """
 import json
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
@@ -36,7 +36,7 @@ print(json.dumps(tokens))
 """
 
 
-def served(cluster: LocalCluster, **settings: str) -> Iterator[WebServer]:
+def run_server(cluster: LocalCluster, **settings: str) -> Iterator[WebServer]:
     server = WebServer(cluster, **settings)
     try:
         server.start()
@@ -50,20 +50,20 @@ def served(cluster: LocalCluster, **settings: str) -> Iterator[WebServer]:
 def lenient(local_cluster: LocalCluster) -> Iterator[WebServer]:
     """This server never times out, so an answer proves that incomplete requests did not block it."""
     limits = {"READ_S": FOR_EVER, "QUEUE_S": FOR_EVER, "THREADS_PER_USER": str(THREADS), "QUEUE_PER_USER": str(QUEUE)}
-    yield from served(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
+    yield from run_server(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
 
 
 @pytest.fixture(scope="module")
 def strict(local_cluster: LocalCluster) -> Iterator[WebServer]:
     """This server times out after a second or two, and allows 64 connections, 8 of them anonymous."""
     limits = {"READ_S": "1", "REQUEST_S": "2", "CONNECTIONS": "64"}
-    yield from served(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
+    yield from run_server(local_cluster, **{f"TXSTORE_WEB_{name}": value for name, value in limits.items()})
 
 
 @pytest.fixture(scope="module")
 def tokens(lenient: WebServer) -> dict[str, str]:
     """Creates the users and the table, and returns each user's token."""
-    found: dict[str, str] = json.loads(lenient.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
+    found: dict[str, str] = json.loads(lenient.manage("shell", "--verbosity", "0", "-c", CREATE_USERS).splitlines()[-1])
     api = ApiClient(lenient.address, found["bystander"])
     assert api.transact(("CREATE TABLE rows (id BIGINT PRIMARY KEY, v BIGINT, t TEXT)", [])).status == 200
     assert api.transact(("INSERT INTO rows (id, v) VALUES (2, 0)", [])).status == 200
@@ -77,26 +77,26 @@ def bystander(lenient: WebServer, tokens: dict[str, str]) -> ApiClient:
 
 
 @pytest.fixture
-def locked(bystander: ApiClient) -> Iterator[int]:
+def locked_row(bystander: ApiClient) -> Iterator[int]:
     """Yields a new row that an open transaction has locked."""
     row = 1 + bystander.rows("SELECT max(id) FROM rows")[0][0]
     assert bystander.transact(("INSERT INTO rows (id, v) VALUES ($1, 0)", [row])).status == 200
     begun = bystander.request("POST", PATH, b'{"mode": "interactive"}').body
-    at = f"{PATH}/{begun['id']}"
+    url = f"{PATH}/{begun['id']}"
     assert (
-        bystander.request("POST", f"{at}/statements", json.dumps({"statements": [increment(row)]}).encode()).status
+        bystander.request("POST", f"{url}/statements", json.dumps({"statements": [increment(row)]}).encode()).status
         == 200
     )
     yield row
-    assert bystander.request("GET", at).body["state"] == "active", "the row was locked during the whole test"
-    assert bystander.request("POST", f"{at}/rollback").status == 200
+    assert bystander.request("GET", url).body["state"] == "active", "the row was locked during the whole test"
+    assert bystander.request("POST", f"{url}/rollback").status == 200
 
 
 def connect(server: WebServer, data: bytes = b"") -> socket.socket:
     host, _, port = server.address.partition(":")
-    line = socket.create_connection((host, int(port)), timeout=TIMEOUT_S)
-    line.sendall(data)
-    return line
+    sock = socket.create_connection((host, int(port)), timeout=TIMEOUT_S)
+    sock.sendall(data)
+    return sock
 
 
 def post(token: str, body: bytes, path: str = PATH, length: int = -1) -> bytes:
@@ -120,11 +120,11 @@ def check_others_are_served(server: WebServer, bystander: ApiClient) -> None:
         assert bystander.request("GET", path).status == 200, path
 
 
-def until_closed(line: socket.socket) -> bytes:
+def read_to_eof(sock: socket.socket) -> bytes:
     """Reads until the server closes the connection, and times out if it does not."""
     found = b""
     try:
-        while piece := line.recv(65_536):
+        while piece := sock.recv(65_536):
             found += piece
     except ConnectionResetError:
         pass
@@ -147,9 +147,9 @@ INCOMPLETE: dict[str, Callable[[str], bytes]] = {
 def test_incomplete_requests_hold_nobody_up(
     lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], incomplete: Callable[[str], bytes]
 ) -> None:
-    with ExitStack() as held:
+    with ExitStack() as stack:
         for _ in range(100):
-            held.enter_context(closing(connect(lenient, incomplete(tokens["greedy"]))))
+            stack.enter_context(closing(connect(lenient, incomplete(tokens["greedy"]))))
         check_others_are_served(lenient, bystander)
 
 
@@ -157,8 +157,8 @@ def test_incomplete_requests_hold_nobody_up(
 def test_an_incomplete_request_loses_its_connection(
     strict: WebServer, tokens: dict[str, str], incomplete: Callable[[str], bytes]
 ) -> None:
-    with connect(strict, incomplete(tokens["greedy"])) as line:
-        response = until_closed(line)
+    with connect(strict, incomplete(tokens["greedy"])) as sock:
+        response = read_to_eof(sock)
     assert not response or b" 400 " in response or b" 401 " in response, response
 
 
@@ -166,15 +166,15 @@ def test_an_incomplete_request_loses_its_connection(
 @pytest.mark.parametrize("rest", [b"", long(b"\r\n")], ids=["silence", "an empty line"])
 def test_an_idle_connection_is_closed_without_an_answer(strict: WebServer, requests: int, rest: bytes) -> None:
     """A browser opens connections in advance. It would mistake an answer for the response to its next request."""
-    with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n" * requests + rest) as line:
-        assert re.findall(rb"HTTP/1.1 (\d+)", until_closed(line)) == [b"200"] * requests
+    with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n" * requests + rest) as sock:
+        assert re.findall(rb"HTTP/1.1 (\d+)", read_to_eof(sock)) == [b"200"] * requests
 
 
 def test_oversized_headers_are_refused(strict: WebServer) -> None:
-    with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Long: ") as line:
+    with connect(strict, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Long: ") as sock:
         try:
             for _ in range(1_000):
-                line.sendall(b"x" * 10_000)
+                sock.sendall(b"x" * 10_000)
         except OSError:
             pass
         else:
@@ -191,9 +191,9 @@ def test_one_packet_does_not_fill_the_memory(lenient: WebServer, bystander: ApiC
     """Each flood would take about 100 MB if the server parsed all of it."""
 
     def send(_: int) -> None:
-        with suppress(OSError), closing(connect(lenient)) as line:
-            line.sendall(flood)
-            until_closed(line)
+        with suppress(OSError), closing(connect(lenient)) as sock:
+            sock.sendall(flood)
+            read_to_eof(sock)
 
     before = sum(map(pss_mb, lenient.pids()))
     with ThreadPoolExecutor(8) as pool:
@@ -203,20 +203,20 @@ def test_one_packet_does_not_fill_the_memory(lenient: WebServer, bystander: ApiC
 
 
 def test_a_user_with_too_many_requests_gets_retry_after_and_others_are_served(
-    lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked: int
+    lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked_row: int
 ) -> None:
     greedy = ApiClient(lenient.address, tokens["greedy"])
     assert greedy.rows("SELECT v FROM rows WHERE id = 2") == [[0]]
-    with ExitStack() as held:
+    with ExitStack() as stack:
         for _ in range(THREADS + QUEUE):
-            held.enter_context(closing(connect(lenient, waiter(greedy.token, locked))))
+            stack.enter_context(closing(connect(lenient, waiter(greedy.token, locked_row))))
 
         def is_refused() -> bool:
             """The requests above may still be on their way."""
-            with connect(lenient, waiter(greedy.token, locked)) as line:
-                line.settimeout(1)
+            with connect(lenient, waiter(greedy.token, locked_row)) as sock:
+                sock.settimeout(1)
                 try:
-                    return b" 429 " in line.recv(65_536)
+                    return b" 429 " in sock.recv(65_536)
                 except TimeoutError:
                     return False
 
@@ -228,27 +228,27 @@ def test_a_user_with_too_many_requests_gets_retry_after_and_others_are_served(
 
 
 def test_requests_whose_callers_hang_up_are_dropped(
-    lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked: int
+    lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked_row: int
 ) -> None:
     """They release their threads and queue slots long before their timeout."""
     greedy = ApiClient(lenient.address, tokens["greedy"])
     for _ in range(3):
         for _ in range(THREADS + QUEUE):
-            connect(lenient, waiter(greedy.token, locked)).close()
+            connect(lenient, waiter(greedy.token, locked_row)).close()
         eventually(lambda: greedy.transact(("SELECT v FROM rows WHERE id = 2", [])).status == 200)
 
 
 def test_a_disconnect_after_pipelined_requests_is_noticed(
-    lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked: int
+    lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], locked_row: int
 ) -> None:
     for _ in range(THREADS + QUEUE):
-        connect(lenient, waiter(tokens["greedy"], locked) * 20).close()
+        connect(lenient, waiter(tokens["greedy"], locked_row) * 20).close()
     greedy = ApiClient(lenient.address, tokens["greedy"])
     eventually(lambda: greedy.transact(("SELECT v FROM rows WHERE id = 2", [])).status == 200)
 
 
-def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[str, str], locked: int) -> None:
-    update = ("UPDATE rows SET v = v + 1 WHERE id = $1", [locked])
+def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[str, str], locked_row: int) -> None:
+    update = ("UPDATE rows SET v = v + 1 WHERE id = $1", [locked_row])
     response = ApiClient(strict.address, tokens["bystander"]).transact(update, timeout_ms=60_000)
     check_problem(response, 504, "outcome_unknown")
 
@@ -256,13 +256,13 @@ def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[s
 @pytest.fixture
 def few_connections(local_cluster: LocalCluster) -> Iterator[WebServer]:
     """This server allows 64 connections, and never times out."""
-    yield from served(local_cluster, TXSTORE_WEB_CONNECTIONS="64", TXSTORE_WEB_READ_S=FOR_EVER)
+    yield from run_server(local_cluster, TXSTORE_WEB_CONNECTIONS="64", TXSTORE_WEB_READ_S=FOR_EVER)
 
 
 def test_idle_connections_keep_nobody_out(few_connections: WebServer, tokens: dict[str, str]) -> None:
-    with ExitStack() as held:
+    with ExitStack() as stack:
         for _ in range(500):
-            held.enter_context(closing(connect(few_connections)))
+            stack.enter_context(closing(connect(few_connections)))
         assert ApiClient(few_connections.address, tokens["bystander"]).rows("SELECT v FROM rows WHERE id = 2") == [[0]]
 
 
@@ -275,16 +275,16 @@ def test_an_unread_response_loses_its_connection(
         rows = [(insert, [number, "x" * 6_000]) for number in range(first, first + 500)]
         assert bystander.transact(*rows).status == 200
     body = json.dumps({"statements": [{"sql": "SELECT t FROM rows WHERE id >= 10000"}]}).encode()
-    with socket.socket() as line:
-        line.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
         host, _, port = strict.address.partition(":")
-        line.connect((host, int(port)))
-        line.sendall(post(tokens["bystander"], body))
-        line.settimeout(TIMEOUT_S)
-        beginning = line.recv(1_000)
+        sock.connect((host, int(port)))
+        sock.sendall(post(tokens["bystander"], body))
+        sock.settimeout(TIMEOUT_S)
+        beginning = sock.recv(1_000)
         assert b" 200 " in beginning
         threading.Event().wait(5)  # longer than the server's timeout
-        assert len(until_closed(line)) < 6_000_000
+        assert len(read_to_eof(sock)) < 6_000_000
 
 
 @pytest.mark.long
@@ -316,10 +316,10 @@ def test_a_client_that_offers_http_2_is_answered_all_the_same(lenient: WebServer
 
 
 def test_pipelined_requests_are_answered_in_order(lenient: WebServer, bystander: ApiClient) -> None:
-    asked = [f"SELECT v + {number} FROM rows WHERE id = 2" for number in range(20)]
-    bodies = [json.dumps({"statements": [{"sql": sql}]}).encode() for sql in asked]
+    queries = [f"SELECT v + {number} FROM rows WHERE id = 2" for number in range(20)]
+    bodies = [json.dumps({"statements": [{"sql": sql}]}).encode() for sql in queries]
     found = b""
-    with connect(lenient, b"".join(post(bystander.token, body) for body in bodies)) as line:
-        while found.count(b'"rows"') < len(asked):
-            found += line.recv(65_536)
+    with connect(lenient, b"".join(post(bystander.token, body) for body in bodies)) as sock:
+        while found.count(b'"rows"') < len(queries):
+            found += sock.recv(65_536)
     assert [int(number) for number in re.findall(rb'"rows":\[\[(\d+)\]\]', found)] == list(range(20))

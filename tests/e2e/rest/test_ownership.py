@@ -21,7 +21,7 @@ from txstore.protocol import ids
 
 pytestmark = pytest.mark.usefixtures("bank")
 
-MAKE_USERS = """
+CREATE_USERS = """
 import json
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
@@ -44,7 +44,7 @@ def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def apis(web: WebServer) -> list[ApiClient]:
-    tokens = json.loads(web.manage("shell", "--verbosity", "0", "-c", MAKE_USERS).splitlines()[-1])
+    tokens = json.loads(web.manage("shell", "--verbosity", "0", "-c", CREATE_USERS).splitlines()[-1])
     return [ApiClient(web.address, token) for token in tokens]
 
 
@@ -70,37 +70,37 @@ def olga(apis: list[ApiClient]) -> ApiClient:
     return apis[3]
 
 
-def begun(api: ApiClient, account: int, **fields: str) -> str:
+def begin(api: ApiClient, account: int, **fields: str) -> str:
     """Begins a transaction that adds 5 to an account, and returns its path."""
-    at = post(api, PATH, mode="interactive", **fields).headers["location"]
-    ran = post(api, f"{at}/statements", statements=[{"sql": ADD, "params": [5, account]}])
-    assert ran.status == 200, ran
-    return at
+    url = post(api, PATH, mode="interactive", **fields).headers["location"]
+    result = post(api, f"{url}/statements", statements=[{"sql": ADD, "params": [5, account]}])
+    assert result.status == 200, result
+    return url
 
 
 def test_another_user_can_do_nothing_with_an_open_transaction(
     alice: ApiClient, alice_elsewhere: ApiClient, mallory: ApiClient, bank: Cluster
 ) -> None:
     before = balance(bank, 3)
-    at = begun(alice, 3)
-    assert post(alice, f"{at}/savepoints", name="here").status == 200
-    assert at.rpartition("/")[2] in [each["id"] for each in mallory.request("GET", PATH).body["results"]]
+    url = begin(alice, 3)
+    assert post(alice, f"{url}/savepoints", name="here").status == 200
+    assert url.rpartition("/")[2] in [each["id"] for each in mallory.request("GET", PATH).body["results"]]
     tries = [
-        post(mallory, f"{at}/statements", statements=[READ]),
-        post(mallory, f"{at}/statements", statements=[{"sql": ADD, "params": [-5, 3]}]),
-        post(mallory, f"{at}/savepoints", name="there"),
-        post(mallory, f"{at}/savepoints/here/rollback"),
-        post(mallory, f"{at}/commit"),
-        post(mallory, f"{at}/rollback"),
-        post(mallory, f"{at}/fence"),
+        post(mallory, f"{url}/statements", statements=[READ]),
+        post(mallory, f"{url}/statements", statements=[{"sql": ADD, "params": [-5, 3]}]),
+        post(mallory, f"{url}/savepoints", name="there"),
+        post(mallory, f"{url}/savepoints/here/rollback"),
+        post(mallory, f"{url}/commit"),
+        post(mallory, f"{url}/rollback"),
+        post(mallory, f"{url}/fence"),
     ]
     for response in tries:
         problem = check_problem(response, 403, "forbidden", "42501")
         assert "belongs to another user, so nothing was done" in problem["detail"]
         assert not problem["retryable"]
-    status = mallory.request("GET", at).body
+    status = mallory.request("GET", url).body
     assert status["state"] == "active"
-    assert post(alice_elsewhere, f"{at}/commit").body["state"] == "committed"
+    assert post(alice_elsewhere, f"{url}/commit").body["state"] == "committed"
     assert balance(bank, 3) == before + 5
 
 
@@ -115,18 +115,18 @@ def test_an_operator_can_end_any_transaction_and_that_is_logged(
     web: WebServer, alice: ApiClient, olga: ApiClient, bank: Cluster
 ) -> None:
     before = balance(bank, 4)
-    for verb in ("rollback", "fence"):
-        at = begun(alice, 4)
-        check_problem(post(olga, f"{at}/commit"), 403, "forbidden")
-        check_problem(post(olga, f"{at}/statements", statements=[READ]), 403, "forbidden")
-        assert post(olga, f"{at}/{verb}").body["state"] == "aborted"
-        check_problem(post(alice, f"{at}/commit"), 409, "aborted")
+    for action in ("rollback", "fence"):
+        url = begin(alice, 4)
+        check_problem(post(olga, f"{url}/commit"), 403, "forbidden")
+        check_problem(post(olga, f"{url}/statements", statements=[READ]), 403, "forbidden")
+        assert post(olga, f"{url}/{action}").body["state"] == "aborted"
+        check_problem(post(alice, f"{url}/commit"), 409, "aborted")
     assert balance(bank, 4) == before
     listing = (
         "from txstore.server.models import Operation; print(*Operation.objects.values_list('by', 'what'), sep='\\n')"
     )
     response = web.manage("shell", "--verbosity", "0", "-c", listing)
-    id = at.rpartition("/")[2]
+    id = url.rpartition("/")[2]
     assert f"('olga', 'resolve {id}')" in response
     assert "('olga', 'roll-back t" in response
 
@@ -135,7 +135,7 @@ def test_a_program_needs_the_operator_credential_to_use_a_users_transaction(
     local_cluster: LocalCluster, alice: ApiClient, bank: Cluster
 ) -> None:
     before = balance(bank, 5)
-    id = begun(alice, 5).rpartition("/")[2]
+    id = begin(alice, 5).rpartition("/")[2]
     with pytest.raises(Forbidden):
         bank.attach(id).commit()
     with local_cluster.operator() as operator:
@@ -152,7 +152,7 @@ def test_a_user_cannot_use_a_programs_transaction(alice: ApiClient, bank: Cluste
 # -- idempotency keys
 
 
-def keyed(api: ApiClient, key: str, amount: int) -> ApiResponse:
+def add_with_key(api: ApiClient, key: str, amount: int) -> ApiResponse:
     steps = [{"sql": ADD + " RETURNING balance", "params": [amount, 6]}]
     return api.request("POST", PATH, json.dumps({"statements": steps}).encode(), Idempotency_Key=key)
 
@@ -161,12 +161,12 @@ def test_the_same_key_means_a_separate_request_for_each_user(
     alice: ApiClient, alice_elsewhere: ApiClient, mallory: ApiClient, bank: Cluster
 ) -> None:
     before, key = balance(bank, 6), str(uuid4())
-    first = keyed(alice, key, 1)
+    first = add_with_key(alice, key, 1)
     check_problem(mallory.txn_status(key), 404, "not_found")
-    assert "repeated" not in keyed(mallory, key, 1).body
-    assert keyed(mallory, key, 1).body["results"][0]["rows"] == [[before + 2]]
+    assert "repeated" not in add_with_key(mallory, key, 1).body
+    assert add_with_key(mallory, key, 1).body["results"][0]["rows"] == [[before + 2]]
     for api in (alice, alice_elsewhere):
-        repeat = keyed(api, key, 1)
+        repeat = add_with_key(api, key, 1)
         assert (repeat.body["id"], repeat.body["repeated"]) == (first.body["id"], True)
         assert repeat.body["results"][0]["rows"] == [[before + 1]]
     assert alice_elsewhere.txn_status(key).body["transaction"] == first.body["id"]
@@ -176,8 +176,8 @@ def test_the_same_key_means_a_separate_request_for_each_user(
 def test_a_fence_of_a_key_stops_nobody_else(alice: ApiClient, mallory: ApiClient) -> None:
     key = str(uuid4())
     assert mallory.fence(key).body["state"] == "aborted"
-    assert keyed(alice, key, 0).status == 200
-    check_problem(keyed(mallory, key, 0), 409, "aborted")
+    assert add_with_key(alice, key, 0).status == 200
+    check_problem(add_with_key(mallory, key, 0), 409, "aborted")
 
 
 # -- priorities
@@ -185,7 +185,7 @@ def test_a_fence_of_a_key_stops_nobody_else(alice: ApiClient, mallory: ApiClient
 
 def test_a_priority_is_accepted_only_from_the_user_who_received_it(alice: ApiClient, mallory: ApiClient) -> None:
     older = post(alice, PATH, mode="interactive").headers["location"]
-    younger = begun(alice, 7)
+    younger = begin(alice, 7)
     assert post(alice, f"{older}/statements", statements=[{"sql": ADD, "params": [0, 7]}]).status == 200
     priority = check_problem(post(alice, f"{younger}/commit"), 409, "conflict")["age"]
     assert priority.startswith(ids.priority_of(ids.from_text(younger.rpartition("/")[2])).hex())
@@ -195,4 +195,4 @@ def test_a_priority_is_accepted_only_from_the_user_who_received_it(alice: ApiCli
         problem = check_problem(post(alice, PATH, mode="interactive", age=forged), 400, "bad_request", "22023")
         assert "did not come from an error" in problem["detail"]
     assert post(alice, f"{older}/rollback").status == 200
-    assert post(alice, f"{begun(alice, 7, age=priority)}/rollback").status == 200
+    assert post(alice, f"{begin(alice, 7, age=priority)}/rollback").status == 200

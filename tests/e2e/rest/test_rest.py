@@ -28,9 +28,9 @@ def bank(web: WebServer) -> ApiClient:
     """Creates 12 accounts across the shards, and returns a REST client."""
     api = ApiClient(web.address, web.token)
     create = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0), note TEXT)"
-    made = api.transact((create, []))
-    assert made.status == 200, made
-    assert len(made.body["shards"]) == 7
+    created = api.transact((create, []))
+    assert created.status == 200, created
+    assert len(created.body["shards"]) == 7
     insert = "INSERT INTO accounts (id, balance, note) VALUES ($1, $2, $3)"
     filled = api.transact(*((insert, [number, BALANCE, f"note {number}"], 1) for number in range(1, ACCOUNTS + 1)))
     assert filled.status == 200, filled
@@ -69,7 +69,7 @@ def test_a_status_is_the_same_from_every_node_and_over_http(bank: ApiClient, loc
         "transaction": None,
         "known_since": None,
     }
-    for node in local_cluster.numbers:
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
             status = client.txn_status(response["id"])
             assert (status.state, str(status.commit_ts)) == ("committed", response["commit_ts"])
@@ -82,14 +82,14 @@ def test_a_fence_does_not_affect_a_committed_transaction(bank: ApiClient) -> Non
     assert fenced.body["commit_ts"] == response["commit_ts"]
 
 
-def keyed(api: ApiClient, key: str, *statements: tuple[Any, ...]) -> ApiResponse:
+def with_key(api: ApiClient, key: str, *statements: tuple[Any, ...]) -> ApiResponse:
     listed = [dict(zip(("sql", "params", "expect_rows"), each, strict=False)) for each in statements]
     return api.request("POST", PATH, json.dumps({"statements": listed}).encode(), Idempotency_Key=key)
 
 
 def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: ApiClient) -> None:
     key, before = str(uuid4()), balances(bank)
-    response = [keyed(bank, key, *transfer(7, 8)) for _ in range(3)]
+    response = [with_key(bank, key, *transfer(7, 8)) for _ in range(3)]
     assert [(each.status, each.body.get("repeated", False)) for each in response] == [
         (200, False),
         (200, True),
@@ -97,7 +97,7 @@ def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: ApiCl
     ]
     assert len({each.body["id"] for each in response}) == 1
     assert response[2].body["results"] == response[0].body["results"]
-    problem = check_problem(keyed(bank, key, *transfer(8, 7)), 422, "key_reused")
+    problem = check_problem(with_key(bank, key, *transfer(8, 7)), 422, "key_reused")
     assert problem["outcome"] == "did_not_happen"
     status = bank.txn_status(key.upper()).body
     assert (status["id"], status["state"], status["transaction"]) == (key, "committed", response[0].body["id"])
@@ -106,14 +106,14 @@ def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: ApiCl
     unused = str(uuid4())
     assert "known_since" in check_problem(bank.txn_status(unused), 404, "not_found")
     assert bank.fence(unused).body["state"] == "aborted"
-    assert keyed(bank, unused, *transfer(7, 8)).status == 409
+    assert with_key(bank, unused, *transfer(7, 8)).status == 409
     assert balances(bank) == before | {7: before[7] - 10, 8: before[8] + 10}
 
 
 @pytest.mark.parametrize("commit_group", ["c1", "c2", "s0", "s3"])
 def test_an_unused_id_is_undecided_until_a_fence_aborts_it(bank: ApiClient, commit_group: str) -> None:
-    known = ids.from_text(bank.transact(*transfer(5, 6)).body["id"])
-    unused = ids.to_text(ids.new_txn_id(ids.time_of(known), 1, 1, 1 << 39, commit_group, known[22:]))
+    real_id = ids.from_text(bank.transact(*transfer(5, 6)).body["id"])
+    unused = ids.to_text(ids.new_txn_id(ids.time_of(real_id), 1, 1, 1 << 39, commit_group, real_id[22:]))
     assert bank.txn_status(unused).body["state"] == "undecided"
     for response in (bank.fence(unused), bank.txn_status(unused), bank.fence(unused)):
         assert (response.status, response.body["state"], response.body["outcome"]) == (200, "aborted", "did_not_happen")
@@ -135,11 +135,11 @@ def test_a_select_without_a_table_is_answered(bank: ApiClient) -> None:
 
 
 def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: ApiClient) -> None:
-    is_over = threading.Event()
+    stopping = threading.Event()
     sums: list[list[Any]] = []
 
     def read() -> None:
-        while not is_over.is_set():
+        while not stopping.is_set():
             sums.extend(bank.rows("SELECT count(*), sum(balance) FROM accounts"))
 
     reader = threading.Thread(target=read)
@@ -149,7 +149,7 @@ def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: ApiClient) -> 
             moves = [(1 + n % ACCOUNTS, 1 + (n * 5 + 1) % ACCOUNTS) for n in range(80)]
             responses = list(threads.map(lambda move: bank.transact(*transfer(*move, 1)), moves))
     finally:
-        is_over.set()
+        stopping.set()
         reader.join()
     assert {response.status for response in responses} == {200}, [
         response for response in responses if response.status != 200
@@ -170,12 +170,12 @@ def test_a_row_count_that_is_not_met_undoes_the_other_statements(bank: ApiClient
     assert balances(bank) == before
 
 
-MARK = ("UPDATE accounts SET note = 'changed' WHERE id = 1", [], 1)
+VALID_UPDATE = ("UPDATE accounts SET note = 'changed' WHERE id = 1", [], 1)
 
 
 INSERT = "INSERT INTO accounts (id, balance, note) VALUES ($1, $2, $3)"
 # Each case is (statement, parameters, HTTP status, code, SQLSTATE).
-WRONG: dict[str, tuple[str, list[Any], int, str, str]] = {
+INVALID: dict[str, tuple[str, list[Any], int, str, str]] = {
     "no SQL": ("UPDAET accounts", [], 400, "bad_request", "42601"),
     "two statements in one": ("SELECT 1; SELECT 2", [], 400, "not_supported", "0A000"),
     "unknown table": ("DELETE FROM nowhere", [], 400, "bad_request", "42P01"),
@@ -205,12 +205,12 @@ WRONG: dict[str, tuple[str, list[Any], int, str, str]] = {
 }
 
 
-@pytest.mark.parametrize(("sql", "params", "status", "code", "sqlstate"), WRONG.values(), ids=WRONG.keys())
+@pytest.mark.parametrize(("sql", "params", "status", "code", "sqlstate"), INVALID.values(), ids=INVALID.keys())
 def test_a_wrong_statement_undoes_the_right_one_before_it(
     bank: ApiClient, sql: str, params: list[Any], status: int, code: str, sqlstate: str
 ) -> None:
     before = bank.rows("SELECT * FROM accounts ORDER BY id")
-    problem = check_problem(bank.transact(MARK, (sql, params)), status, code, sqlstate)
+    problem = check_problem(bank.transact(VALID_UPDATE, (sql, params)), status, code, sqlstate)
     assert problem["statement"] == 1
     assert bank.rows("SELECT * FROM accounts ORDER BY id") == before
     assert check_problem(bank.transact(("SELECT * FROM late", [])), 400, "bad_request", "42P01")
@@ -322,8 +322,8 @@ def test_the_cluster_is_shown(bank: ApiClient) -> None:
 
 def move(api: ApiClient, number: int) -> ApiResponse:
     """Runs a transfer that also inserts its number."""
-    mark = ("INSERT INTO moves (id) VALUES ($1)", [number], 1)
-    return api.transact(mark, *transfer(1 + number % ACCOUNTS, 1 + (number + 1) % ACCOUNTS, 1), timeout_ms=2_000)
+    insert = ("INSERT INTO moves (id) VALUES ($1)", [number], 1)
+    return api.transact(insert, *transfer(1 + number % ACCOUNTS, 1 + (number + 1) % ACCOUNTS, 1), timeout_ms=2_000)
 
 
 def outcome_of(api: ApiClient, response: ApiResponse) -> str:
@@ -340,18 +340,18 @@ def outcome_of(api: ApiClient, response: ApiResponse) -> str:
         return ""
     assert response.headers["location"] == f"{PATH}/{body['transaction']}"
     fenced = api.request("POST", response.headers["location"] + "/fence")
-    asked = api.request("GET", response.headers["location"])
-    assert fenced.status == asked.status == 200, (fenced, asked)
-    assert asked.body["state"] == fenced.body["state"]
-    assert asked.body["state"] in ("committed", "aborted")
-    return str(asked.body["state"])
+    lookup = api.request("GET", response.headers["location"])
+    assert fenced.status == lookup.status == 200, (fenced, lookup)
+    assert lookup.body["state"] == fenced.body["state"]
+    assert lookup.body["state"] in ("committed", "aborted")
+    return str(lookup.body["state"])
 
 
 def test_without_a_majority_nothing_is_claimed_and_afterwards_every_status_is_known(
     bank: ApiClient, local_cluster: LocalCluster
 ) -> None:
     assert bank.transact(("CREATE TABLE moves (id BIGINT PRIMARY KEY)", [])).status == 200
-    reported = bank.transact(*transfer(1, 2)).body["id"]
+    txn_id = bank.transact(*transfer(1, 2)).body["id"]
     try:
         local_cluster.restart_s = None
         is_killed = threading.Event()
@@ -370,12 +370,12 @@ def test_without_a_majority_nothing_is_claimed_and_afterwards_every_status_is_kn
             for node in (2, 3):
                 local_cluster.kill(node)
             is_killed.set()
-            lost = threads.submit(bank.txn_status, reported)
+            lost = threads.submit(bank.txn_status, txn_id)
             for worker in workers:
                 worker.result()
         assert any(response.status == 503 for response in responses.values())
         check_problem(lost.result(), 504, "outcome_unknown", "08007")
-        assert lost.result().headers["location"] == f"{PATH}/{reported}"
+        assert lost.result().headers["location"] == f"{PATH}/{txn_id}"
         ready = bank.request("GET", "/readyz")
         assert ready.status == 503
         assert ready.body.startswith("fail\tnot ready\nfail\tnode_answers\nfail\tgroup_leader\n")
@@ -390,5 +390,5 @@ def test_without_a_majority_nothing_is_claimed_and_afterwards_every_status_is_kn
     assert {number for number, outcome in outcomes.items() if outcome == "committed"} <= done
     assert {number for number, outcome in outcomes.items() if outcome == "aborted"}.isdisjoint(done)
     assert bank.rows("SELECT count(*), sum(balance) FROM accounts") == [[ACCOUNTS, str(TOTAL)]]
-    assert bank.txn_status(reported).body["state"] == "committed"
+    assert bank.txn_status(txn_id).body["state"] == "committed"
     assert bank.transact(*transfer(1, 2)).status == 200

@@ -82,41 +82,41 @@ class RestSession:
 
     def begin(self, priority: str) -> str:
         id: str = self._post(PATH, mode="interactive", **({"age": priority} if priority else {}))["id"]
-        self._at = f"{PATH}/{id}"
+        self._url = f"{PATH}/{id}"
         return id
 
     def run(self, sql: str) -> StepResult:
-        (result,) = self._post(f"{self._at}/statements", statements=[{"sql": sql}], timeout_ms=REQUEST_TIMEOUT_MS)[
+        (result,) = self._post(f"{self._url}/statements", statements=[{"sql": sql}], timeout_ms=REQUEST_TIMEOUT_MS)[
             "results"
         ]
         return sorted(result["rows"]) if result["columns"] else int(result["row_count"])
 
     def commit(self) -> None:
-        self._post(f"{self._at}/commit", timeout_ms=REQUEST_TIMEOUT_MS)
+        self._post(f"{self._url}/commit", timeout_ms=REQUEST_TIMEOUT_MS)
 
     def rollback(self) -> None:
-        self._post(f"{self._at}/rollback")
+        self._post(f"{self._url}/rollback")
 
 
 class Actor:
-    """Runs a session in a thread. `lost` is the error that ended its transaction or left the outcome unknown."""
+    """Runs a session in a thread. `failure` is the error that ended its transaction or left the outcome unknown."""
 
     def __init__(self, session: Session, observer: Cluster) -> None:
         self.session = session
         self.observer = observer
         self.id = ""
         self.begun_at = self.ended_at = 0.0
-        self.is_over = self.is_committed = False
-        self.lost: StoreError | None = None
+        self.is_finished = self.is_committed = False
+        self.failure: StoreError | None = None
         self._thread = ThreadPoolExecutor(1)
         self._futures: list[Future[StepResult | None]] = []
 
     def submit(self, sql: str, priority: str) -> Future[StepResult | None]:
-        self._futures.append(self._thread.submit(self._do, sql, priority))
+        self._futures.append(self._thread.submit(self._execute, sql, priority))
         return self._futures[-1]
 
-    def _do(self, sql: str, priority: str) -> StepResult | None:
-        if self.is_over:
+    def _execute(self, sql: str, priority: str) -> StepResult | None:
+        if self.is_finished:
             return None
         try:
             if sql == "begin":
@@ -127,23 +127,23 @@ class Actor:
             else:
                 return self.session.run(sql)
         except FATAL_ERRORS as error:
-            self.is_over, self.lost = True, error
+            self.is_finished, self.failure = True, error
         return None
 
-    def _end(self, verb: str) -> None:
-        self.is_over = True
+    def _end(self, command: str) -> None:
+        self.is_finished = True
         try:
-            getattr(self.session, verb)()
-            self.is_committed = verb == "commit"
+            getattr(self.session, command)()
+            self.is_committed = command == "commit"
         except FATAL_ERRORS as error:
-            self.lost = error
+            self.failure = error
             if error.info.outcome == UNKNOWN:
                 self.is_committed = self.observer.fence(self.id, TIMEOUT_S).state == COMMITTED
         self.ended_at = time.monotonic()
 
     @property
-    def is_answered(self) -> bool:
-        return all(asked.done() for asked in self._futures)
+    def is_idle(self) -> bool:
+        return all(future.done() for future in self._futures)
 
     @property
     def is_blocked(self) -> bool:
@@ -153,22 +153,22 @@ class Actor:
         last = {(step.node, step.group): step.step for step in self.observer.trace(self.id).steps if step.group}
         return trace_events.LOCK_WAIT in last.values()
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Rolls back an open transaction, and raises any error from the thread."""
-        for asked in self._futures:
-            asked.result(TIMEOUT_S)
-        if self.id and not self.is_over:
+        for future in self._futures:
+            future.result(TIMEOUT_S)
+        if self.id and not self.is_finished:
             with suppress(StoreError):
                 self.session.rollback()
         self._thread.shutdown()
 
 
 class ScheduleResult(NamedTuple):
-    """`blocked` has the indexes of the steps that waited for a lock, and `lost` the error that ended each session."""
+    """`blocked` indexes the steps that waited for a lock, and `failure` the error that ended each session."""
 
     run: Run
     blocked: list[int]
-    lost: dict[str, StoreError]
+    failure: dict[str, StoreError]
 
 
 def priorities(observer: Cluster, secret: bytes, count: int) -> list[str]:
@@ -190,35 +190,35 @@ def run_schedule(
     secret: bytes,
 ) -> ScheduleResult:
     """Runs the schedule on the rows that `setup` creates. The first session in `priority_order` is the oldest."""
-    emptying = [f"delete from {name}" for name in schedule.tables.names]
-    observer.execute_many([(sql, []) for sql in (*emptying, *setup)], timeout=TIMEOUT_S)
+    deletes = [f"delete from {name}" for name in schedule.tables.names]
+    observer.execute_many([(sql, []) for sql in (*deletes, *setup)], timeout=TIMEOUT_S)
     priority = dict(zip(priority_order, priorities(observer, secret, len(priority_order)), strict=True))
     actors = {name: Actor(session(name), observer) for name in schedule.sessions}
-    asked: dict[int, Future[StepResult | None]] = {}
+    futures: dict[int, Future[StepResult | None]] = {}
     blocked: list[int] = []
     try:
         for index, step in enumerate(schedule.steps):
-            asked[index] = actors[step.session].submit(step.sql, priority[step.session])
-            waiting = settle(actors)
-            blocked += [index] if step.session in waiting and not asked[index].done() else []
+            futures[index] = actors[step.session].submit(step.sql, priority[step.session])
+            waiting = wait_quiescent(actors)
+            blocked += [index] if step.session in waiting and not futures[index].done() else []
     finally:
         for actor in actors.values():
-            actor.leave()
-    responses = {index: response for index, future in asked.items() if (response := future.result()) is not None}
+            actor.close()
+    responses = {index: response for index, future in futures.items() if (response := future.result()) is not None}
     committed = [name for name, actor in actors.items() if actor.is_committed]
     began = {name: actor.begun_at for name, actor in actors.items()}
     ended = {name: actor.ended_at for name, actor in actors.items()}
     final = [list(row) for row in observer.query(schedule.tables.final, timeout=TIMEOUT_S)]
-    lost = {name: actor.lost for name, actor in actors.items() if actor.lost is not None}
-    return ScheduleResult(Run(schedule, setup, responses, committed, began, ended, final), blocked, lost)
+    failure = {name: actor.failure for name, actor in actors.items() if actor.failure is not None}
+    return ScheduleResult(Run(schedule, setup, responses, committed, began, ended, final), blocked, failure)
 
 
-def settle(actors: dict[str, Actor]) -> list[str]:
+def wait_quiescent(actors: dict[str, Actor]) -> list[str]:
     """Waits until every session is answered or blocked, and returns the blocked ones."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
-        waiting = [name for name, actor in actors.items() if not actor.is_answered and actor.is_blocked]
-        if all(actor.is_answered or name in waiting for name, actor in actors.items()):
+        waiting = [name for name, actor in actors.items() if not actor.is_idle and actor.is_blocked]
+        if all(actor.is_idle or name in waiting for name, actor in actors.items()):
             return waiting
         assert time.monotonic() < deadline, "a session has no answer, and waits for no lock"
         time.sleep(0.005)
@@ -231,6 +231,6 @@ def transcript(result: ScheduleResult) -> str:
     """Returns a readable transcript of a run."""
     lines = []
     for index, step in enumerate(result.run.schedule.steps):
-        response = result.run.answers.get(index, "")
+        response = result.run.results.get(index, "")
         lines.append(f"{index} {step.session} {step.sql}: {response} {'blocked' if index in result.blocked else ''}")
-    return "\n".join([*lines, f"committed {result.run.committed}", f"lost {result.lost}"])
+    return "\n".join([*lines, f"committed {result.run.committed}", f"lost {result.failure}"])

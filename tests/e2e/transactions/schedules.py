@@ -52,25 +52,25 @@ class Schedule(NamedTuple):
     def sessions(self) -> list[str]:
         return sorted({step.session for step in self.steps})
 
-    def placed(self, keys: dict[str, int]) -> Schedule:
+    def with_keys(self, keys: dict[str, int]) -> Schedule:
         """Substitutes these keys, such as {"{1}": 7, …}."""
-        return self._replace(steps=tuple(ScheduleStep(step.session, placed(step.sql, keys)) for step in self.steps))
+        return self._replace(steps=tuple(ScheduleStep(step.session, with_keys(step.sql, keys)) for step in self.steps))
 
 
 class Run(NamedTuple):
-    """Holds a schedule's result: `answers` by step index, the sessions that `committed`, when each `began` and learned
+    """Holds a schedule's result: `results` by step index, the sessions that `committed`, when each `began` and learned
     that it `ended`, and the `final` rows."""
 
     schedule: Schedule
     setup: list[str]
-    answers: dict[int, StepResult]
+    results: dict[int, StepResult]
     committed: list[str]
     began: dict[str, float]
     ended: dict[str, float]
     final: list[list[int]]
 
 
-def placed(sql: str, keys: dict[str, int]) -> str:
+def with_keys(sql: str, keys: dict[str, int]) -> str:
     for name, key in keys.items():
         sql = sql.replace(name, str(key))
     return sql
@@ -90,7 +90,7 @@ def read(text: str, tables: Tables = TEST) -> dict[str, Schedule]:
 SCHEDULES = read(Path(__file__).with_suffix(".txt").read_text())
 
 
-def answer(database: sqlite3.Connection, sql: str) -> StepResult:
+def execute(database: sqlite3.Connection, sql: str) -> StepResult:
     """Runs a statement without its locking clause, which has no effect in a serial run."""
     try:
         cursor = database.execute(_LOCKS.sub("", sql))
@@ -99,27 +99,27 @@ def answer(database: sqlite3.Connection, sql: str) -> StepResult:
     return cursor.rowcount if cursor.description is None else sorted(map(list, cursor.fetchall()))
 
 
-def created(tables: Tables, setup: list[str]) -> sqlite3.Connection:
+def create_database(tables: Tables, setup: list[str]) -> sqlite3.Connection:
     database = sqlite3.connect(":memory:", isolation_level=None)
     for sql in ("pragma foreign_keys = on", *tables.create, *setup):
         database.execute(sql)
     return database
 
 
-def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, StepResult], list[list[int]]]:
+def run_serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, StepResult], list[list[int]]]:
     """Runs the transactions serially in this order, and returns their answers and the final rows."""
-    database = created(run.schedule.tables, run.setup)
+    database = create_database(run.schedule.tables, run.setup)
     responses: dict[int, StepResult] = {}
     for session in order:
         database.execute("begin")
         for index, step in enumerate(run.schedule.steps):
             if step.session == session and step.sql not in ("begin", "commit", "rollback"):
-                responses[index] = answer(database, step.sql)
-        answer(database, "commit")
+                responses[index] = execute(database, step.sql)
+        execute(database, "commit")
         if database.in_transaction:  # a deferred constraint has refused the commit
             database.close()
             return {}, []
-    final = answer(database, run.schedule.tables.final)
+    final = execute(database, run.schedule.tables.final)
     database.close()
     assert isinstance(final, list), "a SELECT gives rows"
     return responses, final
@@ -127,13 +127,13 @@ def serially(run: Run, order: tuple[str, ...]) -> tuple[dict[int, StepResult], l
 
 def find_violation(run: Run) -> str:
     """Returns why the result matches no serial execution, or "" if it does."""
-    mine = [index for index, step in enumerate(run.schedule.steps) if step.session in run.committed]
-    got = {index: run.answers[index] for index in mine if index in run.answers}
+    committed = [index for index, step in enumerate(run.schedule.steps) if step.session in run.committed]
+    got = {index: run.results[index] for index in committed if index in run.results}
     tried = []
     for order in permutations(run.committed):
-        if any(run.ended[later] <= run.began[sooner] for sooner, later in _pairs(order)):
+        if any(run.ended[later] <= run.began[earlier] for earlier, later in _pairs(order)):
             continue
-        responses, final = serially(run, order)
+        responses, final = run_serially(run, order)
         if (responses, final) == (got, sorted(run.final)):
             return ""
         tried.append(f"{' '.join(order) or 'nothing'}: {responses}, {final}")

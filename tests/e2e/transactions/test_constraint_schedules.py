@@ -12,7 +12,16 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.transactions.actors import TRIES, ClientSession, run_schedule, transcript
-from tests.e2e.transactions.schedules import REFUSED, Run, StepResult, Tables, answer, created, find_violation, read
+from tests.e2e.transactions.schedules import (
+    REFUSED,
+    Run,
+    StepResult,
+    Tables,
+    create_database,
+    execute,
+    find_violation,
+    read,
+)
 from tests.support.cluster import LocalCluster
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S
@@ -42,7 +51,7 @@ ROWS = [
 SCHEDULES = read(Path(__file__).with_name("constraint_schedules.txt").read_text(), TABLES)
 
 
-class Persistent(ClientSession):
+class SavepointSession(ClientSession):
     def run(self, sql: str) -> StepResult:
         self._txn.savepoint("before")
         try:
@@ -61,7 +70,7 @@ class Persistent(ClientSession):
 @pytest.fixture(scope="module")
 def clients(local_cluster: LocalCluster) -> Iterator[dict[str, Cluster]]:
     """Each session uses another node. The operator is the observer."""
-    found = {f"T{node}": local_cluster.client(node) for node in local_cluster.numbers} | {"": local_cluster.operator()}
+    found = {f"T{node}": local_cluster.client(node) for node in local_cluster.node_ids} | {"": local_cluster.operator()}
     found[""].execute_many([(sql, []) for sql in TABLES.create], timeout=TIMEOUT_S)
     yield found
     for client in found.values():
@@ -75,7 +84,7 @@ def test_a_schedule_is_serial(local_cluster: LocalCluster, clients: dict[str, Cl
     for priority_order in permutations(schedule.sessions):
         for _ in range(TRIES):
             result = run_schedule(
-                schedule, ROWS, priority_order, lambda session: Persistent(clients[session]), clients[""], secret
+                schedule, ROWS, priority_order, lambda session: SavepointSession(clients[session]), clients[""], secret
             )
             assert find_violation(result.run) == "", transcript(result)
             committed.update(result.run.committed)
@@ -88,10 +97,10 @@ def test_a_schedule_is_serial(local_cluster: LocalCluster, clients: dict[str, Cl
 def test_the_checker_rejects_sessions_that_do_not_see_each_other(name: str) -> None:
     """Each session runs on its own copy of the rows, and all of them commit. The final rows are those of the first."""
     schedule = SCHEDULES[name]
-    copies = {session: created(TABLES, ROWS) for session in schedule.sessions}
+    copies = {session: create_database(TABLES, ROWS) for session in schedule.sessions}
     steps = [(at, step) for at, step in enumerate(schedule.steps) if step.sql not in ("begin", "commit", "rollback")]
-    responses = {at: answer(copies[step.session], step.sql) for at, step in steps}
-    final = answer(copies["T1"], TABLES.final)
+    responses = {at: execute(copies[step.session], step.sql) for at, step in steps}
+    final = execute(copies["T1"], TABLES.final)
     assert isinstance(final, list)
     times = dict.fromkeys(copies, 0.0), dict.fromkeys(copies, 1.0)
     assert find_violation(Run(schedule, ROWS, responses, schedule.sessions, *times, final)) != ""

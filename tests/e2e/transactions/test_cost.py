@@ -13,7 +13,7 @@ from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from txstore.client import Cluster
 
-MANY = 100
+RUNS = 100
 WATERMARK_ENTRIES = 1  # a leader may write one watermark entry, regardless of the load
 
 
@@ -25,19 +25,19 @@ def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
 
 
 @pytest.fixture(scope="module")
-def costly(local_cluster: LocalCluster) -> None:
+def cost_table(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         client.execute("CREATE TABLE cost (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
         client.execute("INSERT INTO cost VALUES (1, 0), (2, 0)")
 
 
-def counted(cluster: LocalCluster, what: Callable[[Cluster], Any]) -> tuple[dict[str, int], int]:
-    """Runs `what` MANY times, and returns (new entries per user shard, syncs of all nodes). The syncs include
+def measure(cluster: LocalCluster, action: Callable[[Cluster], Any]) -> tuple[dict[str, int], int]:
+    """Runs `action` MANY times, and returns (new entries per user shard, syncs of all nodes). The syncs include
     background writes, such as the oracle's reservations and watermarks."""
     before, syncs = slots(cluster), syncs_of(cluster)
     with cluster.client() as client:
-        for _ in range(MANY):
-            what(client)
+        for _ in range(RUNS):
+            action(client)
     after = slots(cluster)
     return {shard: after[shard] - before[shard] for shard in after if after[shard] > before[shard]}, (
         syncs_of(cluster) - syncs
@@ -55,7 +55,7 @@ def all_slots(cluster: LocalCluster) -> dict[str, int]:
 
 
 def syncs_of(cluster: LocalCluster) -> int:
-    return sum(int(cluster.statistics(node)["journal"]["fdatasync"]) for node in cluster.numbers)
+    return sum(int(cluster.node_status(node)["journal"]["fdatasync"]) for node in cluster.node_ids)
 
 
 @pytest.fixture(params=[pytest.param(False, id="entries"), pytest.param(True, id="syncs", marks=pytest.mark.alone)])
@@ -64,18 +64,18 @@ def is_quiet(request: pytest.FixtureRequest) -> bool:
     return request.param
 
 
-@pytest.mark.usefixtures("costly")
+@pytest.mark.usefixtures("cost_table")
 def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalCluster, is_quiet: bool) -> None:
     """This holds for snapshot reads and for locking reads."""
     for read_only in (True, False):
         statement = "SELECT value FROM cost WHERE id = 1" + ("" if read_only else " FOR SHARE")
-        entries, syncs = counted(local_cluster, lambda client, sql=statement: client.execute(sql))
+        entries, syncs = measure(local_cluster, lambda client, sql=statement: client.execute(sql))
         assert all(count <= WATERMARK_ENTRIES for count in entries.values()), entries
         if is_quiet:
-            assert syncs < MANY / 2
+            assert syncs < RUNS / 2
 
 
-@pytest.mark.usefixtures("costly")
+@pytest.mark.usefixtures("cost_table")
 @pytest.mark.parametrize("locking", ["", long(" FOR SHARE"), long(" FOR UPDATE")])
 def test_an_interactive_transaction_that_only_reads_writes_no_entry(
     local_cluster: LocalCluster, locking: str, is_quiet: bool
@@ -90,14 +90,14 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(
         assert (txn.reply.commit_ts, len(txn.reply.shards)) == (0, 2)
 
     before = all_slots(local_cluster)["c1"]
-    entries, syncs = counted(local_cluster, read)
+    entries, syncs = measure(local_cluster, read)
     assert all(count <= WATERMARK_ENTRIES for count in entries.values()), entries
     if is_quiet:
-        assert all_slots(local_cluster)["c1"] - before < MANY / 2
-        assert syncs < MANY
+        assert all_slots(local_cluster)["c1"] - before < RUNS / 2
+        assert syncs < RUNS
 
 
-@pytest.mark.usefixtures("costly")
+@pytest.mark.usefixtures("cost_table")
 def test_an_interactive_transaction_that_may_have_written_is_prepared(local_cluster: LocalCluster) -> None:
     """Every participant prepares, although the write was rolled back to a savepoint."""
 
@@ -108,15 +108,15 @@ def test_an_interactive_transaction_that_may_have_written_is_prepared(local_clus
             txn.rollback_to("before")
             txn.query("SELECT value FROM cost WHERE id = 2")
 
-    entries, _ = counted(local_cluster, undo)
+    entries, _ = measure(local_cluster, undo)
     many = sorted(count for count in entries.values() if count > WATERMARK_ENTRIES)
-    assert many == [pytest.approx(2 * MANY, abs=WATERMARK_ENTRIES)] * 2, entries
+    assert many == [pytest.approx(2 * RUNS, abs=WATERMARK_ENTRIES)] * 2, entries
 
 
-@pytest.mark.usefixtures("costly")
+@pytest.mark.usefixtures("cost_table")
 def test_a_write_on_one_shard_is_one_entry(local_cluster: LocalCluster) -> None:
-    entries, _ = counted(local_cluster, lambda client: client.execute("UPDATE cost SET value = value + 1 WHERE id = 1"))
-    assert [count for count in entries.values() if count > WATERMARK_ENTRIES] in ([MANY], [MANY + WATERMARK_ENTRIES]), (
+    entries, _ = measure(local_cluster, lambda client: client.execute("UPDATE cost SET value = value + 1 WHERE id = 1"))
+    assert [count for count in entries.values() if count > WATERMARK_ENTRIES] in ([RUNS], [RUNS + WATERMARK_ENTRIES]), (
         entries
     )
 

@@ -21,7 +21,7 @@ ALL = "SELECT id, value FROM near ORDER BY id"
 
 
 @pytest.fixture(scope="module")
-def made_at(local_cluster: LocalCluster) -> int:
+def insert_ts(local_cluster: LocalCluster) -> int:
     """Inserts rows on all shards, and returns the session token of that write."""
     with local_cluster.client() as client:
         client.execute("CREATE TABLE near (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
@@ -45,9 +45,9 @@ def until_served_locally(client: Cluster, token: int) -> Reply:
 
 
 @contextmanager
-def alone(cluster: LocalCluster, node: int) -> Iterator[None]:
+def others_paused(cluster: LocalCluster, node: int) -> Iterator[None]:
     """Stops all other nodes with SIGSTOP, so that no group has a majority."""
-    others = [number for number in cluster.numbers if number != node]
+    others = [number for number in cluster.node_ids if number != node]
     for other in others:
         cluster.pause(other)
     try:
@@ -59,17 +59,17 @@ def alone(cluster: LocalCluster, node: int) -> Iterator[None]:
 
 @pytest.mark.parametrize("node", [1, long(3)])
 def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
-    local_cluster: LocalCluster, made_at: int, node: int
+    local_cluster: LocalCluster, insert_ts: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
-        near = until_served_locally(
+        local = until_served_locally(
             client, any_node.execute_many([(ALL, ())]).session_token
         )  # other tests change the rows too
-        value = near.results[0].rows[0][1] + 1
+        value = local.results[0].rows[0][1] + 1
         written = any_node.execute_many([("UPDATE near SET value = $1", [value])])
-        with alone(local_cluster, node):
+        with others_paused(local_cluster, node):
             reply = read(client)
-            assert reply.ts >= near.ts
+            assert reply.ts >= local.ts
             assert reply.results[0].rows in ([[id, each] for id in ROWS] for each in (value - 1, value))
             with pytest.raises(Unavailable):
                 client.query(ALL, timeout=1)
@@ -83,29 +83,29 @@ def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
 
 @pytest.mark.parametrize("node", [1, long(3)])
 def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
-    local_cluster: LocalCluster, made_at: int, node: int
+    local_cluster: LocalCluster, insert_ts: int, node: int
 ) -> None:
     with local_cluster.client(node) as client, local_cluster.client() as any_node:
-        near = until_served_locally(client, made_at)
+        local = until_served_locally(client, insert_ts)
         later = any_node.execute_many([("UPDATE near SET value = value + 1", ())]).commit_ts
-        with alone(local_cluster, node):
-            again = client.execute_many([(ALL, ())], as_of=near.ts)
-            assert (again.ts, again.results) == (near.ts, near.results)
+        with others_paused(local_cluster, node):
+            again = client.execute_many([(ALL, ())], as_of=local.ts)
+            assert (again.ts, again.results) == (local.ts, local.results)
             with pytest.raises(Unavailable):
                 client.query(ALL, timeout=1, as_of=later + (1 << 20))
 
 
-def test_a_replica_that_is_too_stale_does_not_answer(local_cluster: LocalCluster, made_at: int) -> None:
+def test_a_replica_that_is_too_stale_does_not_answer(local_cluster: LocalCluster, insert_ts: int) -> None:
     with local_cluster.client(2) as client:
-        until_served_locally(client, made_at)
-        with alone(local_cluster, 2):
+        until_served_locally(client, insert_ts)
+        with others_paused(local_cluster, 2):
             time.sleep(1)  # the replicas become at least this stale
             with pytest.raises(Unavailable):
                 read(client, staleness=0.5, timeout=1)
 
 
-def test_a_session_sees_its_own_writes_at_every_node(local_cluster: LocalCluster, made_at: int) -> None:
-    clients = [local_cluster.client(node) for node in local_cluster.numbers]
+def test_a_session_sees_its_own_writes_at_every_node(local_cluster: LocalCluster, insert_ts: int) -> None:
+    clients = [local_cluster.client(node) for node in local_cluster.node_ids]
     clients[0].execute("CREATE TABLE own (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
     clients[0].execute("INSERT INTO own (id, value) VALUES (7, 0), (8, 0)")
     for turn in range(30):
@@ -120,20 +120,20 @@ def test_a_session_sees_its_own_writes_at_every_node(local_cluster: LocalCluster
         client.close()
 
 
-def test_conflicting_or_invalid_options_are_refused(local_cluster: LocalCluster, made_at: int) -> None:
+def test_conflicting_or_invalid_options_are_refused(local_cluster: LocalCluster, insert_ts: int) -> None:
     with local_cluster.client() as client:
         with pytest.raises(BadRequest, match="max_staleness_ms reads the past"):
             client.execute_many([("UPDATE near SET value = 9", ())], max_staleness=5)
         with pytest.raises(BadRequest, match="leave one of them out"):
             client.query(ALL, as_of="-1s", max_staleness=5)
         with pytest.raises(BadRequest, match="leave one of them out"):
-            client.query(ALL, as_of=made_at - 1, session_token=made_at)
+            client.query(ALL, as_of=insert_ts - 1, session_token=insert_ts)
         with pytest.raises(BadRequest, match="max_staleness_ms must lie"):
             client.query(ALL, max_staleness=7_200)
         for sql in (ALL, "UPDATE near SET value = 9"):
             with pytest.raises(BadRequest, match="not a token of this cluster"):
                 client.execute_many([(sql, ())], session_token=2**63 - 1)
-        assert client.query(ALL, as_of=made_at, session_token=made_at).session_token == made_at
+        assert client.query(ALL, as_of=insert_ts, session_token=insert_ts).session_token == insert_ts
 
 
 def test_a_token_never_goes_back(local_cluster: LocalCluster) -> None:

@@ -17,7 +17,7 @@ from txstore.protocol import ids
 
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM past ORDER BY id"
-LIVES_S = 2.0  # a table exists this long before it is dropped, because a slow machine may need a second per request
+LIFETIME_S = 2.0  # a table exists this long before it is dropped, because a slow machine may need a second per request
 
 
 @pytest.fixture(scope="module")
@@ -26,8 +26,8 @@ def times(local_cluster: LocalCluster) -> dict[int, int]:
     with local_cluster.client() as client:
         client.execute("CREATE TABLE past (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
         rows = ", ".join(f"({id}, 0)" for id in ROWS)
-        made = client.execute_many([(f"INSERT INTO past (id, value) VALUES {rows}", ())])
-        found = {0: made.commit_ts}
+        inserted = client.execute_many([(f"INSERT INTO past (id, value) VALUES {rows}", ())])
+        found = {0: inserted.commit_ts}
         for value in range(1, 6):
             found[value] = client.execute_many([("UPDATE past SET value = $1", [value])]).commit_ts
         return found
@@ -38,7 +38,7 @@ def all_have(client: Cluster, value: int, as_of: str | int | datetime | timedelt
 
 
 def test_every_node_returns_the_rows_as_of_a_timestamp(local_cluster: LocalCluster, times: dict[int, int]) -> None:
-    for node in local_cluster.numbers:
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
             for value, ts in times.items():
                 assert all_have(client, value, ts)
@@ -82,18 +82,18 @@ def test_history_is_not_written_to(local_cluster: LocalCluster, times: dict[int,
 def test_history_is_readable_only_within_retention_and_before_a_drop(local_cluster: LocalCluster) -> None:
     with local_cluster.client(2) as client:
         client.execute("CREATE TABLE older (id BIGINT PRIMARY KEY)")
-        put_at = client.execute_many([("INSERT INTO older (id) VALUES (1), (2)", ())]).commit_ts
+        insert_ts = client.execute_many([("INSERT INTO older (id) VALUES (1), (2)", ())]).commit_ts
         with pytest.raises(SnapshotTooOld):
             client.query("SELECT * FROM older", as_of="-11m")
         client.execute("ALTER TABLE older ADD COLUMN more BIGINT DEFAULT 7")
         assert client.query("SELECT * FROM older ORDER BY id")[:] == [[1, 7], [2, 7]]
-        assert client.query("SELECT * FROM older ORDER BY id", as_of=put_at)[:] == [[1], [2]]
-        gone_at = client.execute_many([("DROP TABLE older", ())]).commit_ts
+        assert client.query("SELECT * FROM older ORDER BY id", as_of=insert_ts)[:] == [[1], [2]]
+        drop_ts = client.execute_many([("DROP TABLE older", ())]).commit_ts
         with pytest.raises(BadRequest, match="does not exist"):
             client.query("SELECT * FROM older")
-        for node in local_cluster.numbers:
+        for node in local_cluster.node_ids:
             with local_cluster.client(node) as other, pytest.raises(BadRequest, match="does not exist"):
-                other.query("SELECT * FROM older", as_of=gone_at)
+                other.query("SELECT * FROM older", as_of=drop_ts)
 
 
 @pytest.mark.parametrize("change", [long(""), "ALTER TABLE gone ADD COLUMN more BIGINT DEFAULT 7"])
@@ -101,27 +101,27 @@ def test_a_dropped_table_can_be_read_as_of_an_earlier_time(local_cluster: LocalC
     """This works at every node, by timestamp and by age, even if a new table has the same name."""
     with local_cluster.client() as client:
         client.execute("CREATE TABLE gone (id BIGINT PRIMARY KEY, value BIGINT)")
-        put_at = client.execute_many([("INSERT INTO gone (id, value) VALUES (1, 10), (2, 20)", ())]).commit_ts
+        insert_ts = client.execute_many([("INSERT INTO gone (id, value) VALUES (1, 10), (2, 20)", ())]).commit_ts
         if change:
             client.execute(change)
-        time.sleep(LIVES_S)
+        time.sleep(LIFETIME_S)
         client.execute("DROP TABLE gone")
     lengthy = f"SELECT id, value FROM gone WHERE id IN ({', '.join(map(str, range(1, 1_000)))}) ORDER BY id"
     for name in ("", "another table"):
-        for node in local_cluster.numbers:
+        for node in local_cluster.node_ids:
             with local_cluster.client(node) as client:
                 if name and node == 1:
                     client.execute("CREATE TABLE gone (name TEXT PRIMARY KEY)")
                 for sql in ("SELECT id, value FROM gone ORDER BY id", lengthy):  # a worker process plans the long one
                     for _ in range(3):
-                        assert client.query(sql, as_of=put_at)[:] == [[1, 10], [2, 20]]
+                        assert client.query(sql, as_of=insert_ts)[:] == [[1, 10], [2, 20]]
     with local_cluster.client() as client:
 
         def count_by_age() -> list[list[int]]:
             """An age names a later moment the later it arrives. After the DROP, no table has the column."""
-            ago = ids.time_at(client.execute_many([("SELECT name FROM gone", ())]).ts) - ids.time_at(put_at)
+            ago = ids.time_at(client.execute_many([("SELECT name FROM gone", ())]).ts) - ids.time_at(insert_ts)
             with suppress(BadRequest):
-                return client.query("SELECT count(id) FROM gone", as_of=ago - timedelta(seconds=LIVES_S / 4))[:]
+                return client.query("SELECT count(id) FROM gone", as_of=ago - timedelta(seconds=LIFETIME_S / 4))[:]
             return []
 
         assert eventually(count_by_age) == [[2]]

@@ -52,21 +52,21 @@ def tables(local_cluster: LocalCluster) -> None:
 @contextmanager
 def clients(cluster: LocalCluster) -> Iterator[list[Cluster]]:
     """Yields a separate client for each node."""
-    made = [cluster.client(node) for node in cluster.numbers]
+    connected = [cluster.client(node) for node in cluster.node_ids]
     try:
-        yield made
+        yield connected
     finally:
-        for each in made:
+        for each in connected:
             each.close()
 
 
-def counting(cluster: LocalCluster, key: str, timeout_ms: int = TIMEOUT_MS) -> Request:
+def increment(cluster: LocalCluster, key: str, timeout_ms: int = TIMEOUT_MS) -> Request:
     """Returns a request that increments the counters of two shards."""
     rows = sorted(bank.counter_ids(cluster.shards).values())[:2]
     return Request([Statement(bank.INCREMENT, [row], 1) for row in rows], timeout_ms, key=key)
 
 
-def counted(client: Cluster) -> list[int]:
+def counters(client: Cluster) -> list[int]:
     return [value for _, value in client.query(f"{bank.READ_COUNTERS} ORDER BY id")][:2]
 
 
@@ -74,15 +74,15 @@ def new_key() -> str:
     return str(uuid4())
 
 
-def must_have_happened_once(client: Cluster, before: list[int], replies: list[Reply]) -> None:
+def assert_applied_once(client: Cluster, before: list[int], replies: list[Reply]) -> None:
     """Asserts that all replies agree with each other and with the rows."""
-    assert counted(client) == [value + 1 for value in before]
+    assert counters(client) == [value + 1 for value in before]
     assert len({(reply.id, reply.commit_ts) for reply in replies}) == 1
     for reply in replies:
         assert reply.results_lost or [result.rows[0][0] for result in reply.results] == [v + 1 for v in before]
 
 
-def until_answered(client: Cluster, request: Request) -> Reply:
+def submit_retrying(client: Cluster, request: Request) -> Reply:
     """Retries the request with its key until the result is final."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
@@ -98,20 +98,20 @@ def until_answered(client: Cluster, request: Request) -> Reply:
 
 
 def test_a_repeat_gets_the_first_reply(local_cluster: LocalCluster, client: Cluster) -> None:
-    before, request = counted(client), counting(local_cluster, new_key())
+    before, request = counters(client), increment(local_cluster, new_key())
     first, second = client.submit(request), client.submit(request)
     assert (first.repeated, second.repeated, second.shards) == (False, True, first.shards)
-    must_have_happened_once(client, before, [first, second])
+    assert_applied_once(client, before, [first, second])
 
 
 def test_a_race_on_three_nodes_is_won_by_one(local_cluster: LocalCluster, client: Cluster) -> None:
     with clients(local_cluster) as each:
         for _ in range(RACES):
-            before, request = counted(client), counting(local_cluster, new_key())
+            before, request = counters(client), increment(local_cluster, new_key())
             with ThreadPoolExecutor(len(each)) as threads:
-                replies = list(threads.map(partial(until_answered, request=request), each))
+                replies = list(threads.map(partial(submit_retrying, request=request), each))
             assert [reply.repeated for reply in replies].count(False) == 1, replies
-            must_have_happened_once(client, before, replies)
+            assert_applied_once(client, before, replies)
 
 
 def test_a_repeated_insert_does_not_violate_its_own_primary_key(client: Cluster) -> None:
@@ -177,7 +177,7 @@ def test_a_key_has_a_status_when_its_request_is_committed(local_cluster: LocalCl
     with pytest.raises(NotFound) as caught:
         client.txn_status(key)
     assert 0 <= caught.value.info.detail["known_since"] < ids.timestamp_at(datetime.now(UTC))
-    reply = client.submit(counting(local_cluster, key))
+    reply = client.submit(increment(local_cluster, key))
     for status in (client.txn_status(key), client.fence(key)):
         assert (status.id, status.state, status.transaction, status.commit_ts) == (
             key,
@@ -188,27 +188,27 @@ def test_a_key_has_a_status_when_its_request_is_committed(local_cluster: LocalCl
 
 
 def test_a_fenced_key_never_commits(local_cluster: LocalCluster, client: Cluster) -> None:
-    before, key = counted(client), new_key()
+    before, key = counters(client), new_key()
     assert client.fence(key).state == ABORTED
     assert (client.txn_status(key).state, client.fence(key).state) == (ABORTED, ABORTED)
     with pytest.raises(TransactionAborted):
-        client.submit(counting(local_cluster, key))
-    assert counted(client) == before
+        client.submit(increment(local_cluster, key))
+    assert counters(client) == before
 
 
 def test_a_fence_that_races_with_its_request_agrees_with_it(local_cluster: LocalCluster, client: Cluster) -> None:
     with clients(local_cluster) as each:
         for turn in range(RACES):
-            before, key = counted(client), new_key()
+            before, key = counters(client), new_key()
             with ThreadPoolExecutor(1) as thread:
-                response = thread.submit(until_answered, each[turn % 3], counting(local_cluster, key))
+                response = thread.submit(submit_retrying, each[turn % 3], increment(local_cluster, key))
                 time.sleep(0.002 * (turn % 7))
                 state = each[(turn + 1) % 3].fence(key).state
             if state == COMMITTED:
                 assert response.result().state == COMMITTED
             else:
                 assert isinstance(response.exception(), TransactionAborted)
-            assert counted(client) == [value + (state == COMMITTED) for value in before]
+            assert counters(client) == [value + (state == COMMITTED) for value in before]
 
 
 # -- crashes
@@ -241,10 +241,10 @@ class RawRequest:
 def test_a_request_whose_gateway_is_killed_is_sent_again(local_cluster: LocalCluster, step: str, delay_ms: int) -> None:
     """The kill comes before or after the id is sent, during the votes or the decision, or after the reply."""
     victim = 1 + delay_ms % 3
-    survivors = [node for node in local_cluster.numbers if node != victim]
+    survivors = [node for node in local_cluster.node_ids if node != victim]
     with local_cluster.client(*survivors) as client:
         local_cluster.wait_ready(caught_up=True)
-        before, request = counted(client), counting(local_cluster, new_key())
+        before, request = counters(client), increment(local_cluster, new_key())
         raw_request, response = RawRequest(local_cluster, victim, request), list[Reply]()
         if step != "sent":
             raw_request.until(AttemptStarted)
@@ -255,8 +255,8 @@ def test_a_request_whose_gateway_is_killed_is_sent_again(local_cluster: LocalClu
         time.sleep(delay_ms / 1000)
         local_cluster.kill(victim)
         raw_request.connection.close()
-        response.append(until_answered(client, request))
-        must_have_happened_once(client, before, response)
+        response.append(submit_retrying(client, request))
+        assert_applied_once(client, before, response)
         assert response[-1].repeated or len(response) == 1
 
 
@@ -264,28 +264,28 @@ def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster
     """Messages of the request may still be in transit when its key is fenced."""
     local_cluster.wait_ready(caught_up=True)
     with local_cluster.client(2, 3) as client:
-        before, key = counted(client), new_key()
-        raw_request = RawRequest(local_cluster, 1, counting(local_cluster, key))
+        before, key = counters(client), new_key()
+        raw_request = RawRequest(local_cluster, 1, increment(local_cluster, key))
         raw_request.until(AttemptStarted)
         local_cluster.kill(1)
         raw_request.connection.close()
         state = client.fence(key).state
         local_cluster.wait_ready(caught_up=True)
-        assert counted(client) == [value + (state == COMMITTED) for value in before]
+        assert counters(client) == [value + (state == COMMITTED) for value in before]
 
 
 def test_a_repeat_gets_the_first_reply_after_all_nodes_were_killed(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         local_cluster.wait_ready(caught_up=True)
-        before, requests = counted(client), [counting(local_cluster, new_key()) for _ in range(5)]
+        before, requests = counters(client), [increment(local_cluster, new_key()) for _ in range(5)]
         fenced = new_key()
         first = [client.submit(request) for request in requests]
         client.fence(fenced)
-        local_cluster.kill(*local_cluster.numbers)
+        local_cluster.kill(*local_cluster.node_ids)
         local_cluster.wait_ready(caught_up=True)
         for reply, request in zip(first, requests, strict=True):
-            repeat = until_answered(client, request)
+            repeat = submit_retrying(client, request)
             assert (repeat.id, repeat.repeated, repeat.results) == (reply.id, True, reply.results)
         with pytest.raises(TransactionAborted):
-            client.submit(counting(local_cluster, fenced))
-        assert counted(client) == [value + 5 for value in before]
+            client.submit(increment(local_cluster, fenced))
+        assert counters(client) == [value + 5 for value in before]

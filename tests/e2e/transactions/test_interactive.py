@@ -65,7 +65,7 @@ def test_a_transaction_commits_on_all_shards_at_one_timestamp(bank: Cluster, loc
     assert reply is not None
     assert (reply.state, reply.id, reply.attempts) == ("committed", txn.id, 1)
     assert len(reply.shards) >= 3
-    for node in local_cluster.numbers:
+    for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
             status = client.txn_status(txn.id)
             assert (status.state, status.commit_ts) == ("committed", reply.commit_ts)
@@ -76,8 +76,8 @@ def test_a_transaction_commits_on_all_shards_at_one_timestamp(bank: Cluster, loc
 
 
 def test_any_node_accepts_requests_for_an_open_transaction(bank: Cluster, local_cluster: LocalCluster) -> None:
-    clients = {node: local_cluster.client(node) for node in local_cluster.numbers}
-    for holder in local_cluster.numbers:
+    clients = {node: local_cluster.client(node) for node in local_cluster.node_ids}
+    for holder in local_cluster.node_ids:
         begun = clients[holder].transaction().begin()
         assert ids.node_of(ids.from_text(begun.id)) == holder
         for client in clients.values():
@@ -119,7 +119,7 @@ def test_an_exception_and_a_rollback_leave_nothing(bank: Cluster) -> None:
     assert bank.execute(ADD, [0, 3], timeout=LOCK_WAIT_S).row_count == 1  # no lock is left
 
 
-WRONG: dict[str, tuple[str, list[Any], type[StoreError], str]] = {
+INVALID: dict[str, tuple[str, list[Any], type[StoreError], str]] = {
     "a constraint": ("INSERT INTO wallets (id, balance) VALUES (4, 1)", [], ConstraintViolation, "23505"),
     "a check": (ADD, [-1_000, 4], ConstraintViolation, "23514"),
     "bad SQL": ("SELEC 1", [], BadRequest, "42601"),
@@ -129,7 +129,7 @@ WRONG: dict[str, tuple[str, list[Any], type[StoreError], str]] = {
 }
 
 
-@pytest.mark.parametrize(("sql", "params", "error", "sqlstate"), WRONG.values(), ids=WRONG.keys())
+@pytest.mark.parametrize(("sql", "params", "error", "sqlstate"), INVALID.values(), ids=INVALID.keys())
 def test_a_failed_statement_blocks_the_transaction_until_it_rolls_back_to_a_savepoint(
     bank: Cluster, sql: str, params: list[Any], error: type[StoreError], sqlstate: str
 ) -> None:
@@ -221,9 +221,9 @@ def test_a_wounded_transaction_can_keep_its_priority_for_the_retry(bank: Cluster
         older.execute(ADD, [1, 7], expect_rows=1)
         with pytest.raises(Conflict) as lost:
             younger.execute(READ, [1])
-        response = lost.value.info.conflict
-        assert response is not None
-        assert (response.transaction, response.table, response.key, response.cause) == (
+        conflict = lost.value.info.conflict
+        assert conflict is not None
+        assert (conflict.transaction, conflict.table, conflict.key, conflict.cause) == (
             older.id,
             "wallets",
             [7],
@@ -266,7 +266,7 @@ def test_a_lock_timeout_names_the_holder_the_key_and_the_waiting_time(
     bank: Cluster, local_cluster: LocalCluster
 ) -> None:
     """The shard times out a second before the client, so its error arrives even on a busy machine."""
-    counted = bank.status(wide=True)["aborts"].get("timed_out", 0)
+    timeouts = bank.status(wide=True)["aborts"].get("timed_out", 0)
     with local_cluster.client(3) as client, client.transaction() as older, ThreadPoolExecutor(1) as threads:
         older.execute(ADD, [0, 8], expect_rows=1)
         younger = threads.submit(client.execute, ADD, [0, 8], timeout=8)
@@ -274,17 +274,17 @@ def test_a_lock_timeout_names_the_holder_the_key_and_the_waiting_time(
         older.execute(ADD, [0, 8], expect_rows=1)  # its lock was held all the while
         with pytest.raises(Conflict) as late:
             younger.result()
-        response = late.value.info.conflict
-        assert response is not None
-        assert (response.transaction, response.table, response.key, response.cause) == (
+        conflict = late.value.info.conflict
+        assert conflict is not None
+        assert (conflict.transaction, conflict.table, conflict.key, conflict.cause) == (
             older.id,
             "wallets",
             [8],
             "timed_out",
         )
-        assert 5_000 < response.waited_ms <= 8_000  # it reports the whole wait, not just the last attempt
-        assert response.help in str(late.value)
-    assert bank.status(wide=True)["aborts"]["timed_out"] > counted
+        assert 5_000 < conflict.waited_ms <= 8_000  # it reports the whole wait, not just the last attempt
+        assert conflict.help in str(late.value)
+    assert bank.status(wide=True)["aborts"]["timed_out"] > timeouts
 
 
 def test_a_write_outside_a_locked_key_prefix_does_not_wait(bank: Cluster, local_cluster: LocalCluster) -> None:
@@ -308,10 +308,10 @@ def test_a_write_outside_a_locked_key_prefix_does_not_wait(bank: Cluster, local_
 
 def move(txn: Transaction, source: int, target: int, amount: int) -> bool:
     """Reads and writes in separate requests, so that the sum would change without isolation."""
-    ((has,),), ((other,),) = txn.query(READ, [source]), txn.query(READ, [target])
-    if has < amount or source == target:
+    ((current,),), ((other,),) = txn.query(READ, [source]), txn.query(READ, [target])
+    if current < amount or source == target:
         return False
-    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [has - amount, source], expect_rows=1)
+    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [current - amount, source], expect_rows=1)
     txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [other + amount, target], expect_rows=1)
     return True
 
@@ -325,8 +325,8 @@ def test_functions_under_contention_keep_the_sum(bank: Cluster) -> None:
 
 
 def add_one(txn: Transaction, id: int) -> None:
-    ((has,),) = txn.query(READ, [id])
-    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [has + 1, id], expect_rows=1)
+    ((current,),) = txn.query(READ, [id])
+    txn.execute("UPDATE wallets SET balance = $1 WHERE id = $2", [current + 1, id], expect_rows=1)
 
 
 def test_no_increment_is_lost(bank: Cluster) -> None:

@@ -14,7 +14,7 @@ from txstore.client import Cluster, Transaction
 from txstore.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
 
 ROWS = 30_000  # on two shards
-PAGED_S = 150
+BULK_S = 150
 LOADED = [ROWS, str(ROWS)]
 
 
@@ -48,16 +48,16 @@ def assert_on_every_node(cluster: LocalCluster, expected: list[object]) -> None:
     """Lets each node lead the shards in turn, so that its own store answers."""
     cluster.wait_ready(caught_up=True)
     with cluster.operator() as operator:
-        for node in cluster.numbers:
+        for node in cluster.node_ids:
             for shard in ("s1", "s2"):
                 operator.transfer_leader(shard, node)
             assert [locked_totals(operator), totals(operator)] == [expected] * 2
 
 
-def beside_the_leader(cluster: LocalCluster) -> tuple[int, Cluster]:
+def leader_and_client(cluster: LocalCluster) -> tuple[int, Cluster]:
     """Returns the leader of s1, and a client of another node."""
     leader = cluster.leader_of("s1")
-    return leader, cluster.client(next(node for node in cluster.numbers if node != leader))
+    return leader, cluster.client(next(node for node in cluster.node_ids if node != leader))
 
 
 def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: Cluster) -> None:
@@ -77,11 +77,11 @@ def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: C
 
 @pytest.mark.long
 def test_one_request_changes_all_rows_and_their_index_or_none(client: Cluster) -> None:
-    client.execute("CREATE INDEX ON events (amount)", timeout=PAGED_S)
+    client.execute("CREATE INDEX ON events (amount)", timeout=BULK_S)
     with pytest.raises(ConstraintViolation):
-        client.execute("UPDATE events SET amount = $1 - id", [ROWS - 2], timeout=PAGED_S)  # only the last row fails
+        client.execute("UPDATE events SET amount = $1 - id", [ROWS - 2], timeout=BULK_S)  # only the last row fails
     assert locked_totals(client) == LOADED
-    assert client.execute("UPDATE events SET amount = id", timeout=PAGED_S).row_count == ROWS
+    assert client.execute("UPDATE events SET amount = id", timeout=BULK_S).row_count == ROWS
     assert list(client.query("SELECT id FROM events WHERE amount = 1")) == [[1]]
 
 
@@ -89,9 +89,9 @@ def test_one_request_changes_all_rows_and_their_index_or_none(client: Cluster) -
 def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
     local_cluster: LocalCluster, client: Cluster
 ) -> None:
-    leader, beside = beside_the_leader(local_cluster)
-    with beside:
-        txn = beside.transaction(timeout=TIMEOUT_S)
+    leader, other = leader_and_client(local_cluster)
+    with other:
+        txn = other.transaction(timeout=TIMEOUT_S)
         txn.begin()
         txn.execute(large_transactions.UPDATE)
         large_transactions.load(txn, range(ROWS, ROWS + large_transactions.STEP_ROWS))
@@ -99,7 +99,7 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
         with pytest.raises(StoreError) as lost:
             txn.commit()  # this would first spill the last step
         assert lost.value.info.outcome == DID_NOT_HAPPEN
-        assert totals(beside) == LOADED
+        assert totals(other) == LOADED
     local_cluster.start(leader)
     assert any(locks.shard == "s1" for locks in client.running().locks), "the undoing takes several seconds"
     successor = local_cluster.leader_of("s1")
@@ -112,8 +112,8 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
 def test_all_nodes_are_killed_as_it_commits(local_cluster: LocalCluster, client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
         txn.execute(large_transactions.UPDATE)
-    local_cluster.kill(*local_cluster.numbers)  # the shards have not yet written the outcome to their stores
-    for node in local_cluster.numbers:
+    local_cluster.kill(*local_cluster.node_ids)  # the shards have not yet written the outcome to their stores
+    for node in local_cluster.node_ids:
         local_cluster.start(node)
     assert_on_every_node(local_cluster, [ROWS, str(2 * ROWS)])
 
@@ -121,9 +121,9 @@ def test_all_nodes_are_killed_as_it_commits(local_cluster: LocalCluster, client:
 @pytest.mark.long
 def test_a_replica_gets_a_copy_of_a_store_with_spills(local_cluster: LocalCluster) -> None:
     leaders = {local_cluster.leader_of(shard) for shard in ("s1", "s2")}
-    follower = min(set(local_cluster.numbers) - leaders)
+    follower = min(set(local_cluster.node_ids) - leaders)
 
-    def copies() -> int:
+    def snapshots() -> int:
         replicas = [
             each for group in local_cluster.status()["groups"] for each in group["replicas"] if group["group"] == "s1"
         ]
@@ -134,5 +134,5 @@ def test_a_replica_gets_a_copy_of_a_store_with_spills(local_cluster: LocalCluste
         for _ in range(2):
             txn.execute(large_transactions.UPDATE)
         local_cluster.start(follower)
-        eventually(copies)
+        eventually(snapshots)
     assert_on_every_node(local_cluster, [ROWS, str(3 * ROWS)])

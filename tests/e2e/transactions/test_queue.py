@@ -19,7 +19,7 @@ from txstore.errors import Conflict, LockNotAvailable, OutcomeUnknown, StoreErro
 
 QUEUES, JOBS, WORKERS = 4, 80, 4
 TAKE = "SELECT queue, id FROM jobs WHERE worker IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
-LOST = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # a killed node can cause these errors
+FAILOVER_ERRORS = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # a killed node can cause these errors
 
 
 @pytest.fixture(scope="module")
@@ -37,13 +37,13 @@ def take(txn: Transaction, worker: int, number: int) -> bool:
     """Does one job, or returns False if none is free. No other worker may take a job that this one has locked."""
     found = txn.query(TAKE)
     for queue, job in found:
-        mine = "UPDATE jobs SET worker = $1 WHERE queue = $2 AND id = $3 AND worker IS NULL"
-        txn.execute(mine, [worker, queue, job], expect_rows=1)
+        claim = "UPDATE jobs SET worker = $1 WHERE queue = $2 AND id = $3 AND worker IS NULL"
+        txn.execute(claim, [worker, queue, job], expect_rows=1)
         txn.execute("INSERT INTO done VALUES ($1, $2, $3)", [worker, number, job], expect_rows=1)
     return len(found) > 0
 
 
-def left(client: Cluster) -> int:
+def pending_jobs(client: Cluster) -> int:
     found: int = client.query("SELECT count(*) FROM jobs WHERE worker IS NULL")[0][0]
     return found
 
@@ -51,8 +51,8 @@ def left(client: Cluster) -> int:
 def work(cluster: LocalCluster, worker: int) -> None:
     with cluster.client() as client:
         for number in count():
-            with suppress(*LOST):  # its status does not matter: the number is never used again
-                if not client.run(take, worker, number) and not left(client):
+            with suppress(*FAILOVER_ERRORS):  # its status does not matter: the number is never used again
+                if not client.run(take, worker, number) and not pending_jobs(client):
                     return
 
 
@@ -92,11 +92,11 @@ def test_no_job_is_done_twice_and_none_is_left_while_nodes_are_killed(
     with ThreadPoolExecutor(WORKERS) as threads:
         workers = [threads.submit(work, local_cluster, worker) for worker in range(WORKERS)]
         for node, limit in ((1, JOBS * 3 // 4), (2, JOBS // 4)):
-            eventually(lambda limit=limit: left(jobs) <= limit or any(worker.done() for worker in workers))
+            eventually(lambda limit=limit: pending_jobs(jobs) <= limit or any(worker.done() for worker in workers))
             local_cluster.kill(node)
         for worker in workers:
             worker.result(TIMEOUT_S)
     local_cluster.wait_ready()
     done = [job for (job,) in jobs.query("SELECT job FROM done ORDER BY job")]
     assert done == list(range(JOBS))
-    assert left(jobs) == 0
+    assert pending_jobs(jobs) == 0

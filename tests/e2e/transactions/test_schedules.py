@@ -24,9 +24,9 @@ from tests.e2e.transactions.schedules import (
     Run,
     Schedule,
     StepResult,
-    answer,
+    execute,
     find_violation,
-    placed,
+    with_keys,
 )
 from tests.support.cluster import LocalCluster, drop_everything
 from tests.support.rest import ApiClient
@@ -51,14 +51,14 @@ def testbed(request: pytest.FixtureRequest, local_cluster: LocalCluster, web: We
     """Each client session uses a different node."""
     with local_cluster.operator() as observer, contextlib.ExitStack() as stack:
         observer.execute(TABLE)
-        clients = {f"T{node}": stack.enter_context(local_cluster.client(node)) for node in local_cluster.numbers}
+        clients = {f"T{node}": stack.enter_context(local_cluster.client(node)) for node in local_cluster.node_ids}
         api = ApiClient(web.address, web.token)
         sessions = {"client": lambda name: ClientSession(clients[name]), "REST": lambda name: RestSession(api)}
-        yield ScheduleTestbed(local_cluster, observer, spread(request.param, local_cluster.shards), sessions)
+        yield ScheduleTestbed(local_cluster, observer, spread_keys(request.param, local_cluster.shards), sessions)
         drop_everything(observer)
 
 
-def spread(used: int, shards: int) -> dict[str, int]:
+def spread_keys(used: int, shards: int) -> dict[str, int]:
     """Returns keys that cycle through the first `used` of all `shards`."""
     found: dict[str, int] = {}
     for key in count(1):
@@ -83,8 +83,8 @@ def cases() -> Iterator[tuple[str, tuple[str, ...]]]:
     ("name", "priority_order"), [pytest.param(*case, id=f"{case[0]}-{''.join(case[1])}") for case in cases()]
 )
 def test_a_schedule_is_serial(testbed: ScheduleTestbed, api: str, name: str, priority_order: tuple[str, ...]) -> None:
-    schedule = SCHEDULES[name].placed(testbed.keys)
-    setup = [placed(ROWS, testbed.keys)]
+    schedule = SCHEDULES[name].with_keys(testbed.keys)
+    setup = [with_keys(ROWS, testbed.keys)]
     for _ in range(TRIES):
         result = run_schedule(
             schedule, setup, priority_order, testbed.sessions[api], testbed.observer, testbed.cluster.secret
@@ -98,7 +98,7 @@ def test_a_schedule_is_serial(testbed: ScheduleTestbed, api: str, name: str, pri
 @pytest.mark.parametrize("name", ["G0", "P4-for-update"])
 def test_the_younger_session_waits_and_none_is_aborted(testbed: ScheduleTestbed, name: str) -> None:
     """With FOR UPDATE it already waits at its read."""
-    schedule, setup = SCHEDULES[name].placed(testbed.keys), [placed(ROWS, testbed.keys)]
+    schedule, setup = SCHEDULES[name].with_keys(testbed.keys), [with_keys(ROWS, testbed.keys)]
     for _ in range(TRIES):
         result = run_schedule(
             schedule, setup, ["T1", "T2"], testbed.sessions["REST"], testbed.observer, testbed.cluster.secret
@@ -118,23 +118,23 @@ SERIAL_ANYWAY = {"G0", "OTV", "PMP-write"}  # their steps give a serial result e
 def without_isolation(schedule: Schedule) -> Run:
     """Runs the schedule on a database where writes are visible at once and a rollback undoes nothing."""
     database = sqlite3.connect(":memory:", isolation_level=None)
-    setup = [placed(ROWS, KEYS)]
+    setup = [with_keys(ROWS, KEYS)]
     for sql in (TABLE, *setup):
         database.execute(sql)
     responses: dict[int, StepResult] = {}
     began: dict[str, float] = {}
     ended: dict[str, float] = {}
-    for index, step in enumerate(schedule.placed(KEYS).steps):
+    for index, step in enumerate(schedule.with_keys(KEYS).steps):
         if step.sql == "begin":
             began[step.session] = index
         elif step.sql in ("commit", "rollback"):
             ended[step.session] = index
         else:
-            responses[index] = answer(database, step.sql)
+            responses[index] = execute(database, step.sql)
     committed = [step.session for step in schedule.steps if step.sql == "commit"]
-    final = answer(database, FINAL)
+    final = execute(database, FINAL)
     assert isinstance(final, list)
-    return Run(schedule.placed(KEYS), setup, responses, committed, began, ended, final)
+    return Run(schedule.with_keys(KEYS), setup, responses, committed, began, ended, final)
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
@@ -145,8 +145,8 @@ def test_the_checker_rejects_runs_without_isolation(name: str) -> None:
 
 def test_the_checker_enforces_real_time_order() -> None:
     """T3 does not see T2's write. That would be serializable, but T3 began after T2 had ended."""
-    schedule = Schedule("", "", tuple(SCHEDULES["G2-two-edges"].placed(KEYS).steps))
-    setup = [placed(ROWS, KEYS)]
+    schedule = Schedule("", "", tuple(SCHEDULES["G2-two-edges"].with_keys(KEYS).steps))
+    setup = [with_keys(ROWS, KEYS)]
     before = [[1, 10], [2, 20]]
     responses: dict[int, StepResult] = {1: before, 3: 1, 6: before, 8: 1}
     times = {"T1": 0.0, "T2": 1.0, "T3": 3.0}, {"T1": 9.0, "T2": 2.0, "T3": 4.0}
@@ -160,4 +160,4 @@ def test_the_checker_rejects_mixed_writes_and_wrong_row_counts() -> None:
     assert find_violation(run) == ""
     assert find_violation(run._replace(final=[[1, 12], [2, 21]])) != ""
     assert find_violation(run._replace(committed=["T1"])) != ""
-    assert find_violation(run._replace(answers={**run.answers, 2: 0})) != ""
+    assert find_violation(run._replace(results={**run.results, 2: 0})) != ""

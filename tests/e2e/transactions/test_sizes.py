@@ -12,14 +12,14 @@ MIB = 1 << 20
 
 
 @pytest.fixture(scope="module")
-def rows(client_of_all: Cluster) -> Cluster:
-    client_of_all.execute("CREATE TABLE large (id INT PRIMARY KEY, b BIGINT, s TEXT)")
-    client_of_all.execute("INSERT INTO large (id, b, s) VALUES (1, 0, $1)", ["x" * (4 * MIB // 3)], timeout=TIMEOUT_S)
-    return client_of_all
+def rows(shared_client: Cluster) -> Cluster:
+    shared_client.execute("CREATE TABLE large (id INT PRIMARY KEY, b BIGINT, s TEXT)")
+    shared_client.execute("INSERT INTO large (id, b, s) VALUES (1, 0, $1)", ["x" * (4 * MIB // 3)], timeout=TIMEOUT_S)
+    return shared_client
 
 
 @pytest.fixture(scope="module")
-def client_of_all(local_cluster):
+def shared_client(local_cluster):
     with local_cluster.client() as connected:
         yield connected
 

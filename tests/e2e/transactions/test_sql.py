@@ -25,7 +25,7 @@ def test_a_table_is_usable_at_every_node_as_soon_as_it_is_made(local_cluster: Lo
         name = f"made_{maker}_{number}"
         with local_cluster.client(maker) as client:
             client.execute(f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, maker TEXT DEFAULT 'n{maker}')")
-        for node in local_cluster.numbers:
+        for node in local_cluster.node_ids:
             with local_cluster.client(node) as client:
                 assert client.execute(f"INSERT INTO {name} (id) VALUES ($1)", [node]).row_count == 1
                 rows = client.query(f"SELECT id, maker FROM {name} ORDER BY id")
@@ -53,7 +53,7 @@ def create(client: Cluster, start: Barrier, name: str, column: str) -> str:
 
 
 def test_one_of_three_concurrent_creates_of_a_table_wins_on_every_shard(local_cluster: LocalCluster) -> None:
-    clients = [local_cluster.client(node) for node in local_cluster.numbers]
+    clients = [local_cluster.client(node) for node in local_cluster.node_ids]
     start = Barrier(len(clients))
     with ThreadPoolExecutor(len(clients)) as threads:
         for number in range(ROUNDS):
@@ -61,12 +61,12 @@ def test_one_of_three_concurrent_creates_of_a_table_wins_on_every_shard(local_cl
             tries = [threads.submit(create, client, start, name, f"of{n}") for n, client in enumerate(clients, 1)]
             states = [each.result() for each in tries]
             assert sorted(states) == ["00000", "42P07", "42P07"]
-            check_whole(clients, name, f"of{states.index('00000') + 1}")
+            check_all_shards(clients, name, f"of{states.index('00000') + 1}")
     for client in clients:
         client.close()
 
 
-def check_whole(clients: list[Cluster], name: str, column: str) -> None:
+def check_all_shards(clients: list[Cluster], name: str, column: str) -> None:
     """Asserts that every node sees rows on all six shards, with the winner's column."""
     filled = clients[0].execute_many(
         [(f"INSERT INTO {name} (id, {column}) VALUES ($1, $2)", [key, 2 * key], 1) for key in KEYS]
@@ -78,11 +78,11 @@ def check_whole(clients: list[Cluster], name: str, column: str) -> None:
 
 
 def test_different_tables_can_be_created_concurrently(local_cluster: LocalCluster) -> None:
-    clients = [local_cluster.client(node) for node in local_cluster.numbers]
+    clients = [local_cluster.client(node) for node in local_cluster.node_ids]
     start = Barrier(len(clients))
     with ThreadPoolExecutor(len(clients)) as threads:
         for number in range(ROUNDS):
-            names = [f"beside_{number}_{node}" for node in local_cluster.numbers]
+            names = [f"beside_{number}_{node}" for node in local_cluster.node_ids]
             tries = [threads.submit(create, *each, "x") for each in zip(clients, [start] * 3, names, strict=True)]
             assert [each.result() for each in tries] == ["00000"] * 3
             assert all(list(client.query(f"SELECT x FROM {name}")) == [] for client in clients for name in names)
@@ -135,7 +135,7 @@ def test_writers_continue_while_columns_are_added(local_cluster: LocalCluster) -
 
     with ThreadPoolExecutor(4) as threads:
         growing = threads.submit(grow)
-        written = [threads.submit(write, node) for node in local_cluster.numbers]
+        written = [threads.submit(write, node) for node in local_cluster.node_ids]
         growing.result()
         assert [each.result() for each in written] == [len(KEYS)] * 3
     with local_cluster.client(2) as client:
@@ -192,11 +192,13 @@ def test_expect_rows_applies_to_the_merged_result_of_a_select(local_cluster: Loc
     with local_cluster.client() as client:
         client.execute(f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, seen BIGINT DEFAULT 0)")
         client.execute_many([(f"INSERT INTO {name} (id) VALUES ($1)", [key]) for key in KEYS])
-        for sql, has in selects.items():
+        for sql, rows in selects.items():
             others = [(change, ())] if writes else []
-            assert client.execute_many([(sql, (), has), *others]).results[0].row_count == has
+            assert client.execute_many([(sql, (), rows), *others]).results[0].row_count == rows
             before = client.query(f"SELECT seen FROM {name} WHERE id = 1")[0]
-            with pytest.raises(ExpectationFailed, match=f"expected {has + 1} rows, the statement has {has}") as caught:
-                client.execute_many([(sql, (), has + 1), *others])
+            with pytest.raises(
+                ExpectationFailed, match=f"expected {rows + 1} rows, the statement has {rows}"
+            ) as caught:
+                client.execute_many([(sql, (), rows + 1), *others])
             assert caught.value.info.statement == 0
             assert client.query(f"SELECT seen FROM {name} WHERE id = 1")[0] == before

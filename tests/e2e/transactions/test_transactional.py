@@ -28,24 +28,26 @@ def client() -> Cluster:
 
 @pytest.fixture(scope="module")
 def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:
-    with local_cluster.client() as made:
-        create_accounts(made)
-        clients.append(made)
-        yield made
+    with local_cluster.client() as connected:
+        create_accounts(connected)
+        clients.append(connected)
+        yield connected
         clients.pop()
 
 
 @pytest.fixture(autouse=True)
-def named(settings: Any, bank: Cluster) -> None:
+def configure_client(settings: Any, bank: Cluster) -> None:
     settings.STORE_CLIENT = f"{__name__}.client"
 
 
 @transactional
 def add(id: int, amount: int) -> int:
     """Reads and writes in separate requests."""
-    ((has,),) = current_transaction().query(READ, [id])
-    current_transaction().execute("UPDATE wallets SET balance = $1 WHERE id = $2", [has + amount, id], expect_rows=1)
-    return int(has) + amount
+    ((current,),) = current_transaction().query(READ, [id])
+    current_transaction().execute(
+        "UPDATE wallets SET balance = $1 WHERE id = $2", [current + amount, id], expect_rows=1
+    )
+    return int(current) + amount
 
 
 @transactional(timeout=TIMEOUT_S)

@@ -34,10 +34,10 @@ ALL = [(ADD, [0, id]) for id in range(1, ACCOUNTS + 1)]
 @pytest.fixture(scope="module")
 def clients(local_cluster: LocalCluster) -> Iterator[dict[int, Cluster]]:
     """Yields a separate client for each node."""
-    made = {node: local_cluster.client(node) for node in local_cluster.numbers}
-    create_accounts(made[1])
-    yield made
-    for each in made.values():
+    connected = {node: local_cluster.client(node) for node in local_cluster.node_ids}
+    create_accounts(connected[1])
+    yield connected
+    for each in connected.values():
         each.close()
 
 
@@ -50,7 +50,7 @@ def refused(client: Cluster, steps: list[tuple[str, list[int]]]) -> str:
     return caught.value.info.transaction
 
 
-def keyed(client: Cluster) -> str:
+def with_key(client: Cluster) -> str:
     key = str(uuid4())
     client.execute_many(ALL, idempotency_key=key)
     return key
@@ -63,8 +63,8 @@ def fenced_key(client: Cluster) -> str:
 
 
 def never_used(client: Cluster) -> str:
-    known = ids.from_text(client.transaction().begin().id)
-    return ids.to_text(ids.new_txn_id(ids.time_of(known), ids.node_of(known), 1, 1 << 39, "c1", known[22:]))
+    real_id = ids.from_text(client.transaction().begin().id)
+    return ids.to_text(ids.new_txn_id(ids.time_of(real_id), ids.node_of(real_id), 1, 1 << 39, "c1", real_id[22:]))
 
 
 def opened(client: Cluster, *steps: tuple[str, list[int]]) -> str:
@@ -97,7 +97,7 @@ def rolled_back(client: Cluster) -> str:
     return txn.id
 
 
-def left(client: Cluster) -> str:
+def abandoned(client: Cluster) -> str:
     txn = client.transaction()
     txn.begin()
     txn.execute(ADD, [0, 1])
@@ -116,15 +116,15 @@ class TxnKind(NamedTuple):
 
 
 LOCKED = (f"{READ} FOR SHARE", [1])
-TOO_MUCH = (ADD, [-1_000, 2])
+OVERDRAFT = (ADD, [-1_000, 2])
 KINDS = {
     "one-shot on one shard": TxnKind(lambda c: c.execute_many(ALL[:1]).id, COMMITTED, COMMITTED),
     "one-shot on all shards": TxnKind(lambda c: c.execute_many(ALL).id, COMMITTED, COMMITTED),
-    "one-shot under a key, by its key": TxnKind(keyed, COMMITTED, COMMITTED),
-    "one-shot under a key, by its id": TxnKind(lambda c: c.txn_status(keyed(c)).transaction, COMMITTED, COMMITTED),
+    "one-shot under a key, by its key": TxnKind(with_key, COMMITTED, COMMITTED),
+    "one-shot under a key, by its id": TxnKind(lambda c: c.txn_status(with_key(c)).transaction, COMMITTED, COMMITTED),
     "one-shot, rows locked on one shard": TxnKind(lambda c: c.execute_many([LOCKED]).id, COMMITTED, COMMITTED),
-    "one-shot refused on one shard": TxnKind(lambda c: refused(c, [TOO_MUCH]), ABORTED, ABORTED),
-    "one-shot refused on all shards": TxnKind(lambda c: refused(c, [*ALL, TOO_MUCH]), ABORTED, ABORTED),
+    "one-shot refused on one shard": TxnKind(lambda c: refused(c, [OVERDRAFT]), ABORTED, ABORTED),
+    "one-shot refused on all shards": TxnKind(lambda c: refused(c, [*ALL, OVERDRAFT]), ABORTED, ABORTED),
     "a definition of a table": TxnKind(
         lambda c: c.execute_many([(f"CREATE TABLE t{uuid4().hex} (id INT PRIMARY KEY)", [])]).id, COMMITTED, COMMITTED
     ),
@@ -147,15 +147,15 @@ KINDS = {
 def check_status_and_fence(clients: dict[int, Cluster], kind: TxnKind) -> None:
     for at, client in clients.items():
         id = kind.make(client)
-        for asked in clients.values():
-            status = asked.txn_status(id)
+        for each in clients.values():
+            status = each.txn_status(id)
             assert (status.state, status.outcome) == (kind.txn_status, OUTCOMES[kind.txn_status]), (at, status)
         fencing = clients[at % len(clients) + 1]
-        for asked in (fencing, *clients.values()):
-            status = asked.fence(id)
+        for each in (fencing, *clients.values()):
+            status = each.fence(id)
             assert (status.state, status.outcome) == (kind.fence, OUTCOMES[kind.fence]), (at, status)
-        for asked in clients.values():
-            assert asked.txn_status(id).state == kind.fence
+        for each in clients.values():
+            assert each.txn_status(id).state == kind.fence
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
@@ -169,19 +169,19 @@ def test_status_and_fence_of_an_abandoned_transaction_at_each_node(tmp_path: Pat
         running_cluster(tmp_path, constants={"interactive_idle_ms": 2_000}) as cluster,
         contextlib.ExitStack() as stack,
     ):
-        clients = {node: stack.enter_context(cluster.client(node)) for node in cluster.numbers}
+        clients = {node: stack.enter_context(cluster.client(node)) for node in cluster.node_ids}
         create_accounts(clients[1])
-        check_status_and_fence(clients, TxnKind(left, ABORTED, ABORTED))
+        check_status_and_fence(clients, TxnKind(abandoned, ABORTED, ABORTED))
 
 
 def test_an_unknown_key_is_found_nowhere_and_a_fence_of_it_holds_everywhere(clients: dict[int, Cluster]) -> None:
     for client in clients.values():
         key = str(uuid4())
-        for asked in clients.values():
+        for each in clients.values():
             with pytest.raises(NotFound):
-                asked.txn_status(key)
+                each.txn_status(key)
         assert client.fence(key).state == ABORTED
-        assert [asked.txn_status(key).state for asked in clients.values()] == [ABORTED] * len(clients)
+        assert [each.txn_status(key).state for each in clients.values()] == [ABORTED] * len(clients)
 
 
 def test_an_open_transaction_that_is_fenced_ends_and_says_so(clients: dict[int, Cluster]) -> None:

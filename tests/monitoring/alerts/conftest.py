@@ -16,7 +16,7 @@ from monitoring.alerts import dispatch, webhooks
 from monitoring.checks.states import CheckSample
 from monitoring.health import record
 from tests.support.cluster import free_ports
-from tests.support.webhook import WebhookReceiver, receiving
+from tests.support.webhook import WebhookReceiver, webhook_server
 from txstore.server.config import environment
 
 
@@ -24,7 +24,7 @@ class AlertHarness:
     def __init__(self) -> None:
         self.now = timezone.now()
 
-    def find(self, check: str, runs: int = 2, **states: str) -> None:
+    def record_runs(self, check: str, runs: int = 2, **states: str) -> None:
         """Records runs of a check with a patience of 2, and calls the webhook as the worker does."""
         samples = [CheckSample(subject, state, f"{subject} is {state}") for subject, state in states.items()]
         for _ in range(runs):
@@ -48,7 +48,7 @@ def harness(db: None, responses: Any, monkeypatch: pytest.MonkeyPatch) -> AlertH
 
 @pytest.fixture
 def webhook(settings: Any) -> Iterator[WebhookReceiver]:
-    with receiving() as found:
+    with webhook_server() as found:
         settings.NOTIFY_URL = found.url
         yield found
 

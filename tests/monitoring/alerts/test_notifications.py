@@ -21,7 +21,7 @@ def subjects(mails) -> list[str]:
 
 
 def posts(webhook) -> list[str]:
-    return [f"{each['check']} {each['subject']} {each['after']}" for each in webhook.got]
+    return [f"{each['check']} {each['subject']} {each['after']}" for each in webhook.received]
 
 
 def silence(harness, check: str = "", subject: str = "") -> None:
@@ -43,15 +43,15 @@ def silence(harness, check: str = "", subject: str = "") -> None:
 )
 def test_an_alert_follows_the_samples_of_its_check(harness, samples, alerts):
     for state in samples.split():
-        harness.find("disk_space", runs=1, n2=state)
+        harness.record_runs("disk_space", runs=1, n2=state)
     assert [each.status for each in Alert.objects.all()] == alerts
     assert not Alert.objects.filter(message__in=["n2 is ok", "n2 is unknown"])
 
 
 def test_an_alert_ends_with_its_subject_or_check_but_an_anomaly_stays(harness):
-    harness.find("disk_space", n1="fail", n2="fail")
-    harness.find("self_check", bank="fail")
-    harness.find("disk_space", n1="fail")
+    harness.record_runs("disk_space", n1="fail", n2="fail")
+    harness.record_runs("self_check", bank="fail")
+    harness.record_runs("disk_space", n1="fail")
     assert {each.subject for each in Alert.objects.open()} == {"n1", "bank"}
     PeriodicTask.objects.update(enabled=False)
     harness.wait(5)
@@ -61,10 +61,10 @@ def test_an_alert_ends_with_its_subject_or_check_but_an_anomaly_stays(harness):
 
 def test_a_dead_node_and_forty_groups_send_one_mail_and_one_for_the_end(harness, mails):
     for state in ("fail", "ok"):
-        harness.find("node_answers", n2=state)
+        harness.record_runs("node_answers", n2=state)
         harness.wait(5)
-        harness.find("group_leader", **{f"s{number}": state for number in range(40)})
-        harness.find("canary", cluster=state)
+        harness.record_runs("group_leader", **{f"s{number}": state for number in range(40)})
+        harness.record_runs("canary", cluster=state)
         for _ in range(15):
             harness.wait(5)
     assert subjects(mails) == ["FAIL Node down: n2 (and 40 more)", "RESOLVED Node down: n2 (and 40 more)"]
@@ -72,13 +72,13 @@ def test_a_dead_node_and_forty_groups_send_one_mail_and_one_for_the_end(harness,
 
 
 def test_a_symptom_is_reported_only_if_it_outlasts_its_cause(harness, webhook):
-    harness.find("node_answers", runs=1, n2="fail")
-    harness.find("replica_lag", n1="warn", n2="warn")
-    harness.find("aborts", cluster="warn")
-    harness.find("node_answers", n2="fail")
-    harness.find("node_answers", n2="ok")
+    harness.record_runs("node_answers", runs=1, n2="fail")
+    harness.record_runs("replica_lag", n1="warn", n2="warn")
+    harness.record_runs("aborts", cluster="warn")
+    harness.record_runs("node_answers", n2="fail")
+    harness.record_runs("node_answers", n2="ok")
     harness.wait(10)
-    harness.find("aborts", cluster="ok")
+    harness.record_runs("aborts", cluster="ok")
     assert posts(webhook) == ["replica_lag n1 warn", "node_answers n2 fail", "node_answers n2 ok"]
     harness.wait(15)
     harness.wait(15)
@@ -88,7 +88,7 @@ def test_a_symptom_is_reported_only_if_it_outlasts_its_cause(harness, webhook):
 def test_a_silence_mutes_only_what_it_matches_and_only_until_its_end(harness, webhook, mails):
     silence(harness, subject="n2")
     silence(harness, check="canary")
-    harness.find("disk_space", n1="warn", n2="fail")
+    harness.record_runs("disk_space", n1="warn", n2="fail")
     harness.wait(HOUR - 100)
     assert (posts(webhook), subjects(mails)) == (["disk_space n1 warn"], ["WARN Disk space: n1"])
     harness.wait(100)
@@ -97,7 +97,7 @@ def test_a_silence_mutes_only_what_it_matches_and_only_until_its_end(harness, we
 
 def test_a_receiver_that_heard_the_beginning_hears_the_end_despite_a_silence(harness, webhook, mails):
     for state in ("warn", "fail", "ok", "fail", "ok"):
-        harness.find("disk_space", n2=state)
+        harness.record_runs("disk_space", n2=state)
         harness.wait(60)
         silence(harness)
     harness.wait(2 * HOUR)
@@ -106,7 +106,7 @@ def test_a_receiver_that_heard_the_beginning_hears_the_end_despite_a_silence(har
 
 
 def test_an_acknowledgement_stops_reminders_until_it_ends_or_things_get_worse(harness, mails):
-    harness.find("disk_space", n2="warn")
+    harness.record_runs("disk_space", n2="warn")
     for seconds, count in ((10, 1), (3 * HOUR, 1), (HOUR, 2)):
         harness.wait(seconds)
         assert len(mails) == count
@@ -114,14 +114,14 @@ def test_an_acknowledgement_stops_reminders_until_it_ends_or_things_get_worse(ha
         Alert.objects.update(acknowledged_until=harness.now + timedelta(hours=12))
         harness.wait(seconds)
         assert len(mails) == count
-    harness.find("disk_space", n2="fail")
+    harness.record_runs("disk_space", n2="fail")
     harness.wait(10)
     assert (subjects(mails)[3:], Alert.objects.get().acknowledged_until) == (["FAIL Disk space: n2"], None)
 
 
 def test_a_receiver_that_fails_is_tried_again_and_stops_no_other(harness, mails, settings, admin_client):
     port, settings.EMAIL_PORT, settings.ALERTMANAGER_URL = settings.EMAIL_PORT, 9, "http://127.0.0.1:9"
-    harness.find("disk_space", n2="fail")
+    harness.record_runs("disk_space", n2="fail")
     harness.wait(10)
     assert "did not accept the mail" in admin_client.get("/admin/alerts/").text
     settings.EMAIL_PORT = port
@@ -133,14 +133,14 @@ def test_a_receiver_that_fails_is_tried_again_and_stops_no_other(harness, mails,
 def test_two_processes_send_one_mail(harness, mails, monkeypatch):
     send = mail.send_mail
     monkeypatch.setattr(mail, "send_mail", lambda *arguments: (dispatch.run(harness.now), send(*arguments)))
-    harness.find("disk_space", n2="fail")
+    harness.record_runs("disk_space", n2="fail")
     harness.wait(10)
     assert len(mails) == 1
 
 
 def test_a_clock_that_is_set_back_delays_no_mail(harness, mails):
     harness.wait(0)
-    harness.find("disk_space", n2="fail")
+    harness.record_runs("disk_space", n2="fail")
     harness.wait(-HOUR)
     assert len(mails) == 1
 

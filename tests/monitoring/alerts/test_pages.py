@@ -30,7 +30,7 @@ REPORTED = {
 
 @pytest.fixture
 def page(harness) -> str:
-    harness.find("disk_space", n2="fail")
+    harness.record_runs("disk_space", n2="fail")
     return f"{LIST}{Alert.objects.get().pk}/"
 
 

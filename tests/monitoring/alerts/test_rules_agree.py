@@ -34,7 +34,7 @@ class Scenario:
     lag: int = 0
     stopped: str = ""
     compared_s: int = 10
-    doubt_s: float = 0
+    in_doubt_s: float = 0
     free_mib: int = 50_000
     refusal: str = ""
     ahead_ms: int = 0
@@ -55,14 +55,14 @@ class Scenario:
         s1 = group("s1", self.leader, [2], {2: self.lag}, {2: self.stopped}) | {
             "compared_ago_ms": self.compared_s * 1_000
         }
-        return StatusPoll(status(nodes, [s1], {"count": 1, "oldest_ms": int(self.doubt_s * 1_000)}))
+        return StatusPoll(status(nodes, [s1], {"count": 1, "oldest_ms": int(self.in_doubt_s * 1_000)}))
 
     def gauges(self) -> list[Sample]:
         return [
             sample("txstore_node_ready", 1),
             sample("txstore_health_state", 0),
             sample("txstore_replica_is_stopped", bool(self.stopped), group="s1"),
-            sample("txstore_in_doubt_oldest_seconds", self.doubt_s),
+            sample("txstore_in_doubt_oldest_seconds", self.in_doubt_s),
             sample("txstore_disk_free_bytes", self.free_mib * MIB),
             sample("txstore_disk_refuses_writes", bool(self.refusal)),
             sample("txstore_lock_blocking_seconds", self.blocking_s, table="accounts"),
@@ -91,8 +91,8 @@ class Scenario:
         for scenario in [Scenario()] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
             for name, labels, rate in scenario.rates():
                 totals[name, labels] += rate * STEP_S
-            own = [*scenario.gauges(), *(Sample(*series, total) for series, total in totals.items())]
-            found.append([*with_label(own, "node", "n2"), *status_samples(scenario.poll())])
+            samples = [*scenario.gauges(), *(Sample(*series, total) for series, total in totals.items())]
+            found.append([*with_label(samples, "node", "n2"), *status_samples(scenario.poll())])
         return found
 
     def readings(self) -> MetricFacts:
@@ -105,12 +105,12 @@ class Scenario:
         return MetricFacts(self.poll(), window)
 
 
-NEARLY = Scenario(
-    lag=999, doubt_s=9.9, free_mib=2_048, ahead_ms=499, blocking_s=2.9, aborts=28, journal_mib=255, refused=5
+BELOW_THRESHOLDS = Scenario(
+    lag=999, in_doubt_s=9.9, free_mib=2_048, ahead_ms=499, blocking_s=2.9, aborts=28, journal_mib=255, refused=5
 )
 SCENARIOS = [
     (Scenario(), ""),
-    (replace(NEARLY, commit_s=1, sync_s=0.25, elections=0.03, rollbacks=900), ""),
+    (replace(BELOW_THRESHOLDS, commit_s=1, sync_s=0.25, elections=0.03, rollbacks=900), ""),
     (Scenario(commits=0, aborts=0), ""),
     (Scenario(commits=1, aborts=1, commit_s=9), ""),
     (Scenario(up=False), "node_answers n2 fail"),
@@ -119,8 +119,8 @@ SCENARIOS = [
     (Scenario(compared_s=300), "replica_lag n2 warn"),
     (Scenario(lag=10_000), "replica_lag n2 fail"),
     (Scenario(stopped="damaged"), "replica_lag n2 fail"),
-    (Scenario(doubt_s=10), "in_doubt_age cluster warn"),
-    (Scenario(doubt_s=60), "in_doubt_age cluster fail"),
+    (Scenario(in_doubt_s=10), "in_doubt_age cluster warn"),
+    (Scenario(in_doubt_s=60), "in_doubt_age cluster fail"),
     (Scenario(free_mib=2_047), "disk_space n2 warn"),
     (Scenario(free_mib=511), "disk_space n2 fail"),
     (Scenario(refusal="read-only"), "disk_space n2 fail"),
@@ -185,8 +185,10 @@ def test_prometheus_raises_the_same_alerts(tmp_path):
     ("before", "seconds", "after"), [("ok", 2.5, "ok"), ("warn", 2.5, "warn"), ("warn", 2.3, "ok")]
 )
 def test_a_value_near_the_threshold_keeps_its_state(before, seconds, after):
-    known = {"cluster": SubjectState(before, datetime.now(UTC), "", None, ())}
-    assert [each.state for each in LockBlocking().evaluate(Scenario(blocking_s=seconds).readings(), known)] == [after]
+    previous = {"cluster": SubjectState(before, datetime.now(UTC), "", None, ())}
+    assert [each.state for each in LockBlocking().evaluate(Scenario(blocking_s=seconds).readings(), previous)] == [
+        after
+    ]
 
 
 @pytest.mark.parametrize("window", [Window([], [], 0), Window(Scenario().gauges(), Scenario().gauges(), 300)])

@@ -36,8 +36,8 @@ class BrokenStore(Cluster):
         self.old = _database()
         self.count = 0
         self.statuses: dict[str, str] = {}
-        self.begun = threading.Condition()
-        self.beginnings = 0
+        self.interleaving = threading.Condition()
+        self.interleavings = 0
 
     def tables(self, after: str = "", limit: int | None = None, timeout: float | None = None) -> list[Any]:
         return []
@@ -50,26 +50,26 @@ class BrokenStore(Cluster):
             with self.lock:
                 return self._reply(_run(self.old if self.fault == STALE_READS else self.db, steps))
         if "selfcheck" not in steps[0].sql or not steps[0].sql.startswith(("UPDATE", "INSERT", "SELECT")):
-            return self._all_at_once(steps)
+            return self._run_atomically(steps)
         return self._write(steps)
 
     def _write(self, steps: list[Statement]) -> Reply:
         with self.lock:
             self.count += 1
-            is_chosen = self.count % FAULT_PERIOD == 0 and len(steps[0].sql) < 400  # spares a workload's initial rows
+            is_faulty = self.count % FAULT_PERIOD == 0 and len(steps[0].sql) < 400  # spares a workload's initial rows
         if self.fault == NOT_ATOMIC and len(steps) > 1:
-            first = self._all_at_once(steps[:1])
+            first = self._run_atomically(steps[:1])
             self._interleave()
-            return self._reply([*first.results, *self._all_at_once(steps[1:]).results])
-        if self.fault == LOST_WRITES and is_chosen:
+            return self._reply([*first.results, *self._run_atomically(steps[1:]).results])
+        if self.fault == LOST_WRITES and is_faulty:
             with self.lock:
                 copy = _database()
                 self.db.backup(copy)
                 return self._reply(_run(copy, steps))
-        reply = self._all_at_once(steps)
-        if self.fault == FALSE_ABORTS and is_chosen:
+        reply = self._run_atomically(steps)
+        if self.fault == FALSE_ABORTS and is_faulty:
             raise ExpectationFailed("it did not happen, it says")
-        if self.fault == LOST_REPLIES and is_chosen:
+        if self.fault == LOST_REPLIES and is_faulty:
             self.statuses[f"t{self.count}"] = COMMITTED
             raise OutcomeUnknown("perhaps", transaction=f"t{self.count}")
         return reply
@@ -82,9 +82,9 @@ class BrokenStore(Cluster):
             with self.lock:
                 return function(FakeTxn(self.db, self))
         with self.lock:
-            seen = _database()
-            self.db.backup(seen)
-        session = FakeTxn(seen, self)
+            snapshot = _database()
+            self.db.backup(snapshot)
+        session = FakeTxn(snapshot, self)
         result = function(session)
         self._interleave()
         with self.lock:
@@ -93,12 +93,12 @@ class BrokenStore(Cluster):
 
     def _interleave(self) -> None:
         """Pauses briefly, so that another transaction can interleave."""
-        with self.begun:
-            self.beginnings += 1
-            self.begun.notify_all()
-            self.begun.wait(INTERLEAVE_S)
+        with self.interleaving:
+            self.interleavings += 1
+            self.interleaving.notify_all()
+            self.interleaving.wait(INTERLEAVE_S)
 
-    def _all_at_once(self, steps: list[Statement]) -> Reply:
+    def _run_atomically(self, steps: list[Statement]) -> Reply:
         with self.lock:
             results = _run(self.db, steps)
             if self.count % FAULT_PERIOD == 0:

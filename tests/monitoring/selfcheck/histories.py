@@ -61,11 +61,11 @@ def history(*lines: Line | str) -> list[HistoryTxn]:
 
 
 def _operations(text: str) -> list[MicroOp]:
-    made = []
+    operations = []
     for part in text.split(","):
         letter, key, value = part.split(maxsplit=2)
-        made.append(MicroOp(KINDS[letter], key, _value(value)))
-    return made
+        operations.append(MicroOp(KINDS[letter], key, _value(value)))
+    return operations
 
 
 def _value(text: str) -> Any:
@@ -85,10 +85,10 @@ def _value(text: str) -> Any:
 def has_a_serial_order(transactions: Sequence[HistoryTxn]) -> bool:
     """Returns whether some order of the committed transactions, plus any of the unknown ones, explains all reads and
     respects sessions and real time. It is only feasible for a handful of transactions."""
-    sure = [each for each in transactions if each.outcome == HAPPENED]
+    committed = [each for each in transactions if each.outcome == HAPPENED]
     uncertain = [each for each in transactions if each.outcome == UNKNOWN]
     for chosen in range(1 << len(uncertain)):
-        some = sure + [each for index, each in enumerate(uncertain) if chosen >> index & 1]
+        some = committed + [each for index, each in enumerate(uncertain) if chosen >> index & 1]
         if any(_explains(order) for order in permutations(some)):
             return True
     return False
@@ -97,14 +97,14 @@ def has_a_serial_order(transactions: Sequence[HistoryTxn]) -> bool:
 def _explains(order: Sequence[HistoryTxn]) -> bool:
     store: dict[tuple[str, Any], Any] = {}
     for index, each in enumerate(order):
-        if any(_is_over_before(later, each) for later in order[index + 1 :]):
+        if any(_precedes(later, each) for later in order[index + 1 :]):
             return False
         if not _run(store, each):
             return False
     return True
 
 
-def _is_over_before(one: HistoryTxn, other: HistoryTxn) -> bool:
+def _precedes(one: HistoryTxn, other: HistoryTxn) -> bool:
     """Returns whether `one` precedes `other` in real time or in its client's session."""
     if one.outcome != HAPPENED:
         return False

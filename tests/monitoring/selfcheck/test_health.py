@@ -14,7 +14,7 @@ from monitoring.health.record import load_states
 from monitoring.models import CheckResult, HealthEvent, SelfCheck
 from monitoring.selfcheck import results
 from monitoring.selfcheck.run import WORKLOADS, WorkloadResult
-from tests.support.webhook import WebhookReceiver, receiving
+from tests.support.webhook import WebhookReceiver, webhook_server
 from txstore.errors import Unavailable
 
 pytestmark = pytest.mark.django_db
@@ -27,7 +27,7 @@ EMPTY = WorkloadResult("bank", "unknown", "no transaction happened")
 @pytest.fixture
 def receiver(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[WebhookReceiver]:
     """Runs a webhook receiver, and sends notifications at once instead of through a worker."""
-    with receiving() as found:
+    with webhook_server() as found:
         settings.NOTIFY_URL = found.url
         monkeypatch.setattr(tasks.notify, "delay", lambda event: tasks.notify.apply(args=[event]).get())
         yield found
@@ -68,7 +68,9 @@ def test_an_anomaly_fails_at_once_and_the_next_good_verdict_recovers(nightly: An
     for finding in (GOOD, ANOMALY, GOOD):
         nightly(finding)
     assert transitions() == [("bank", "ok", "fail"), ("bank", "fail", "ok")]
-    reported = [(each["check"], each["subject"], each["before"], each["after"], each["cause"]) for each in receiver.got]
+    reported = [
+        (each["check"], each["subject"], each["before"], each["after"], each["cause"]) for each in receiver.received
+    ]
     assert reported == [
         ("self_check", "bank", "ok", "fail",
          "bank was not strictly serializable: G2-item; the proof is among the self-checks"),
@@ -82,7 +84,7 @@ def test_an_anomaly_fails_at_once_and_the_next_good_verdict_recovers(nightly: An
 def test_an_anomaly_in_the_very_first_run_is_reported(nightly: Any, receiver: WebhookReceiver) -> None:
     nightly(ANOMALY)
     assert transitions() == [("bank", "unknown", "fail")]
-    assert [each["after"] for each in receiver.got] == ["fail"]
+    assert [each["after"] for each in receiver.received] == ["fail"]
 
 
 @pytest.mark.parametrize(
@@ -99,13 +101,13 @@ def test_a_failed_run_warns_and_is_reported(
     for found in (GOOD, failure, failure, GOOD):
         nightly(found)
     assert transitions() == [("bank", "ok", "warn"), ("bank", "warn", "ok")]
-    assert [each["after"] for each in receiver.got] == ["warn", "ok"]
-    assert receiver.got[0]["cause"] == message
+    assert [each["after"] for each in receiver.received] == ["warn", "ok"]
+    assert receiver.received[0]["cause"] == message
 
 
 def test_a_failed_first_run_is_reported_too(nightly: Any, receiver: WebhookReceiver) -> None:
     nightly(EMPTY)
-    assert [(each["before"], each["after"]) for each in receiver.got] == [("unknown", "warn")]
+    assert [(each["before"], each["after"]) for each in receiver.received] == [("unknown", "warn")]
 
 
 def test_a_failed_run_does_not_clear_an_anomaly(nightly: Any) -> None:
@@ -131,8 +133,8 @@ def test_a_run_of_other_workloads_leaves_an_anomaly_where_it_is(nightly: Any) ->
 def test_invalid_options_count_as_a_failed_run(nightly: Any, receiver: WebhookReceiver) -> None:
     nightly(GOOD, seconds=0)
     assert states() == dict.fromkeys(WORKLOADS, "warn")
-    assert {each["after"] for each in receiver.got} == {"warn"}
-    assert "seconds must be above 0" in receiver.got[0]["cause"]
+    assert {each["after"] for each in receiver.received} == {"warn"}
+    assert "seconds must be above 0" in receiver.received[0]["cause"]
     nightly(GOOD, second=3)
     assert SelfCheck.objects.filter(message__contains="unexpected keyword argument 'second'").count() == len(WORKLOADS)
 

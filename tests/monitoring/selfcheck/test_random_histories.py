@@ -64,32 +64,32 @@ def serial(draw: Callable[..., Any], kinds: tuple[str, ...], limit: int) -> list
     """Generates a serial history with overlapping times. Some outcomes are aborted or unknown, and the last transaction
     reads everything."""
     store: Store = {}
-    made = []
+    history = []
     last = [(kind, key) for kind in kinds if kind not in WRITES for key in "xy"]
-    for number, form in enumerate([*draw(st.lists(shapes(kinds), max_size=limit)), last]):
+    for number, shape in enumerate([*draw(st.lists(shapes(kinds), max_size=limit)), last]):
         outcome = draw(st.sampled_from((HAPPENED, HAPPENED, HAPPENED, DID_NOT_HAPPEN, UNKNOWN)))
         took_place = draw(st.booleans()) if outcome == UNKNOWN else outcome == HAPPENED
-        operations = execute(form, store if took_place else dict(store), 100 * number)
+        operations = execute(shape, store if took_place else dict(store), 100 * number)
         point = 10 * number
         begun, ended = point - draw(st.integers(0, 25)), point + draw(st.integers(0, 25))
-        made.append(HistoryTxn(number, number, operations, outcome, begun, ended))
-    made[-1].outcome = HAPPENED
-    return made
+        history.append(HistoryTxn(number, number, operations, outcome, begun, ended))
+    history[-1].outcome = HAPPENED
+    return history
 
 
 @st.composite
-def drawn(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[HistoryTxn]:
+def arbitrary(draw: Callable[..., Any], kinds: tuple[str, ...]) -> list[HistoryTxn]:
     """Generates a few transactions that each see a random subset of the others, which is usually not serializable."""
     all_shapes = draw(st.lists(shapes(kinds), min_size=2, max_size=4))
     orders = [draw(st.permutations(range(number))) for number in range(len(all_shapes))]
     done: list[list[MicroOp]] = []
-    for number, form in enumerate(all_shapes):
+    for number, shape in enumerate(all_shapes):
         store: Store = {}
         for other in orders[number][: draw(st.integers(0, number))]:
             for kind, key, value in done[other]:
                 if kind in WRITES:
                     apply(store, kind, key, value)
-        done.append(execute(form, store, 100 * number))
+        done.append(execute(shape, store, 100 * number))
     times = [sorted(draw(st.tuples(st.integers(0, 9), st.integers(0, 9)))) for _ in done]
     outcomes = st.sampled_from((HAPPENED, HAPPENED, HAPPENED, UNKNOWN))
     return [
@@ -106,13 +106,13 @@ def test_a_serial_history_has_no_anomaly(history: list[HistoryTxn]) -> None:
     assert check(history).names == []
 
 
-@given(drawn(ALL))
+@given(arbitrary(ALL))
 def test_a_history_with_an_anomaly_has_no_serial_order(history: list[HistoryTxn]) -> None:
     if check(history).anomalies:
         assert not has_a_serial_order(history)
 
 
-@given(drawn(LISTS_AND_SETS), st.permutations((APPEND, INSERT)))
+@given(arbitrary(LISTS_AND_SETS), st.permutations((APPEND, INSERT)))
 def test_no_anomaly_is_missed_in_lists_and_sets_that_are_read_at_the_end(
     history: list[HistoryTxn], kinds: list[str]
 ) -> None:
@@ -141,9 +141,9 @@ def test_a_mutated_history_has_an_anomaly(history: list[HistoryTxn], data: st.Da
     writers = {
         (each.kind, each.key, each.value): txn for txn in history for each in txn.operations if each.kind in WRITES
     }
-    gone = value[-1] if kind == LIST else data.draw(st.sampled_from(sorted(value)))
-    assume(writers[APPEND if kind == LIST else INSERT, key, gone].outcome == HAPPENED)
-    last.operations[index] = MicroOp(kind, key, value[:-1] if kind == LIST else value - {gone})
+    dropped = value[-1] if kind == LIST else data.draw(st.sampled_from(sorted(value)))
+    assume(writers[APPEND if kind == LIST else INSERT, key, dropped].outcome == HAPPENED)
+    last.operations[index] = MicroOp(kind, key, value[:-1] if kind == LIST else value - {dropped})
     assert check(history).names != []
     assert all(txn in history for anomaly in check(history).anomalies for txn in anomaly.transactions)
 
@@ -153,12 +153,12 @@ def test_components_contain_the_vertices_that_reach_each_other(successors: dict[
     vertices = range(13)
     graph = nx.DiGraph({vertex: successors.get(vertex, []) for vertex in vertices})
     found = components(graph)
-    together = {frozenset(component) for component in found}
+    actual = {frozenset(component) for component in found}
 
-    def leads(one: int, other: int) -> bool:
+    def reaches(one: int, other: int) -> bool:
         return nx.has_path(graph, one, other)
 
     expected = {
-        frozenset(b for b in vertices if b == a or (leads(a, b) and leads(b, a))) for a in vertices
+        frozenset(b for b in vertices if b == a or (reaches(a, b) and reaches(b, a))) for a in vertices
     }  # fmt: skip
-    assert together == {component for component in expected if len(component) > 1}
+    assert actual == {component for component in expected if len(component) > 1}

@@ -33,9 +33,9 @@ class ClockMonitor:
             node.clock.read_ms()
         for driver in cluster.drivers():
             voters = driver.placement.members(ORACLE_GROUP).voters
-            shown = sorted(cluster.nodes[voter].clock.highest_ms for voter in voters)
-            if shown:
-                self._majority = max(self._majority, shown[(len(shown) - 1) // 2])
+            readings = sorted(cluster.nodes[voter].clock.highest_ms for voter in voters)
+            if readings:
+                self._majority = max(self._majority, readings[(len(readings) - 1) // 2])
 
     def on_timestamp(self, cluster: SimCluster, ts: int) -> None:
         self.poll(cluster)

@@ -15,7 +15,7 @@ from monitoring.selfcheck.checker.dependencies import check as check_history
 from monitoring.selfcheck.checker.history import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, UNKNOWN_VALUE
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
-from tests.sim.workloads.lists import FIRST, STEP_NAMES
+from tests.sim.workloads.lists import INITIAL, STEP_NAMES
 from tests.sim.workloads.operations import Operation
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply
@@ -28,10 +28,10 @@ KINDS = {
 
 
 def check(operations: list[Operation]) -> None:
-    of_lists = [
+    selected = [
         operation for operation in operations if all(step_name in STEP_NAMES for step_name, _ in operation.steps)
     ]
-    verdict = check_history(map(transaction, of_lists))
+    verdict = check_history(map(transaction, selected))
     require(verdict.holds, CYCLES, "\n".join(map(str, verdict.anomalies)))
     for kind, edges in verdict.edges.items():
         for _ in range(edges):
@@ -68,9 +68,9 @@ def _operations(operation: Operation, number: int) -> Iterator[history.MicroOp]:
     elif step_name == "read_all":
         for row, items, value in rows or ():
             yield history.MicroOp(history.LIST, row, _elements(items))
-            yield history.MicroOp(history.VALUE, row, _of_register(value))
+            yield history.MicroOp(history.VALUE, row, _register_value(value))
     else:
-        read = _elements if step_name == "items" else _of_register
+        read = _elements if step_name == "items" else _register_value
         yield history.MicroOp(KINDS[step_name], arguments[0], UNKNOWN_VALUE if rows is None else read(rows[0][0]))
 
 
@@ -78,5 +78,5 @@ def _elements(items: str) -> tuple[int, ...]:
     return tuple(map(int, items.split()))
 
 
-def _of_register(value: int) -> int | None:
-    return None if value == FIRST else value
+def _register_value(value: int) -> int | None:
+    return None if value == INITIAL else value

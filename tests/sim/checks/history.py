@@ -26,28 +26,28 @@ from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnSta
 STRICT = "6 strict serializability"
 FOREVER = 1 << 63
 EXPLAINED = "19 conflict names the winner"
-EARLY = 0.5  # no request may give up before this share of its timeout
+MIN_TIMEOUT_SHARE = 0.5  # no request may give up before this share of its timeout
 
 
 def check_responses(model: ReferenceModel, operations: list[Operation]) -> None:
     """Checks that each reported outcome matches the logs, and that clock jumps cause no early "unknown"."""
     for operation in operations:
-        happened = [txn for txn in operation.txns if txn in model.committed]
+        commits = [txn for txn in operation.txns if txn in model.committed]
         name = f"operation {operation.number}"
-        require(len(happened) <= 1, "6 exactly once", f"{name} is committed {len(happened)} times")
+        require(len(commits) <= 1, "6 exactly once", f"{name} is committed {len(commits)} times")
         response = operation.response
         if isinstance(response, Reply) and response.repeated:
-            require(not happened, "6 exactly once", f"{name} is committed but was answered as a repeat")
+            require(not commits, "6 exactly once", f"{name} is committed but was answered as a repeat")
         elif isinstance(response, Reply) and response.commit_ts:
             txn = ids.from_text(response.id)
-            require(happened == [txn], "7 acknowledged", f"{name}: {txn.hex()} was acknowledged but is not committed")
+            require(commits == [txn], "7 acknowledged", f"{name}: {txn.hex()} was acknowledged but is not committed")
             require(model.committed[txn] == response.commit_ts, "7 acknowledged", f"{name} got a wrong commit_ts")
             strict = model.committed[txn] > operation.start_ts
             require(strict, STRICT, f"{name} committed below a timestamp that was returned before it began")
         elif isinstance(response, Reply):
-            require(not happened, "7 acknowledged", f"{name} was answered as read-only but is committed")
+            require(not commits, "7 acknowledged", f"{name} was answered as read-only but is committed")
         elif isinstance(response, StoreError) and response.info.outcome == DID_NOT_HAPPEN:
-            require(not happened, "7 did not happen", f"{name} failed with {response.info.code} but is committed")
+            require(not commits, "7 did not happen", f"{name} failed with {response.info.code} but is committed")
             _check_conflict(operation, response)
         elif isinstance(response, StoreError):
             require(
@@ -56,44 +56,44 @@ def check_responses(model: ReferenceModel, operations: list[Operation]) -> None:
                 f"{name} failed with the outcome {response.info.outcome}",
             )
             waited_ms = (operation.responded_at - operation.begun_at) // MS
-            in_time = waited_ms < operation.timeout_ms * EARLY
-            require(not in_time, "8 progress", f"{name} gave up after only {waited_ms} ms: {response}")
+            is_early = waited_ms < operation.timeout_ms * MIN_TIMEOUT_SHARE
+            require(not is_early, "8 progress", f"{name} gave up after only {waited_ms} ms: {response}")
 
 
 def _check_conflict(operation: Operation, response: StoreError) -> None:
     """Checks that a conflict names a remedy and the winner, and counts those that also name a table."""
-    lost = response.info.conflict
+    conflict = response.info.conflict
     if response.info.code != Conflict.code:
         return
     name = f"operation {operation.number} got {response!r}"
-    require(lost is not None and lost.help in str(response), EXPLAINED, f"{name}, which names no remedy")
-    assert lost is not None, "checked above"
-    require(lost.cause != "wounded" or lost.transaction != "", EXPLAINED, f"{name}, which names no winner")
-    if lost.transaction:
+    require(conflict is not None and conflict.help in str(response), EXPLAINED, f"{name}, which names no remedy")
+    assert conflict is not None, "checked above"
+    require(conflict.cause != "wounded" or conflict.transaction != "", EXPLAINED, f"{name}, which names no winner")
+    if conflict.transaction:
         # The winner may be an earlier attempt of the same request, if a shard has not yet learnt of its end.
         require(
-            lost.transaction != response.info.transaction, EXPLAINED, f"{name}, which names the loser as the winner"
+            conflict.transaction != response.info.transaction, EXPLAINED, f"{name}, which names the loser as the winner"
         )
-        if lost.table:
+        if conflict.table:
             count("conflict names winner and table")
 
 
 def check_status(model: ReferenceModel, txn: bytes, status: TxnStatus) -> None:
     if status.state == COMMITTED:
         is_known = txn in model.committed or txn in model.unchanged or txn in model.read_only
-        right = is_known and model.committed.get(txn, 0) == status.commit_ts
-        require(right, "3 one decision", f"{txn.hex()} was reported as committed, but the log disagrees")
+        is_valid = is_known and model.committed.get(txn, 0) == status.commit_ts
+        require(is_valid, "3 one decision", f"{txn.hex()} was reported as committed, but the log disagrees")
     elif status.state == ABORTED:
         require(txn not in model.committed, "3 one decision", f"{txn.hex()} was reported as aborted but is committed")
     elif status.state == EXPIRED:
         commit_group = model.shards.get(ids.commit_group_of(txn))
-        passed = (
-            commit_group.marks.outcome_horizon
+        horizon = (
+            commit_group.watermarks.outcome_horizon
             if commit_group is not None
             else model.gc_watermarks.get(ids.commit_group_of(txn), 0)
         )
-        right = ids.time_of(txn) <= passed
-        require(right, "3 one decision", f"{txn.hex()} was reported as expired, but no watermark has passed it")
+        is_valid = ids.time_of(txn) <= horizon
+        require(is_valid, "3 one decision", f"{txn.hex()} was reported as expired, but no watermark has passed it")
 
 
 def check_atomicity(model: ReferenceModel) -> None:
@@ -104,28 +104,28 @@ def check_atomicity(model: ReferenceModel) -> None:
             require(ended == (True, ts), "4 atomicity", f"{txn.hex()} is committed, but {ended} on {group}")
 
 
-def check_existence(model: ReferenceModel, operations: list[Operation], set_up_at: int) -> None:
+def check_existence(model: ReferenceModel, operations: list[Operation], setup_ts: int) -> None:
     """Checks that each "table is missing" or "table already exists" was true at some time during its request, or
     at the snapshot that it names."""
     lifetimes = _table_lifetimes(model, operations)
     for operation in operations:
         response, (step_name, arguments) = operation.response, operation.steps[0]
         state = response.info.sqlstate if isinstance(response, StoreError) else ""
-        is_there_already = state == "42P07" or (
+        already_exists = state == "42P07" or (
             step_name == "create_if_missing" and isinstance(response, Reply) and not response.commit_ts
         )
-        if state != "42P01" and not is_there_already:
+        if state != "42P01" and not already_exists:
             continue
-        if operation.as_of and (past := re.search(r'"(\w+)" does not exist in the snapshot at (\d+)', str(response))):
-            begun = ended = int(past[2])
-            known = lifetimes.get(past[1], [(set_up_at, FOREVER)])
+        if operation.as_of and (match := re.search(r'"(\w+)" does not exist in the snapshot at (\d+)', str(response))):
+            begun = ended = int(match[2])
+            intervals = lifetimes.get(match[1], [(setup_ts, FOREVER)])
         else:
             begun, ended = operation.start_ts, operation.end_ts
-            known = lifetimes.get(arguments[0], [])
-        if is_there_already:
-            holds = any(made <= ended and dropped > begun for made, dropped in known)
+            intervals = lifetimes.get(arguments[0], [])
+        if already_exists:
+            holds = any(created <= ended and dropped > begun for created, dropped in intervals)
         else:
-            holds = not any(made <= begun and dropped > ended for made, dropped in known)
+            holds = not any(created <= begun and dropped > ended for created, dropped in intervals)
         require(holds, STRICT, f"operation {operation.number} {operation.steps} got {response}, which was never true")
 
 
@@ -140,46 +140,48 @@ def _table_lifetimes(model: ReferenceModel, operations: list[Operation]) -> dict
             ]
     lifetimes: dict[str, list[tuple[int, int]]] = {}
     for ts, step_name, name in sorted(steps):
-        known = lifetimes.setdefault(name, [])
+        intervals = lifetimes.setdefault(name, [])
         if step_name != "drop":
-            if not known or known[-1][1] != FOREVER:  # with an idempotency key, even a no-op `ensure` is committed
-                known.append((ts, FOREVER))
+            if (
+                not intervals or intervals[-1][1] != FOREVER
+            ):  # with an idempotency key, even a no-op `ensure` is committed
+                intervals.append((ts, FOREVER))
         else:
-            made, _ = lifetimes[name].pop()
-            lifetimes[name].append((made, ts))
+            created, _ = lifetimes[name].pop()
+            lifetimes[name].append((created, ts))
     return lifetimes
 
 
 class SerialRun:
     """Replays all operations in timestamp order, and compares the results with the clients' answers."""
 
-    def __init__(self, model: ReferenceModel, operations: list[Operation], set_up_at: int) -> None:
-        self.model, self.set_up_at = model, set_up_at
-        self.bank = SerialState()
+    def __init__(self, model: ReferenceModel, operations: list[Operation], setup_ts: int) -> None:
+        self.model, self.setup_ts = model, setup_ts
+        self.state = SerialState()
         self.operations = operations
 
     def run(self) -> SerialState:
         for ts, _, operation in sorted(self._steps(), key=lambda step: step[:2]):
             response = operation.response
             if any(txn in self.model.committed for txn in operation.txns):
-                results = self._replay(operation, self.bank)
+                results = self._replay(operation, self.state)
             else:
-                results = self._replay(operation, copy.deepcopy(self.bank))
+                results = self._replay(operation, copy.deepcopy(self.state))
             if isinstance(response, Reply):
                 self._compare(operation, results, ts)
-        return self.bank
+        return self.state
 
     def _steps(self) -> list[tuple[int, int, Operation]]:
         """Returns (timestamp, order, operation). A read sorts after the write with the same timestamp."""
         steps = []
         for operation in self.operations:
-            happened = [txn for txn in operation.txns if txn in self.model.committed]
-            if happened:
-                steps.append((self.model.committed[happened[0]], 0, operation))
+            commits = [txn for txn in operation.txns if txn in self.model.committed]
+            if commits:
+                steps.append((self.model.committed[commits[0]], 0, operation))
             elif (
                 operation.is_historical
                 and isinstance(operation.response, Reply)
-                and operation.response.ts < self.set_up_at
+                and operation.response.ts < self.setup_ts
             ):
                 continue  # it read a time before the setup was complete
             elif isinstance(operation.response, Reply) and not operation.response.repeated:
@@ -190,9 +192,9 @@ class SerialRun:
                 steps.append((max(ts, operation.start_ts), 1, operation))
         return steps
 
-    def _replay(self, operation: Operation, bank: SerialState) -> Results:
+    def _replay(self, operation: Operation, state: SerialState) -> Results:
         try:
-            return operation.replay(bank)
+            return operation.replay(state)
         except (AssertionError, KeyError) as error:
             require(False, STRICT, f"operation {operation.number} {operation.steps}: {error!r}")
             raise
@@ -210,8 +212,8 @@ class SerialRun:
 def _without_later_columns(rows: list[list[Any]], expected: list[list[Any]]) -> list[list[Any]]:
     """Removes columns that were added later. A historical read may use a newer definition and see their defaults."""
     width = len(expected[0]) if expected else 0
-    later = {tuple(row[width:]) for row in rows} if width else set()
-    return [row[:width] for row in rows] if len(later) == 1 else rows
+    added = {tuple(row[width:]) for row in rows} if width else set()
+    return [row[:width] for row in rows] if len(added) == 1 else rows
 
 
 def check_engine(shard: ShardModel, engine: SqliteEngine, name: str) -> None:
@@ -231,7 +233,7 @@ def check_engine(shard: ShardModel, engine: SqliteEngine, name: str) -> None:
         history = list(execute(f'SELECT * FROM "{table.physical}__history" ORDER BY _ts'))
         by_key: dict[tuple[Any, ...], list[tuple[int, int, Any]]] = {}
         horizon = engine.watermarks.horizon
-        require(horizon <= shard.marks.horizon, "10 history", f"{name}: its horizon is ahead of the log's")
+        require(horizon <= shard.watermarks.horizon, "10 history", f"{name}: its horizon is ahead of the log's")
         for row in history:
             if row[1] <= horizon:
                 continue  # the engine may delete it at any time
@@ -239,14 +241,12 @@ def check_engine(shard: ShardModel, engine: SqliteEngine, name: str) -> None:
             by_key.setdefault(key, []).append((row[0], row[1], list(row[2:])))
         for (table_id, key), versions in shard.rows.items():
             if table_id == table.id:
-                response = [(ts, end, row) for (ts, _, row), (end, _, _) in pairwise(versions) if row and end > horizon]
+                wanted = [(ts, end, row) for (ts, _, row), (end, _, _) in pairwise(versions) if row and end > horizon]
                 found = by_key.get(key, [])
                 # SQLite shows a later column's default even in versions that ended before it was added.
-                found = [
-                    (ts, end, row[: len(old)]) for (ts, end, row), (_, _, old) in zip(found, response, strict=False)
-                ]
+                found = [(ts, end, row[: len(old)]) for (ts, end, row), (_, _, old) in zip(found, wanted, strict=False)]
                 require(
-                    found == response and len(by_key.get(key, [])) == len(response),
+                    found == wanted and len(by_key.get(key, [])) == len(wanted),
                     "10 history",
                     f"{name}: the history of {key} in {table.name} differs from the log",
                 )

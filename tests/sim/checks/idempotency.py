@@ -23,14 +23,14 @@ from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnSta
 KEYS = "16 idempotency keys"
 
 
-def check(model: ReferenceModel, key_histories: list[KeyHistory], kept_ms: int) -> None:
+def check(model: ReferenceModel, key_histories: list[KeyHistory], retention_ms: int) -> None:
     for key_history in key_histories:
-        _KeyChecker(model, key_history, kept_ms).run()
+        _KeyChecker(model, key_history, retention_ms).run()
 
 
 class _KeyChecker:
-    def __init__(self, model: ReferenceModel, key_history: KeyHistory, kept_ms: int) -> None:
-        self.model, self.key_history, self.kept_ms = model, key_history, kept_ms
+    def __init__(self, model: ReferenceModel, key_history: KeyHistory, retention_ms: int) -> None:
+        self.model, self.key_history, self.retention_ms = model, key_history, retention_ms
         # All commits under the key, oldest first, as (commit_ts, id, operation).
         self.commits = sorted(
             (model.committed[txn], txn, operation)
@@ -41,8 +41,8 @@ class _KeyChecker:
 
     def run(self) -> None:
         for (earlier, _, _), (_, again, _) in pairwise(self.commits):
-            is_kept = self.model.is_younger(earlier, self.kept_ms, self.model.committed_at[again])
-            self._require(not is_kept, "is committed twice while its record is kept")
+            is_retained = self.model.is_younger(earlier, self.retention_ms, self.model.committed_at[again])
+            self._require(not is_retained, "is committed twice while its record is kept")
         for operation in self.key_history.operations:
             self._check_operation(operation)
         for request in self.key_history.lookups:
@@ -86,11 +86,11 @@ class _KeyChecker:
             return
         if response.info.code == "aborted" and "under this key" in str(response):
             self._require(any(each.fence for each in self.key_history.lookups), f"{name}, but nobody fenced the key")
-        known_since = int(response.info.detail.get("known_since", self._forgotten()))
+        known_since = int(response.info.detail.get("known_since", self._gc_watermark()))
         missed = [ts for ts in self._acknowledged_before(operation.begun_at) if ts > known_since]
         self._require(not missed, f"{name} (since {known_since}) after the commits {missed} were acknowledged")
 
-    def _forgotten(self) -> int:
+    def _gc_watermark(self) -> int:
         return self.model.gc_watermarks.get(ids.commit_group_of_key(ids.key_of(self.key_history.key), 3), 0)
 
     # -- statuses and fences
@@ -107,9 +107,9 @@ class _KeyChecker:
 
     def _check_status(self, request: KeyLookup, status: TxnStatus) -> None:
         if status.state == COMMITTED:
-            known = [(ids.to_text(txn), ts) for ts, txn, _ in self.commits]
+            commits = [(ids.to_text(txn), ts) for ts, txn, _ in self.commits]
             self._require(
-                (status.transaction, status.commit_ts) in known,
+                (status.transaction, status.commit_ts) in commits,
                 f"has a status with a wrong commit: {status.transaction}",
             )
         elif status.state == EXPIRED:
@@ -120,17 +120,17 @@ class _KeyChecker:
 
     def _check_fenced(self, request: KeyLookup) -> None:
         self._require(any(each.fence for each in self.key_history.lookups), "was reported as fenced without a fence")
-        missed = [ts for ts in self._acknowledged_before(request.asked_at) if ts > self._forgotten()]
+        missed = [ts for ts in self._acknowledged_before(request.sent_at) if ts > self._gc_watermark()]
         self._require(not missed, f"was reported as fenced after the commits {missed} were acknowledged")
-        missed = self._acknowledged_before(request.asked_at) if request.since else []
+        missed = self._acknowledged_before(request.sent_at) if request.since else []
         self._require(not missed, f"was reported as uncommitted since {request.since}, despite the commits {missed}")
         if request.fence:
-            until = request.asked_at + self.kept_ms * MS
-            later = [(ts, txn) for ts, txn, _ in self.commits if ts > request.newest]
+            until = request.sent_at + self.retention_ms * MS
+            later = [(ts, txn) for ts, txn, _ in self.commits if ts > request.max_commit_ts]
             broken = [ts for ts, txn in later if self.model.committed_at[txn] < until]
-            self._require(not broken, f"was fenced after {request.newest} but committed at {broken}")
+            self._require(not broken, f"was fenced after {request.max_commit_ts} but committed at {broken}")
 
     def _check_unknown(self, request: KeyLookup, known_since: int) -> None:
         self._require(not 0 < request.since <= known_since, "was reported as unknown but may have expired")
-        missed = [ts for ts in self._acknowledged_before(request.asked_at) if ts > known_since]
+        missed = [ts for ts in self._acknowledged_before(request.sent_at) if ts > known_since]
         self._require(not missed, f"was reported as unknown since {known_since}, despite the commits {missed}")

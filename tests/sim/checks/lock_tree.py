@@ -11,10 +11,10 @@ from nodes.core.locks import IS, IX, JOIN, SIX, Resource, S, X
 from nodes.sql import keys
 from nodes.sql.schema import Image, TableDef
 
-Held = Mapping[Resource, int]
+HeldLocks = Mapping[Resource, int]
 
 
-def nodes_of(image: Image, table: TableDef) -> list[list[bytes]]:
+def lock_paths(image: Image, table: TableDef) -> list[list[bytes]]:
     """Returns the paths from the table to the image's old key and to its new key."""
     types = [table.columns[i].type for i in table.primary_key]
     found = [] if image.old_key is None else [list(image.old_key)]
@@ -23,10 +23,10 @@ def nodes_of(image: Image, table: TableDef) -> list[list[bytes]]:
     return [[keys.encode(types[:width], key[:width]) for width in range(len(types) + 1)] for key in found]
 
 
-def may_write(held: Held, table: int, path: list[bytes]) -> bool:
+def may_write(held: HeldLocks, table: int, path: list[bytes]) -> bool:
     """Returns whether X is held on a node of the path, with at least IX on all nodes above it."""
-    for node in path:
-        mode = held.get((table, node))
+    for resource in path:
+        mode = held.get((table, resource))
         if mode == X:
             return True
         if mode is None or JOIN[mode][IX] != mode:
@@ -34,22 +34,22 @@ def may_write(held: Held, table: int, path: list[bytes]) -> bool:
     return False
 
 
-def holds(held: Held, wanted: Iterable[tuple[Resource, int]]) -> bool:
+def holds(held: HeldLocks, wanted: Iterable[tuple[Resource, int]]) -> bool:
     """Returns whether each wanted lock is held in at least its mode, or is covered by a lock on an ancestor.
 
     A row that is written under SIX gets its own lock from its image.
     """
-    return all(_is_held(held, node, mode) for node, mode in wanted)
+    return all(_is_held(held, resource, mode) for resource, mode in wanted)
 
 
-_BELOW = {S: (IS, S), SIX: (IS, IX, S, SIX), X: (IS, IX, S, SIX, X)}
+_COVERED_MODES = {S: (IS, S), SIX: (IS, IX, S, SIX), X: (IS, IX, S, SIX, X)}
 
 
-def _is_held(held: Held, node: Resource, mode: int) -> bool:
-    table, key = node
-    if any(mode in _BELOW.get(held.get((table, key[:width]), IS), ()) for width in range(len(key))):
+def _is_held(held: HeldLocks, resource: Resource, mode: int) -> bool:
+    table, key = resource
+    if any(mode in _COVERED_MODES.get(held.get((table, key[:width]), IS), ()) for width in range(len(key))):
         return True
-    return node in held and JOIN[held[node]][mode] == held[node]
+    return resource in held and JOIN[held[resource]][mode] == held[resource]
 
 
 def is_prefix(table: TableDef, key: bytes) -> bool:

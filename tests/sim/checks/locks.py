@@ -26,7 +26,7 @@ from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
 from nodes.core.txn.participant.lock_planning import planned_locks
 from nodes.replicas.driver import Group
 from nodes.sql.schema import CATALOG_TABLE, TableDef
-from tests.sim.checks.lock_tree import holds, is_prefix, may_write, nodes_of
+from tests.sim.checks.lock_tree import holds, is_prefix, lock_paths, may_write
 from tests.sim.checks.priorities import PriorityMonitor
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
@@ -71,8 +71,8 @@ class LockMonitor:
         def watched(txn: bytes) -> list[bytes]:
             active = participant.active.get(txn)
             state = "prepared" if txn in participant.state.prepared else STATE_NAMES[active.state] if active else ""
-            is_over = state in ("", STATE_NAMES[ABORTING])
-            require(is_over, LOCKS, f"{name}: locks of {txn.hex()} are released while it is {state}")
+            has_ended = state in ("", STATE_NAMES[ABORTING])
+            require(has_ended, LOCKS, f"{name}: locks of {txn.hex()} are released while it is {state}")
             return release(txn)
 
         participant.locks.release = watched  # type: ignore[method-assign]
@@ -90,7 +90,7 @@ class LockMonitor:
             for image in active.images:
                 table = participant.state.engine.table(image.table)
                 assert table is not None, "the image belongs to a table that this shard does not have"
-                for path in nodes_of(image, table):
+                for path in lock_paths(image, table):
                     message = f"{name}: {active.txn.hex()} writes {path[-1]!r} of {table.name} and holds no lock for it"
                     require(image.table == CATALOG_TABLE or may_write(held, image.table, path), LOCKS, message)
                     self._count(participant, active, table, path)
@@ -102,12 +102,14 @@ class LockMonitor:
     def _count(self, participant: Participant, active: ActiveTxn, table: TableDef, path: list[bytes]) -> None:
         """Counts lock escalations of this writer, and the prefix locks that others hold meanwhile."""
         held = participant.locks.held_by(active.txn)
-        larger = [node for node in path[:-1] if held.get((table.id, node)) == X]
-        if larger and table.id != CATALOG_TABLE:
-            count("escalated to a prefix" if larger[0] else "escalated to the table")
-        for other, theirs in participant.locks._held.items():
-            for (of_table, key), mode in theirs.items() if other != active.txn and len(table.primary_key) > 1 else ():
-                if of_table == table.id and mode in (S, SIX) and is_prefix(table, key):
+        escalated = [node for node in path[:-1] if held.get((table.id, node)) == X]
+        if escalated and table.id != CATALOG_TABLE:
+            count("escalated to a prefix" if escalated[0] else "escalated to the table")
+        for other, other_locks in participant.locks._held.items():
+            for (table_id, key), mode in (
+                other_locks.items() if other != active.txn and len(table.primary_key) > 1 else ()
+            ):
+                if table_id == table.id and mode in (S, SIX) and is_prefix(table, key):
                     count("written beside a prefix that is locked")
 
     def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn) -> None:
@@ -191,14 +193,16 @@ class LockMonitor:
     def _check_wounded(self, group: Group, participant: Participant, waiter: Waiter, younger: bytes) -> None:
         count("older waited behind younger")
         active = participant.active.get(younger)
-        who = f"{group.group}: {waiter.txn.hex()} waits behind the younger {younger.hex()}"
-        require(active is None or active.state not in (LOCKING, TIMESTAMPING), WAITS, f"{who}, which is not in flight")
+        label = f"{group.group}: {waiter.txn.hex()} waits behind the younger {younger.hex()}"
+        require(
+            active is None or active.state not in (LOCKING, TIMESTAMPING), WAITS, f"{label}, which is not in flight"
+        )
         if active is not None or younger not in participant.state.prepared:
             return
         pair = (group.group, group.served_epoch, waiter.txn, younger)
         since = max(self._wounded.get(pair, 0), self._seen_at.setdefault(pair, group.now))
         require(
-            group.now - since <= MAX_WOUND_TICKS, WAITS, f"{who}, which was not wounded for {group.now - since} ticks"
+            group.now - since <= MAX_WOUND_TICKS, WAITS, f"{label}, which was not wounded for {group.now - since} ticks"
         )
 
     def _check_cycles(self, cluster: SimCluster, leaders: dict[str, Group]) -> None:
@@ -256,21 +260,21 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
     The mode that a waiter wants on a node combines the mode that it holds with the mode that it needs.
     """
 
-    def wanted(who: Waiter, node: Resource, mode: int) -> int:
-        held = locks.held_by(who.txn).get(node)
+    def target_mode(requester: Waiter, resource: Resource, mode: int) -> int:
+        held = locks.held_by(requester.txn).get(resource)
         return mode if held is None else JOIN[held][mode]
 
     queued: dict[Resource, list[tuple[Waiter, int]]] = {}
     for older in locks._waiters.values():
-        for node, mode in older.need if older.priority < waiter.priority else ():
-            queued.setdefault(node, []).append((older, mode))
-    for node, mode in waiter.need:
-        own = wanted(waiter, node, mode)
-        if locks.held_by(waiter.txn).get(node) == own:
+        for resource, mode in older.requested if older.priority < waiter.priority else ():
+            queued.setdefault(resource, []).append((older, mode))
+    for resource, mode in waiter.requested:
+        target = target_mode(waiter, resource, mode)
+        if locks.held_by(waiter.txn).get(resource) == target:
             continue
         for other, held in locks._held.items():
-            if other != waiter.txn and node in held and CONFLICT[held[node]][own]:
+            if other != waiter.txn and resource in held and CONFLICT[held[resource]][target]:
                 yield other, locks._priorities[other]
-        for older, each in queued.get(node, ()):
-            if CONFLICT[wanted(older, node, each)][own]:
+        for older, each in queued.get(resource, ()):
+            if CONFLICT[target_mode(older, resource, each)][target]:
                 yield older.txn, older.priority

@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 
 class InvariantMonitor:
-    """Installs the wrappers. `of_statements` maps the `id()` of a request's statements to its operation."""
+    """Installs the wrappers. `by_statements` maps the `id()` of a request's statements to its operation."""
 
     def __init__(self, model: ReferenceModel) -> None:
         self.model = model
-        self.of_statements: dict[int, Operation] = {}
-        self.of_txn: dict[bytes, Operation] = {}
+        self.by_statements: dict[int, Operation] = {}
+        self.by_txn: dict[bytes, Operation] = {}
         self.violation: BaseException | None = None
         self.max_issued_ts = 0
         self.priorities = PriorityMonitor()
@@ -53,7 +53,7 @@ class InvariantMonitor:
 
     def _watch_machine(self, group: Group) -> None:
         machine: Any = group.machine
-        apply, lead = machine.apply, machine.lead
+        apply, become_leader = machine.apply, machine.become_leader
         position = group.applied_slot
         epochs: set[int] = set()
 
@@ -63,21 +63,21 @@ class InvariantMonitor:
             is_short = group.served_epoch > 0 or sum(is_spill(entry.data) for entry in entries) <= 1
             require(is_short, "8 progress", f"n{group.node} applies several spills of {group.group} in one turn")
             epochs.update(entry.epoch for entry in entries)
-            forgotten = _forgotten(machine, entries)
+            expired = _expired_ids(machine, entries)
             self.locks.before_apply(group, entries)
             apply(entries)
-            for txn in forgotten:
+            for txn in expired:
                 message = f"{group.group} decides {txn.hex()}, which is below its mark"
                 require(machine.state.decision(txn) is None, "garbage collection", message)
 
         def watched_lead() -> None:
             message = f"n{group.node} serves {group.group} without an applied entry of its epoch"
             require(group.log.epoch in epochs, "12 own entry first", message)
-            lead()
+            become_leader()
             self.clocks.leaderships += group.group == ORACLE_GROUP
             self.locks.on_lead(group)
 
-        machine.apply, machine.lead = watched_apply, watched_lead
+        machine.apply, machine.become_leader = watched_apply, watched_lead
 
     def _watch_snapshot_installs(self, driver: Driver) -> None:
         """Watches the new state machine that a replica gets when it installs another replica's store."""
@@ -90,18 +90,18 @@ class InvariantMonitor:
         driver.build_machine = watched  # type: ignore[method-assign]
 
     def _watch_timestamps(self, cluster: SimCluster, driver: Driver) -> None:
-        ask = driver.timestamps.enqueue
+        enqueue = driver.timestamps.enqueue
 
         def watched(callback: Callable[[int], None]) -> None:
-            after, asked_at = self.max_issued_ts, cluster.timeline.now
+            after, sent_at = self.max_issued_ts, cluster.timeline.now
 
-            def given(ts: int) -> None:
-                self.model.on_timestamp(driver.node, ts, after, asked_at)
+            def on_timestamp(ts: int) -> None:
+                self.model.on_timestamp(driver.node, ts, after, sent_at)
                 self.clocks.on_timestamp(cluster, ts)
                 self.max_issued_ts = max(self.max_issued_ts, ts)
                 callback(ts)
 
-            ask(given)
+            enqueue(on_timestamp)
 
         driver.timestamps.enqueue = watched  # type: ignore[method-assign]
 
@@ -110,11 +110,11 @@ class InvariantMonitor:
         begin = driver.trace.begin
 
         def watched(
-            txn: bytes, attempt: int, shards: list[str], statements: Any, *rest: Any, **named: Any
+            txn: bytes, attempt: int, shards: list[str], statements: Any, *rest: Any, **kwargs: Any
         ) -> AttemptRecord:
             if statements:
-                self._on_attempt(self.of_statements[id(statements)], txn)
-            return begin(txn, attempt, shards, statements, *rest, **named)
+                self._on_attempt(self.by_statements[id(statements)], txn)
+            return begin(txn, attempt, shards, statements, *rest, **kwargs)
 
         driver.trace.begin = watched  # type: ignore[method-assign]
         self._watch_ends(driver.gateway)
@@ -124,7 +124,7 @@ class InvariantMonitor:
             message = f"{before.hex()} was retried although it is committed"
             require(before not in self.model.committed, "6 exactly once", message)
         operation.txns.append(txn)
-        self.of_txn[txn] = operation
+        self.by_txn[txn] = operation
         self.priorities.begun[txn] = operation.begun_at
 
     def _watch_ends(self, gateway: Gateway) -> None:
@@ -157,7 +157,7 @@ class InvariantMonitor:
                     raise Violation("10 images", f"n{driver.node}: replica of {group.group} stopped: {group.stopped}")
 
 
-def _forgotten(machine: Any, entries: list[Entry]) -> list[bytes]:
+def _expired_ids(machine: Any, entries: list[Entry]) -> list[bytes]:
     """Returns the expired ids without a known decision that these entries try to decide."""
     if not isinstance(machine, Coordinator):
         return []

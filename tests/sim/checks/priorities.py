@@ -34,12 +34,12 @@ class PriorityMonitor:
         begin = interactive.begin
 
         def watched(user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None]) -> None:
-            asked_at = cluster.timeline.now
+            sent_at = cluster.timeline.now
 
             def answered(end: OpenTxnInfo | StoreError) -> None:
                 if isinstance(end, OpenTxnInfo) and not priority:
                     txn = ids.from_text(end.id)
-                    self.begun[txn], self._answered[txn] = asked_at, cluster.timeline.now
+                    self.begun[txn], self._answered[txn] = sent_at, cluster.timeline.now
                 callback(end)
 
             begin(user, priority, answered)

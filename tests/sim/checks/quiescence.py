@@ -7,7 +7,7 @@ from nodes.replicas.driver import Driver
 
 def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
     """Describes the first unsettled thing, or returns "". Every replica must have applied its slot in `targets`."""
-    led: dict[str, int] = {}
+    leader_counts: dict[str, int] = {}
     for driver in drivers:
         if driver.disk.write_error:
             return f"n{driver.node} has not yet noticed that its disk has room"
@@ -15,7 +15,7 @@ def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
             machine = group.machine
             leading = getattr(machine, "leadership", None)
             if leading is not None:
-                led[group.group] = led.get(group.group, 0) + 1
+                leader_counts[group.group] = leader_counts.get(group.group, 0) + 1
             if group.applied_slot < targets.get(group.group, 0):
                 return f"n{driver.node} is behind in {group.group}"
             prepared = getattr(machine.state, "prepared", None)  # type: ignore[attr-defined]
@@ -31,14 +31,14 @@ def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
         gateway = driver.gateway
         if gateway.attempts.running or gateway.attempts.sessions or gateway.reads.running or gateway.statistics.current:
             return f"requests are running at n{driver.node}"
-    wrong = [name for name in drivers[0].router.members if led.get(name) != 1]
-    return f"leaders: {led}" if wrong else ""
+    wrong = [name for name in drivers[0].router.members if leader_counts.get(name) != 1]
+    return f"leaders: {leader_counts}" if wrong else ""
 
 
 def misplaced_leader(drivers: list[Driver]) -> str:
     """Describes a group that should have returned to its preferred leader, or returns ""."""
     for driver in drivers:
         for group in driver.groups.values():
-            if group.served_epoch and group.preferred != driver.node and not group.log.handed_over:
+            if group.served_epoch and group.preferred != driver.node and not group.log.was_transferred:
                 return f"n{driver.node} has not returned {group.group} to its preferred leader"
     return ""

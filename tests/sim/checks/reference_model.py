@@ -32,7 +32,7 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord
 from nodes.sql.schema import CATALOG_TABLE, Ddl, Image, TableDef, as_change
-from tests.sim.checks.lock_tree import may_write, nodes_of
+from tests.sim.checks.lock_tree import lock_paths, may_write
 from tests.sim.env.timeline import MS, Timeline
 from txstore.protocol import ids
 
@@ -67,9 +67,9 @@ class ShardModel:
         self.dropped: dict[int, int] = {}  # table -> timestamp of its drop
         self.rows: dict[tuple[int, tuple[Any, ...]], list[Version]] = {}
         self.spills: dict[bytes, list[Spill]] = {}  # those that are neither committed nor undone
-        self.marks = Watermarks()
+        self.watermarks = Watermarks()
 
-    def read(self, data: bytes) -> None:
+    def apply(self, data: bytes) -> None:
         entry = decode_shard_entry(data)
         if isinstance(entry, PrepareTxn):
             self._prepare(entry)
@@ -78,17 +78,17 @@ class ShardModel:
         elif isinstance(entry, EndTxn):
             self._end(entry)
         elif isinstance(entry, AdvanceWatermarks):
-            self._move(entry)
+            self._advance_watermarks(entry)
         elif isinstance(entry, Spill):
             self._spill(entry)
         elif isinstance(entry, UndoSpill):
-            self._unspill(entry)
+            self._undo_spill(entry)
         elif isinstance(entry, AbortTxn) and entry.txn not in self.outcomes and entry.txn not in self.prepared:
             self.outcomes[entry.txn] = (False, 0)
 
-    def _move(self, entry: AdvanceWatermarks) -> None:
+    def _advance_watermarks(self, entry: AdvanceWatermarks) -> None:
         """Checks and moves the watermarks. Unlike a shard, this class keeps all outcomes."""
-        old = self.marks
+        old = self.watermarks
         new = Watermarks(
             max(old.txn_horizon, entry.txn_horizon),
             max(old.outcome_horizon, entry.outcome_horizon),
@@ -99,28 +99,28 @@ class ShardModel:
             "garbage collection",
             f"{self.group} forgets outcomes of ids that it still accepts: {new}",
         )
-        kept = self.model.constants
-        ages = (kept.txn_age_max_ms, kept.outcomes_kept_ms, kept.history_kept_ms)
-        for mark, age_ms in zip((entry.txn_horizon, entry.outcome_horizon, entry.horizon), ages, strict=True):
+        constants = self.model.constants
+        ages = (constants.txn_age_max_ms, constants.outcomes_kept_ms, constants.history_kept_ms)
+        for watermark, age_ms in zip((entry.txn_horizon, entry.outcome_horizon, entry.horizon), ages, strict=True):
             message = f"{self.group} forgets data earlier than promised"
-            require(not self.model.is_younger(mark, age_ms), "garbage collection", message)
+            require(not self.model.is_younger(watermark, age_ms), "garbage collection", message)
         for txn in self.prepared:
             require(
                 ids.time_of(txn) > new.txn_horizon,
                 "garbage collection",
                 f"{self.group} passes {txn.hex()}, which is prepared",
             )
-        self.marks = new
+        self.watermarks = new
 
     def _spill(self, entry: Spill) -> None:
         """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
-        table, who = entry.images[0].table, f"{self.group}: {entry.txn.hex()}"
-        require(entry.txn not in self.prepared, "4 atomicity", f"{who} spills after its prepare")
+        table, label = entry.images[0].table, f"{self.group}: {entry.txn.hex()}"
+        require(entry.txn not in self.prepared, "4 atomicity", f"{label} spills after its prepare")
         self._check_locks(CommitTxn(entry.txn, entry.images, [(table, b"", X)], [], entry.ts))
         self.spills.setdefault(entry.txn, []).append(entry)
         self._install(entry.txn, entry.images, entry.ts)
 
-    def _unspill(self, entry: UndoSpill) -> None:
+    def _undo_spill(self, entry: UndoSpill) -> None:
         require(entry.txn not in self.prepared, "4 atomicity", f"{self.group} undoes the prepared {entry.txn.hex()}")
         ts = self.spills[entry.txn].pop().ts
         kept = {key: [version for version in versions if version[0] != ts] for key, versions in self.rows.items()}
@@ -128,7 +128,7 @@ class ShardModel:
 
     def _is_late(self, txn: bytes) -> bool:
         """Returns whether shards must ignore the id, because they may have forgotten its record."""
-        return ids.time_of(txn) <= self.marks.txn_horizon
+        return ids.time_of(txn) <= self.watermarks.txn_horizon
 
     def _prepare(self, entry: PrepareTxn) -> None:
         if entry.txn in self.prepared or entry.txn in self.outcomes or self._is_late(entry.txn):
@@ -155,8 +155,8 @@ class ShardModel:
     def _end(self, entry: EndTxn) -> None:
         prepared = self.prepared.pop(entry.txn, None)
         if prepared is None:
-            known = self.outcomes.setdefault(entry.txn, (False, 0))
-            require(known[0] == entry.commit, "3 one decision", f"{self.group} gives {entry.txn.hex()} two outcomes")
+            record = self.outcomes.setdefault(entry.txn, (False, 0))
+            require(record[0] == entry.commit, "3 one decision", f"{self.group} gives {entry.txn.hex()} two outcomes")
             return
         decided = self.model.decisions.get(entry.txn)
         if entry.commit:
@@ -186,29 +186,29 @@ class ShardModel:
             is_newer = old is None or (old.version < table.version and table.id not in self.dropped)
             require(is_newer, "15 tables", f"{self.group}: table {table.id} is created twice")
             self.tables[table.id] = table
-            if not table.builder:
+            if not table.job_id:
                 self.created.setdefault(table.id, ts)
-            more = [column.missing_value for column in table.columns[len(old.columns) :]] if old else []
-            for key, (since, txn, row) in self.current(table.id).items() if more else ():
-                self.rows[table.id, key][-1] = (since, txn, [*(row or ()), *more])
+            defaults = [column.missing_value for column in table.columns[len(old.columns) :]] if old else []
+            for key, (since, txn, row) in self.current(table.id).items() if defaults else ():
+                self.rows[table.id, key][-1] = (since, txn, [*(row or ()), *defaults])
 
     def _check_locks(self, entry: PrepareTxn | CommitTxn) -> None:
-        mine = {(table, key): mode for table, key, mode in entry.locks}
+        locks = {(table, key): mode for table, key, mode in entry.locks}
         for other in self.prepared.values():
             for table, key, mode in other.locks:
-                held = mine.get((table, key))
+                held = locks.get((table, key))
                 free = held is None or not CONFLICT[held][mode]
                 require(free, "11 locks", f"{self.group}: {entry.txn.hex()} and {other.txn.hex()} hold {table} {key!r}")
         for spill in [spill for spills in self.spills.values() for spill in spills]:
-            held = mine.get((spill.images[0].table, b""))
+            held = locks.get((spill.images[0].table, b""))
             message = f"{self.group}: {entry.txn.hex()} locks a table with spills of {spill.txn.hex()}"
             require(held is None or spill.txn == entry.txn, "11 locks", message)
         for image in entry.images:
             if image.table == CATALOG_TABLE:
                 continue
-            for path in nodes_of(image, self.tables[image.table]):
+            for path in lock_paths(image, self.tables[image.table]):
                 message = f"{self.group}: an image of table {image.table} is not covered by its entry's locks"
-                require(may_write(mine, image.table, path), "11 locks", message)
+                require(may_write(locks, image.table, path), "11 locks", message)
 
     def _key_at(self, image: Image) -> tuple[int, ...]:
         return self.tables[image.table].primary_key
@@ -216,17 +216,17 @@ class ShardModel:
     def _install(self, txn: bytes, images: list[Image], ts: int) -> None:
         images = [image for image in images if image.table != CATALOG_TABLE]
         for image in images:
-            is_there = image.table in self.tables and image.table not in self.dropped
-            require(is_there, "15 tables", f"{self.group}: {txn.hex()} writes the missing table {image.table}")
+            exists = image.table in self.tables and image.table not in self.dropped
+            require(exists, "15 tables", f"{self.group}: {txn.hex()} writes the missing table {image.table}")
             fits = image.row is None or len(image.row) == len(self.tables[image.table].columns)
             require(fits, "15 tables", f"{self.group}: {txn.hex()} writes a row of another shape: {image.row}")
             if image.old_key is not None:
                 versions = self.rows.get((image.table, tuple(image.old_key)), [])
-                known = versions[-1] if versions else (0, b"", None)
-                exact = known[2] is not None and known[0] == image.old_ts
+                latest = versions[-1] if versions else (0, b"", None)
+                exact = latest[2] is not None and latest[0] == image.old_ts
                 require(exact, "10 images", f"{self.group}: {txn.hex()} replaces a version that does not exist")
                 versions.append((ts, txn, None))
-                require(known[0] < ts, "10 images", f"{self.group}: _ts does not rise at {image.old_key}")
+                require(latest[0] < ts, "10 images", f"{self.group}: _ts does not rise at {image.old_key}")
         for image in images:
             if image.row is not None:
                 self._insert(txn, image, ts)
@@ -267,9 +267,9 @@ class ReferenceModel:
         self.aborted_at_shard: set[bytes] = set()
         self.issued: dict[int, int] = {}
         self.gc_watermarks: dict[str, int] = {}
-        self.undone: set[bytes] = set()
+        self.unacknowledged: set[bytes] = set()
         self.keys: dict[bytes, KeyRecord] = {}
-        self.newest = 0  # the largest commit_ts in any log
+        self.max_commit_ts = 0  # the largest commit_ts in any log
         self.constants = Constants()  # replaced by the run's constants
         self.timeline = Timeline()  # replaced by the run's timeline
         self._timestamp_requests: list[tuple[int, int]] = []  # (time of the request, timestamp) for the oracle, sorted
@@ -282,28 +282,30 @@ class ReferenceModel:
             position += 1
             require(entry.slot == position, "1 agreement", f"{group}: expected slot {position}, got {entry.slot}")
             if position <= len(log):
-                known = log[position - 1]
-                require(known == entry, "1 agreement", f"{group}: slot {position} is both {known} and {entry}")
+                chosen = log[position - 1]
+                require(chosen == entry, "1 agreement", f"{group}: slot {position} is both {chosen} and {entry}")
             else:
-                newest = log[-1].epoch if log else 0
-                require(entry.epoch >= newest or not entry.data, "1 agreement", f"{group}: the epoch goes backwards")
+                last_epoch = log[-1].epoch if log else 0
+                require(
+                    entry.epoch >= last_epoch or not entry.data, "1 agreement", f"{group}: the epoch goes backwards"
+                )
                 log.append(entry)
-                self._read(group, entry)
+                self._apply(group, entry)
         return position
 
-    def _read(self, group: str, entry: Entry) -> None:
+    def _apply(self, group: str, entry: Entry) -> None:
         if entry.data.startswith(CONFIG_CHANGE_PREFIX):
             self.membership_changes += 1
         elif group[0] == "s":
             shard = self.shards.setdefault(group, ShardModel(self, group))
             if entry.data:
-                shard.read(entry.data)
+                shard.apply(entry.data)
         elif entry.data:
             decoded = decode_coordinator_entry(entry.data)
             if isinstance(decoded, DecideTxn):
                 self._decide(group, decoded)
             elif isinstance(decoded, ExpireDecisions):
-                self._forget(group, decoded)
+                self._expire_decisions(group, decoded)
             elif isinstance(decoded, DoneTxns):
                 self._done(decoded)
             elif isinstance(decoded, FenceKey):
@@ -311,30 +313,30 @@ class ReferenceModel:
             elif isinstance(decoded, ReserveTimestamps):
                 require(group == "c1", "14 oracle", "a reservation outside the oracle's group")
 
-    def _forget(self, group: str, entry: ExpireDecisions) -> None:
+    def _expire_decisions(self, group: str, entry: ExpireDecisions) -> None:
         """Checks and moves a commit group's watermark. Unlike a commit group, this class keeps all decisions."""
-        for txn in self.undone:
+        for txn in self.unacknowledged:
             passes = ids.commit_group_of(txn) == group and ids.time_of(txn) <= entry.until
             require(not passes, "garbage collection", f"{group} forgets {txn.hex()}, which is committed and not done")
         self.gc_watermarks[group] = max(self.gc_watermarks.get(group, 0), entry.until)
 
     def _key(self, group: str, key: bytes) -> KeyRecord | None:
-        known = self.keys.get(key)
-        return known if known is not None and known.created_ts > self.gc_watermarks.get(group, 0) else None
+        record = self.keys.get(key)
+        return record if record is not None and record.created_ts > self.gc_watermarks.get(group, 0) else None
 
-    def _binds(self, group: str, decision: DecideTxn, binding: KeyBinding) -> bool:
+    def _try_bind(self, group: str, decision: DecideTxn, binding: KeyBinding) -> bool:
         if self._key(group, binding.key) is not None:
             return False
         self.keys[binding.key] = KeyRecord(decision.txn, decision.commit_ts, decision.commit_ts)
         return True
 
     def _fence_key(self, group: str, entry: FenceKey) -> None:
-        known = self._key(group, entry.key)
+        record = self._key(group, entry.key)
         if 0 < entry.since <= self.gc_watermarks.get(group, 0):
             return
-        if known is None or not known.txn:
+        if record is None or not record.txn:
             self.keys[entry.key] = KeyRecord(
-                b"", 0, max(entry.created_ts, known.created_ts if known is not None else 0)
+                b"", 0, max(entry.created_ts, record.created_ts if record is not None else 0)
             )
 
     def _done(self, entry: DoneTxns) -> None:
@@ -342,19 +344,19 @@ class ReferenceModel:
             for group in self.participants.get(txn, ()):
                 ended = txn in self.shards[group].outcomes
                 require(ended, "garbage collection", f"{txn.hex()} is marked as done but has not ended at {group}")
-            self.undone.discard(txn)
+            self.unacknowledged.discard(txn)
 
     def _decide(self, group: str, decision: DecideTxn) -> None:
         if decision.txn in self.decisions or ids.time_of(decision.txn) <= self.gc_watermarks.get(group, 0):
             return
-        if decision.commit and decision.binding is not None and not self._binds(group, decision, decision.binding):
+        if decision.commit and decision.binding is not None and not self._try_bind(group, decision, decision.binding):
             decision = DecideTxn(decision.txn, False, 0, [], "its key is taken")
         if decision.commit:
-            self.undone.add(decision.txn)
+            self.unacknowledged.add(decision.txn)
         self.decisions[decision.txn] = decision
         if decision.commit:
-            right = decision.txn not in self.aborted_at_shard
-            require(right, "3 one decision", f"{decision.txn.hex()} was committed after a shard had aborted it")
+            is_valid = decision.txn not in self.aborted_at_shard
+            require(is_valid, "3 one decision", f"{decision.txn.hex()} was committed after a shard had aborted it")
             self.on_committed(decision.txn, decision.commit_ts, decision.participants)
 
     def on_committed(self, txn: bytes, ts: int, participants: list[str]) -> None:
@@ -364,7 +366,7 @@ class ReferenceModel:
             f"{txn.hex()} shares its commit_ts {ts} with another transaction",
         )
         self._txn_by_commit_ts[ts] = txn
-        self.newest = max(self.newest, ts)
+        self.max_commit_ts = max(self.max_commit_ts, ts)
         self.committed[txn] = ts
         self.committed_at[txn] = self.timeline.now
         self.participants[txn] = participants
@@ -378,9 +380,9 @@ class ReferenceModel:
         first = bisect_right(self._timestamp_requests, (since, FOREVER))
         return first < len(self._timestamp_requests) and self._timestamp_requests[first][1] <= ts
 
-    def on_timestamp(self, node: int, ts: int, after: int, asked_at: int) -> None:
+    def on_timestamp(self, node: int, ts: int, after: int, sent_at: int) -> None:
         """Checks a timestamp from the oracle. `after` was the largest issued timestamp when it was requested."""
         require(ts not in self.issued, "14 oracle", f"{ts} was issued twice")
         require(ts > after, "14 oracle", f"{ts} was issued although {after} had been issued before its request")
         self.issued[ts] = node
-        insort(self._timestamp_requests, (asked_at, ts))
+        insort(self._timestamp_requests, (sent_at, ts))

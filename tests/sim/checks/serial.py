@@ -84,9 +84,9 @@ class SerialStore:
 
     def _install(self, images: dict[int, list[Image]]) -> None:
         self.ts += 1
-        for shard, own in images.items():
+        for shard, shard_images in images.items():
             self.engines[shard].begin()
-            self.engines[shard].install(own, self.ts)
+            self.engines[shard].install(shard_images, self.ts)
             self.engines[shard].commit()
 
 

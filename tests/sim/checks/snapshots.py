@@ -34,8 +34,8 @@ from txstore.errors import SnapshotTooOld, StoreError, Unavailable
 if TYPE_CHECKING:
     from tests.sim.env.cluster import SimProcess
 
-SAME = "5 same snapshot"
-MAX_LATER = 12  # reads that are repeated while the run goes on
+REPEATABLE = "5 same snapshot"
+MAX_DURING_RUN = 12  # reads that are repeated while the run goes on
 MAX_AT_END = 10
 TIMEOUT_MS = 2_000
 
@@ -44,7 +44,7 @@ TIMEOUT_MS = 2_000
 class RecordedRead:
     """An answered snapshot read.
 
-    `slots` has the slot that a replica of each shard must have applied to see the same data. `served` has each shard's
+    `slots` has the slot that a replica of each shard must have applied to see the same data. `leaders` has each shard's
     leader at the time, as (epoch, node, boot).
     """
 
@@ -52,7 +52,7 @@ class RecordedRead:
     parts: dict[str, list[Fragment]]
     rows: dict[str, list[ShardRows]]
     slots: dict[str, int]
-    served: dict[str, tuple[int, int, int]]
+    leaders: dict[str, tuple[int, int, int]]
 
 
 class SnapshotChecker:
@@ -81,36 +81,36 @@ class SnapshotChecker:
         ) -> None:
             def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
                 if error is None and stale < 0:
-                    self._remember(ts, parts, rows)
+                    self._record(ts, parts, rows)
                 callback(ts, rows, error, stale)
 
             begin(parts, deadline, as_of, ended, *rest)
 
         driver.gateway.reads.begin = watched  # type: ignore[method-assign]
 
-    def _remember(self, ts: int, parts: dict[str, list[Fragment]], rows: Rows) -> None:
+    def _record(self, ts: int, parts: dict[str, list[Fragment]], rows: Rows) -> None:
         slots = {name: len(self.model.logs.get(name, ())) for name in parts}
-        served = {name: self._served(name) for name in parts}
+        leaders = {name: self._leader_of(name) for name in parts}
         found = {name: decode_rows(each) for name, each in rows.items()}
-        read = RecordedRead(ts, parts, found, slots, served)
+        read = RecordedRead(ts, parts, found, slots, leaders)
         self.reads.append(read)
-        if len(self.reads) <= MAX_LATER:
+        if len(self.reads) <= MAX_DURING_RUN:
             rng = self.cluster.rng_for(0)
             delay = int(rng.choice((0.05, rng.uniform(0.1, 2), rng.uniform(1, 8))) * SECOND)
-            self.cluster.timeline.at(delay, lambda: self.ask(read, rng.choice(self.cluster.members())))
+            self.cluster.timeline.at(delay, lambda: self.repeat_read(read, rng.choice(self.cluster.members())))
 
-    def _served(self, name: str) -> tuple[int, int, int]:
-        led = [
+    def _leader_of(self, name: str) -> tuple[int, int, int]:
+        replicas = [
             (group.served_epoch, driver.node, driver.boot)
             for driver in self.cluster.drivers()
             for group in driver.groups.values()
             if group.group == name
         ]
-        return max(led, default=(0, 0, 0))
+        return max(replicas, default=(0, 0, 0))
 
     # -- repeating reads through a gateway
 
-    def ask(self, read: RecordedRead, node: int) -> None:
+    def repeat_read(self, read: RecordedRead, node: int) -> None:
         process = self.cluster.nodes[node].process
         if process is None or process.driver is None:
             return
@@ -128,22 +128,22 @@ class SnapshotChecker:
             run.begin(read.ts)
             driver.wake()
 
-        process.do(begin)
+        process.execute(begin)
 
-    def _on_answer(self, read: RecordedRead, asked: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+    def _on_answer(self, read: RecordedRead, gateway: int, rows: Rows, error: StoreError | None, stale: int) -> None:
         if isinstance(error, Unavailable) or LOST in f"{error}":
             return
         self.answered += 1
         response = formatting.answer(error) if error is not None else "answered"
-        self.cluster.log_event(f"repeated snapshot at {formatting.timestamp(read.ts)}: {response}", asked, "<")
-        who = f"n{asked}"
+        self.cluster.log_event(f"repeated snapshot at {formatting.timestamp(read.ts)}: {response}", gateway, "<")
+        label = f"n{gateway}"
         if error is not None or stale >= 0:
-            self._require_too_old(read, list(read.parts), who, error)
+            self._require_too_old(read, list(read.parts), label, error)
             return
         for name in read.parts:
-            self._require_same(read, name, decode_rows(rows[name]), who)
-            epoch, node, boot = self._served(name)
-            before = read.served[name]
+            self._require_same(read, name, decode_rows(rows[name]), label)
+            epoch, node, boot = self._leader_of(name)
+            before = read.leaders[name]
             if node == before[1] and boot != before[2]:
                 count("snapshot repeated after a restart")
             elif epoch != before[0]:
@@ -155,36 +155,36 @@ class SnapshotChecker:
 
     def check_at_end(self, run: Callable[[int], None]) -> None:
         """Repeats a sample of the reads after the faults. `run(duration)` advances the time."""
-        chosen = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads)))
+        sample = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads)))
         before = self.answered
-        for read in chosen:
-            self.ask(read, self.rng.choice(self.cluster.members()))
+        for read in sample:
+            self.repeat_read(read, self.rng.choice(self.cluster.members()))
         for _ in range(20):
-            if self.answered - before >= len(chosen):
+            if self.answered - before >= len(sample):
                 break
             run(100 * MS)
-        require(self.answered - before >= len(chosen), "8 progress", "a repeated snapshot got no answer")
+        require(self.answered - before >= len(sample), "8 progress", "a repeated snapshot got no answer")
         for driver in self.cluster.drivers():
             for group in driver.groups.values():
-                self._check_replica(driver, group, chosen)
-        self._check_copies(chosen)
+                self._check_replica(driver, group, sample)
+        self._check_copies(sample)
 
-    def _check_replica(self, driver: Driver, group: Group, chosen: list[RecordedRead]) -> None:
+    def _check_replica(self, driver: Driver, group: Group, sample: list[RecordedRead]) -> None:
         if not isinstance(group.store, SqliteEngine):
             return
         group.flush()
-        for read in chosen:
+        for read in sample:
             if group.group in read.parts and group.applied_slot >= read.slots[group.group]:
                 self._check_store(read, group.group, group.store, f"the store of n{driver.node}")
                 count("snapshot read at a replica")
                 if group.transfer.installed:
                     count("snapshot read in an installed store")
 
-    def _check_copies(self, chosen: list[RecordedRead]) -> None:
+    def _check_copies(self, sample: list[RecordedRead]) -> None:
         """Copies one store of each shard, as for a lagging replica, and repeats the reads on the installed copy."""
         stores = SimStores(random.Random(0))
         replicas = [group for driver in self.cluster.drivers() for group in driver.groups.values()]
-        for name in sorted({name for read in chosen for name in read.parts}):
+        for name in sorted({name for read in sample for name in read.parts}):
             group = self.rng.choice([replica for replica in replicas if replica.group == name])
             copy: Any = group.store.copy()
             incoming = stores.incoming(name)
@@ -192,13 +192,13 @@ class SnapshotChecker:
             incoming.seal()
             copy.close()
             restored: Any = incoming.install()
-            for read in chosen:
+            for read in sample:
                 if name in read.parts and restored.applied >= read.slots[name]:
                     self._check_store(read, name, restored, f"a copy of the store of n{group.node}")
                     count("snapshot read in a copy")
         stores.close()
 
-    def _check_store(self, read: RecordedRead, name: str, engine: SqliteEngine, who: str) -> None:
+    def _check_store(self, read: RecordedRead, name: str, engine: SqliteEngine, label: str) -> None:
         """Runs the read directly on an engine, in the way that a leader does."""
         try:
             fits = all(
@@ -208,25 +208,25 @@ class SnapshotChecker:
             )
             rows = [engine.read(fragment, read.ts) for fragment in read.parts[name]] if fits else None
         except SnapshotTooOld as error:
-            self._require_too_old(read, [name], who, error)
+            self._require_too_old(read, [name], label, error)
             return
         if rows is None:
-            self._require_too_old(read, [name], who, None)
+            self._require_too_old(read, [name], label, None)
         else:
-            self._require_same(read, name, rows, who)
+            self._require_same(read, name, rows, label)
 
     # -- checks
 
-    def _require_same(self, read: RecordedRead, name: str, rows: list[ShardRows], who: str) -> None:
+    def _require_same(self, read: RecordedRead, name: str, rows: list[ShardRows], label: str) -> None:
         before, now = (_comparable(each) for each in (read.rows[name], rows))
-        require(before == now, SAME, f"{name} at {read.ts}: {before} before, {now} from {who}")
+        require(before == now, REPEATABLE, f"{name} at {read.ts}: {before} before, {now} from {label}")
 
-    def _require_too_old(self, read: RecordedRead, names: list[str], who: str, error: StoreError | None) -> None:
+    def _require_too_old(self, read: RecordedRead, names: list[str], label: str, error: StoreError | None) -> None:
         """Checks that the horizon has passed a refused read. No `error` means that its table definition is gone."""
-        right = error is None or isinstance(error, SnapshotTooOld)
-        horizon = max(self.model.shards[name].marks.horizon for name in names)
-        message = f"{names} at {read.ts} was readable before, but {who} reports {error!r}; the horizon is {horizon}"
-        require(right and horizon > read.ts, SAME, message)
+        is_valid = error is None or isinstance(error, SnapshotTooOld)
+        horizon = max(self.model.shards[name].watermarks.horizon for name in names)
+        message = f"{names} at {read.ts} was readable before, but {label} reports {error!r}; the horizon is {horizon}"
+        require(is_valid and horizon > read.ts, REPEATABLE, message)
         count("snapshot too old to be repeated")
 
 

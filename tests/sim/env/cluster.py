@@ -45,8 +45,8 @@ def draw_constants(rng: random.Random, profile: str) -> Constants:
 
     In the profile "late", outcomes expire too. In "disk", new segments begin often.
     """
-    forgets, is_disk = profile == "late", profile == "disk"
-    if rng.random() < 0.2 and not forgets and not is_disk:
+    expires, is_disk = profile == "late", profile == "disk"
+    if rng.random() < 0.2 and not expires and not is_disk:
         return Constants()
     return Constants(
         compact_entries=rng.choice((10, 40)),
@@ -54,10 +54,10 @@ def draw_constants(rng: random.Random, profile: str) -> Constants:
         journal_segments=rng.choice((1, 3)),
         segment_bytes=2_000 if is_disk else rng.choice((2_000, 20_000)),
         light_bytes=rng.choice((1, 1_000, 10_000)),
-        watermark_every_ms=300 if forgets else rng.choice((300, 3_000)),
+        watermark_every_ms=300 if expires else rng.choice((300, 3_000)),
         rebalance_after_ms=rng.choice((200, 1_000, 5_000)),
         txn_age_max_ms=12_000,
-        outcomes_kept_ms=rng.choice((12_000, 12_000, 12_000, 30_000) if forgets else (12_000, 30_000)),
+        outcomes_kept_ms=rng.choice((12_000, 12_000, 12_000, 30_000) if expires else (12_000, 30_000)),
         history_kept_ms=rng.choice((1_000, 10_000)),
     )
 
@@ -75,9 +75,9 @@ if TYPE_CHECKING:
 NODES = (1, 2, 3)
 CLUSTER_ID = b"simulated cluster"
 
-_quiet = logging.getLogger("tests.sim")
-_quiet.addHandler(logging.NullHandler())
-_quiet.propagate = False
+_null_logger = logging.getLogger("tests.sim")
+_null_logger.addHandler(logging.NullHandler())
+_null_logger.propagate = False
 
 
 class SimProcess:
@@ -85,15 +85,15 @@ class SimProcess:
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
-        self.is_over = False
+        self.has_exited = False
         self.is_paused = False
         self.driver: Driver | None = None
         self.network: SimNetwork | None = None
         self._backlog: list[Callable[[], None]] = []
         self._steps, self._ticket = 1, -1  # ticks in the next wake-up; the journal's ticket after the last one
 
-    def do(self, callback: Callable[[], None]) -> None:
-        if self.is_over:
+    def execute(self, callback: Callable[[], None]) -> None:
+        if self.has_exited:
             return
         if self.is_paused:
             self._backlog.append(callback)
@@ -109,15 +109,15 @@ class SimProcess:
             self.node.cluster.end(self, f"{error!r}")
 
     def later(self, delay: int, callback: Callable[[], None]) -> None:
-        self.node.cluster.timeline.at(delay, lambda: self.do(callback))
+        self.node.cluster.timeline.at(delay, lambda: self.execute(callback))
 
     def tick(self) -> None:
         """Drops the ticks during a pause, as the timer of a stopped process does (nodes/runtime/ticker.py)."""
-        if self.is_over:
+        if self.has_exited:
             return
         assert self.node.journal is not None, "a running node has a journal"
         for _ in range(self._steps if not self.is_paused else 0):
-            self.do(self._tick)
+            self.execute(self._tick)
         before, self._ticket = self._ticket, self.node.journal.ticket
         beat = self.node.cluster.timing.heartbeat
         self._steps = beat - self.driver.now % beat if self._ticket == before and self.driver is not None else 1
@@ -136,7 +136,7 @@ class SimProcess:
         self.is_paused = False
         backlog, self._backlog = self._backlog, []
         for callback in backlog:
-            self.do(callback)
+            self.execute(callback)
 
 
 class SimNode:
@@ -148,8 +148,8 @@ class SimNode:
         self.rng = random.Random(cluster.rng.getrandbits(64))
         self.clock = Clock(cluster.timeline, self.rng)
         self.disk = SimDisk(self.rng)
-        self.ledger = WriteHistory()
-        self.stores = SimStores(self.rng, lambda: self.disk.room > 0)
+        self.write_history = WriteHistory()
+        self.stores = SimStores(self.rng, lambda: self.disk.space_left > 0)
         self.boot = 0
         self.tick_factor = 1  # slows the timer by this factor, to expose code that relies on time alone
         self.process: SimProcess | None = None
@@ -161,13 +161,13 @@ class SimNode:
         self.rng.seed(f"{self.cluster.seed} {self.number} {self.cluster.timeline.now}")
         process = SimProcess(self)
         try:
-            journal = SimJournal(process, self.disk, self.ledger, self.rng)
+            journal = SimJournal(process, self.disk, self.write_history, self.rng)
             found = journal.read()
         except Corrupt as error:
             self._refuse(f"{error}")
             return
         except OSError:
-            self._wait_for_room()
+            self._wait_for_space()
             return
         except Crashed:
             self.cluster.log_event("dies while it starts", self.number, "X")
@@ -175,15 +175,15 @@ class SimNode:
             self.disk.lose_power()
             self.cluster.start_later(self, 0.1)
             return
-        self.disk.dies_in = -1
+        self.disk.crash_after = -1
         require(not self.disk.is_damaged, "7 durable journal", f"n{self.number} started without noticing the damage")
         try:
             self._open(process, journal, read_records(found))
         except StoreBlocked:  # there is no room to replace a damaged store
             self.crash(power=False)
-            self._wait_for_room()
+            self._wait_for_space()
 
-    def _wait_for_room(self) -> None:
+    def _wait_for_space(self) -> None:
         self.cluster.log_event("cannot start: its disk is full", self.number, "X")
         count("start refused by a full disk")
         self.cluster.start_later(self, 0.5)
@@ -196,7 +196,7 @@ class SimNode:
     def _open(self, process: SimProcess, journal: SimJournal, records: dict[int, list[Any]]) -> None:
         self.boot += 1
         self.process, self.journal = process, journal
-        known = [record for record in records.pop(NODE_CODE, []) if isinstance(record, SegmentBoundaries)]
+        boundaries = [record for record in records.pop(NODE_CODE, []) if isinstance(record, SegmentBoundaries)]
         env = SimEnvironment(process, random.Random(self.rng.getrandbits(64)))
         network = process.network = SimNetwork(process, self.rng)
         process.driver = Driver(
@@ -208,11 +208,11 @@ class SimNode:
             env,
             journal,
             network,
-            _quiet,
+            _null_logger,
             timing=self.cluster.timing,
             constants=self.cluster.constants,
-            own_records=lambda: [encode_record((NODE_CODE, BootCount(self.boot)))],
-            boundaries=known[-1].known if known else [],
+            node_records=lambda: [encode_record((NODE_CODE, BootCount(self.boot)))],
+            boundaries=boundaries[-1].boundaries if boundaries else [],
         )
         self.cluster.on_start(process)
         process.later(self.rng.randint(0, TICK_MS * MS), process.tick)
@@ -222,7 +222,7 @@ class SimNode:
         if self.process is None:
             return
         assert self.journal is not None, "a running node has a journal"
-        self.process.is_over = True
+        self.process.has_exited = True
         self.process = None
         self.journal.crash()
         if power:
@@ -263,8 +263,8 @@ class SimCluster:
 
     # -- callbacks from the network and the disks
 
-    def note(self, what: bytes, node: int, data: bytes) -> None:
-        self.trace.update(b"%s %d %d " % (what, self.timeline.now, node))
+    def hash_event(self, kind: bytes, node: int, data: bytes) -> None:
+        self.trace.update(b"%s %d %d " % (kind, self.timeline.now, node))
         self.trace.update(data)
 
     def on_membership(self, process: SimProcess, membership: ClusterMembership) -> None:
@@ -281,10 +281,12 @@ class SimCluster:
     def members(self) -> list[int]:
         """Returns the nodes that clients may use: those that have joined and are not decommissioned."""
         return [
-            number for number, node in self.nodes.items() if number not in self.decommissioned and self._is_in(node)
+            number
+            for number, node in self.nodes.items()
+            if number not in self.decommissioned and self._has_joined(node)
         ]
 
-    def _is_in(self, node: SimNode) -> bool:
+    def _has_joined(self, node: SimNode) -> bool:
         driver = node.process.driver if node.process is not None else None
         return node.number in NODES or (driver is not None and driver.is_ready)
 
@@ -297,7 +299,7 @@ class SimCluster:
         self.decommissioned.add(number)
 
     def log_event(self, message: str, node: int = 0, sign: str = "*") -> None:
-        """Adds a line to the chart (see `Step` in record.py)."""
+        """Adds a line to the chart (see `ChartEvent` in recorder.py)."""
         if self.recorder is not None:
             self.recorder.log_event(message, node, sign)
 
@@ -305,16 +307,16 @@ class SimCluster:
         if self.recorder is not None:
             self.recorder.syncs(node, batch)
 
-    def post(self, delay: int, sender: int, peer: int, data: bytes, mark: str = "") -> None:
-        """Schedules the delivery of a frame. `mark` labels this copy in the chart."""
+    def post(self, delay: int, sender: int, peer: int, data: bytes, label: str = "") -> None:
+        """Schedules the delivery of a frame. `label` labels this copy in the chart."""
         sent = self.timeline.now
-        self.timeline.at(delay, lambda: self._deliver(sender, peer, data, sent, mark))
+        self.timeline.at(delay, lambda: self._deliver(sender, peer, data, sent, label))
 
-    def lose(self, sender: int, peer: int, items: list[tuple[int, Any]], reason: str) -> None:
+    def log_drop(self, sender: int, peer: int, items: list[tuple[int, Any]], reason: str) -> None:
         if self.recorder is not None:
             self.recorder.on_lost(sender, peer, items, reason)
 
-    def _deliver(self, sender: int, peer: int, data: bytes, sent: int, mark: str) -> None:
+    def _deliver(self, sender: int, peer: int, data: bytes, sent: int, label: str) -> None:
         process = self.nodes[peer].process
         if process is None or (sender, peer) in self.network_faults.cut:
             if self.recorder is not None:
@@ -322,12 +324,14 @@ class SimCluster:
                 self.recorder.on_lost(sender, peer, peer_codec.decode(data), reason)
             return
         if self.recorder is not None:
-            self.recorder.on_delivered(sender, peer, data, sent, mark)
+            self.recorder.on_delivered(sender, peer, data, sent, label)
         driver = process.driver
         assert driver is not None, "a running node has a driver"
         assert process.network is not None, "a running node has a network"
         accepted_messages = process.network.known.accepted_messages
-        process.do(lambda: driver.receive(sender, accepted_messages(sender, b"i%d" % sender, peer_codec.decode(data))))
+        process.execute(
+            lambda: driver.receive(sender, accepted_messages(sender, b"i%d" % sender, peer_codec.decode(data)))
+        )
 
     # -- starts, crashes and pauses
 
@@ -343,7 +347,7 @@ class SimCluster:
         if power is None:
             power = rng.random() < 0.6
         self.log_event("crashes and loses power" if power else "crashes", number, "X")
-        self.note(b"crash", number, b"")
+        self.hash_event(b"crash", number, b"")
         self.nodes[number].crash(power)
         for other, node in self.nodes.items():
             if other != number and node.process is not None and rng.random() < 0.7:
@@ -360,7 +364,7 @@ class SimCluster:
         down_for = int(rng.uniform(0.05, self.network_faults.down_for) * SECOND)
 
         def crash() -> None:
-            if process is not None and not process.is_over:
+            if process is not None and not process.has_exited:
                 self.crash(number)
                 self.timeline.at(down_for, lambda: self.start(number))
 
@@ -370,7 +374,7 @@ class SimCluster:
         """Lets the process exit by itself, and restarts it later."""
         number = process.node.number
         self.log_event(f"ends: {message}", number, "X")
-        if not process.is_over:
+        if not process.has_exited:
             self.crash(number, power=False)
             rng = self.rng_for(number)
             self.start_later(process.node, rng.choice((0.01, rng.uniform(0.05, 3))))
@@ -383,12 +387,12 @@ class SimCluster:
             self.log_event("starts", number, "^")
             self.nodes[number].start()
 
-    def pause(self, number: int, how_long: int) -> None:
+    def pause(self, number: int, duration: int) -> None:
         process = self.nodes[number].process
         if process is not None and not process.is_paused:
-            self.log_event(f"is paused for {how_long / SECOND:.2f} s", number)
+            self.log_event(f"is paused for {duration / SECOND:.2f} s", number)
             process.is_paused = True
-            self.timeline.at(how_long, process.resume)
+            self.timeline.at(duration, process.resume)
 
     def driver(self, number: int) -> Driver | None:
         """Returns the node's driver, or None while the node is down."""

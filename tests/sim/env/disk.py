@@ -24,7 +24,7 @@ from tests.sim.coverage import count
 UNLIMITED = 1 << 40
 
 # The unsynced data that survives a power loss: nothing, everything, a prefix, or random pieces.
-LOSSES = ("nothing", "everything", "prefix", "prefix", "pieces", "pieces")
+SURVIVALS = ("nothing", "everything", "prefix", "prefix", "pieces", "pieces")
 
 
 class Crashed(BaseException):
@@ -63,12 +63,12 @@ class SimFile:
             whole._persist(*change)
         return whole.durable != self.cached
 
-    def lose(self, rng: random.Random, how: str) -> None:
+    def lose(self, rng: random.Random, survival: str) -> None:
         """Writes some of the pending changes and drops the rest. The kernel's view stays the same."""
         pieces = _pieces(self.unsynced, rng.choice((1, 8, 64, 512, 1 << 20)))
-        last = rng.randint(0, len(pieces)) if how == "prefix" else len(pieces)
+        last = rng.randint(0, len(pieces)) if survival == "prefix" else len(pieces)
         for number, change in enumerate(pieces):
-            if how != "nothing" and number < last and not (how == "pieces" and rng.random() < 0.5):
+            if survival != "nothing" and number < last and not (survival == "pieces" and rng.random() < 0.5):
                 self._persist(*change)
         self.unsynced.clear()
 
@@ -102,8 +102,8 @@ class SimDisk(FileSystem):
     """Implements the journal's `FileSystem` and survives restarts. These attributes inject faults:
 
     - `fails`: the next "write" or "sync" fails.
-    - `room`: the files may grow by this many bytes.
-    - `dies_in`: the process dies after this many more calls. `start_dies_in` does the same for the next process.
+    - `space_left`: the files may grow by this many bytes.
+    - `crash_after`: the process dies after this many more calls. `startup_crash_after` applies to the next process.
     - `max_sync_delay`: a sync takes up to this many microseconds.
     - `power_loss_at`: the power fails during the next "batch", the next "large" batch, the next that begins a
       "segment", or the next that also deletes old segments ("release").
@@ -111,10 +111,10 @@ class SimDisk(FileSystem):
 
     def __init__(self, rng: random.Random) -> None:
         self.fails = ""
-        self.room = UNLIMITED
+        self.space_left = UNLIMITED
         self.free = UNLIMITED
         self.max_sync_delay = 0
-        self.dies_in = self.start_dies_in = -1
+        self.crash_after = self.startup_crash_after = -1
         self.power_loss_at = ""
         self.is_power_loss_due = False  # the batch matched `power_loss_at`, so the power fails before its sync returns
         self.flipped: list[tuple[SimFile, int, int]] = []  # file, byte, bit
@@ -136,7 +136,7 @@ class SimDisk(FileSystem):
         """Resets the state for a new process."""
         self._open.clear()
         self._failed = ""
-        self.dies_in, self.start_dies_in = self.start_dies_in, -1
+        self.crash_after, self.startup_crash_after = self.startup_crash_after, -1
         return 0
 
     def names(self, directory: Path) -> list[str]:
@@ -148,7 +148,7 @@ class SimDisk(FileSystem):
     def open(self, path: Path) -> int:
         if path.name not in self._cached:
             self._change(f"create {path.name}")
-            if self.room <= 0:
+            if self.space_left <= 0:
                 self._fail(errno.ENOSPC, f"create {path.name}", is_final=False)
             self._cached[path.name] = SimFile()
         self._next_fd += 1
@@ -163,12 +163,18 @@ class SimDisk(FileSystem):
             file.write(offset, data[: self._rng.randint(0, len(data))])
             raise
         growth = max(0, offset + len(data) - len(file.cached))
-        if self.fails == "write" or growth > self.room:
-            count("write failed for lack of space" if growth > self.room else "write failed")
-            limit = len(data) - growth + max(0, self.room) if growth > self.room else self._rng.randint(0, len(data))
+        if self.fails == "write" or growth > self.space_left:
+            count("write failed for lack of space" if growth > self.space_left else "write failed")
+            limit = (
+                len(data) - growth + max(0, self.space_left)
+                if growth > self.space_left
+                else self._rng.randint(0, len(data))
+            )
             file.write(offset, data[:limit])
-            self._fail(errno.ENOSPC if growth > self.room else errno.EIO, "write", is_final=growth <= self.room)
-        self.room -= growth if self.room < UNLIMITED else 0
+            self._fail(
+                errno.ENOSPC if growth > self.space_left else errno.EIO, "write", is_final=growth <= self.space_left
+            )
+        self.space_left -= growth if self.space_left < UNLIMITED else 0
         file.write(offset, data)
 
     def remove(self, path: Path) -> None:
@@ -202,19 +208,19 @@ class SimDisk(FileSystem):
     def free_bytes(self, directory: Path) -> int:
         return self.free
 
-    def _change(self, what: str) -> None:
+    def _change(self, call: str) -> None:
         if self._failed:
             raise Violation(
-                "2 nothing is written after a failure", f"{what} was called after {self._failed} had failed"
+                "2 nothing is written after a failure", f"{call} was called after {self._failed} had failed"
             )
-        if self.dies_in == 0:
-            raise Crashed(what)
-        self.dies_in -= 1
+        if self.crash_after == 0:
+            raise Crashed(call)
+        self.crash_after -= 1
 
-    def _fail(self, number: int, what: str, is_final: bool = True) -> None:
+    def _fail(self, number: int, call: str, is_final: bool = True) -> None:
         self.fails = ""
-        self._failed = what if is_final else ""
-        raise OSError(number, f"simulated failure of {what}")
+        self._failed = call if is_final else ""
+        raise OSError(number, f"simulated failure of {call}")
 
     # -- the simulator's interface
 
@@ -234,8 +240,8 @@ class SimDisk(FileSystem):
         return disk
 
     def lose_power(self) -> None:
-        rng, how = self._rng, self._rng.choice(LOSSES)
-        left: dict[str, SimFile] = {}
+        rng, survival = self._rng, self._rng.choice(SURVIVALS)
+        surviving: dict[str, SimFile] = {}
         for name in sorted({*self._durable, *self._cached}):
             cached, durable = self._cached.get(name), self._durable.get(name)
             if cached is None or durable is None:
@@ -245,20 +251,20 @@ class SimDisk(FileSystem):
                     cached = durable
             file = cached or durable
             if cached is not None and file is not None:
-                left[name] = file
-        for file in left.values():
+                surviving[name] = file
+        for file in surviving.values():
             if file.has_lost_writes():
                 count("data lost by a failed sync")
             if file.unsynced:
-                self._tear(file, how)
+                self._tear(file, survival)
             file.cached[:] = file.durable
-        self._cached, self._durable = left, dict(left)
+        self._cached, self._durable = surviving, dict(surviving)
 
-    def _tear(self, file: SimFile, how: str) -> None:
+    def _tear(self, file: SimFile, survival: str) -> None:
         before, wanted = file.durable.rstrip(b"\0"), file.cached.rstrip(b"\0")
         start = file.unsynced[0][0]
         is_new = not any(file.durable[start:])  # otherwise the write overwrites earlier data
-        file.lose(self._rng, how)
+        file.lose(self._rng, survival)
         found = file.durable.rstrip(b"\0")
         count(f"unsynced write {'lost' if found == before else 'kept' if found == wanted else 'torn'}")
         if is_new and start < len(found) and found != wanted and self._rng.random() < 0.3:
@@ -287,20 +293,20 @@ class SimDisk(FileSystem):
         self._durable.update(self.missing)
         self.missing.clear()
 
-    def make_room(self) -> None:
-        self.room = self.free = UNLIMITED
+    def free_space(self) -> None:
+        self.space_left = self.free = UNLIMITED
 
     def reset_sync_delay(self) -> None:
         self.max_sync_delay = 0
 
     def is_healthy(self) -> bool:
-        return self.room == self.free == UNLIMITED and not self.max_sync_delay and not self.is_damaged
+        return self.space_left == self.free == UNLIMITED and not self.max_sync_delay and not self.is_damaged
 
     def heal(self) -> None:
         self.restore()
-        self.make_room()
+        self.free_space()
         self.reset_sync_delay()
-        self.fails, self.start_dies_in, self.power_loss_at, self.is_power_loss_due = "", -1, "", False
+        self.fails, self.startup_crash_after, self.power_loss_at, self.is_power_loss_due = "", -1, "", False
 
 
 def _flip(file: SimFile, position: int, bit: int) -> None:

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from tests.sim.env.cluster import SimProcess
 
 JOURNAL_DIR = Path("journal")
-AHEAD_BYTES = (256, 2_048)
+PREALLOCATE_BYTES = (256, 2_048)
 LARGE_BYTES = 400  # a batch above this size is "large"
-CALLS = 11  # disk calls for a batch that begins a segment
+NEW_SEGMENT_CALLS = 11  # disk calls for a batch that begins a segment
 BEFORE_FIRST_CALL = -1  # the process dies before the batch's first disk call
 RETRY = int(RETRY_S * SECOND)
 
@@ -46,23 +46,23 @@ class WriteHistory:
 
     def on_start(self, found: list[bytes], first: int) -> None:
         """Checks the records that a start found in the segments from `first` on."""
-        kept = [(segment, record) for segment, record in self.written if segment >= first]
-        response = self.durable_count - (len(self.written) - len(kept))
-        lost = response - len(found)
+        retained = [(segment, record) for segment, record in self.written if segment >= first]
+        durable = self.durable_count - (len(self.written) - len(retained))
+        lost = durable - len(found)
         require(lost <= 0, "7 durable journal", f"{lost} records were reported as durable but are lost")
-        is_same = found == [record for _, record in kept[: len(found)]]
+        is_same = found == [record for _, record in retained[: len(found)]]
         require(is_same, "7 durable journal", "a start read records that were never written, or out of order")
-        self.written, self.durable_count = kept[: len(found)], len(found)
+        self.written, self.durable_count = retained[: len(found)], len(found)
 
 
 class SimJournal(Journal):
     """Implements the driver's `JournalWriter`. The constructor and `read` may raise Corrupt or OSError."""
 
-    def __init__(self, process: SimProcess, disk: SimDisk, ledger: WriteHistory, rng: random.Random) -> None:
-        self._process, self._disk, self._ledger, self._rng = process, disk, ledger, rng
+    def __init__(self, process: SimProcess, disk: SimDisk, history: WriteHistory, rng: random.Random) -> None:
+        self._process, self._disk, self._history, self._rng = process, disk, history, rng
         self._waiting: tuple[list[bytes], int] | None = None  # the batch that the thread has taken
         self._due: tuple[list[bytes], int] | None = None
-        self._is_dying = False
+        self._is_crashing = False
         self._must_repeat = False  # the disk had no room for the batch
         self._error: BaseException | None = None
         self._checked_oldest = 0  # the oldest segment at the last check for readability
@@ -71,20 +71,20 @@ class SimJournal(Journal):
             on_durable=self._on_reported_durable,
             on_failure=self._note_failure,
             segment_bytes=process.node.cluster.constants.segment_bytes,
-            preallocate_bytes=rng.choice(AHEAD_BYTES),
+            preallocate_bytes=rng.choice(PREALLOCATE_BYTES),
             files=disk,
         )
 
     def on_batch(self, calls: int) -> None:
         """Lets tests observe that a batch with at most `calls` disk calls is about to be written."""
 
-    def most_calls(self) -> int:
-        return CALLS + self._count_obsolete() if self._begins_segment() else 2
+    def max_calls(self) -> int:
+        return NEW_SEGMENT_CALLS + self._count_obsolete() if self._begins_segment() else 2
 
     def read(self) -> list[bytes]:
         """Returns and checks all records that a start finds."""
         found = list(self.replay())
-        self._ledger.on_start(found, self._needed)
+        self._history.on_start(found, self._needed)
         rest = self._disk.read(self._path(self._number))[self._end :]
         require(not any(rest), "7 readable journal", "a start left nonzero bytes after the last batch")
         self._checked_oldest = self._oldest
@@ -100,7 +100,7 @@ class SimJournal(Journal):
     def _begin(self) -> None:
         if self._waiting is None and not self._submitted.empty():
             self._waiting = super()._take()
-            self.on_batch(self.most_calls())
+            self.on_batch(self.max_calls())
             duration = self._sync_duration()
             self._process.later(duration, self._finish_write)
             if self._triggers_power_loss():
@@ -152,10 +152,10 @@ class SimJournal(Journal):
         assert self._waiting is not None, "no batch was taken"
         records, _ = self._due = self._waiting
         if self._must_repeat:
-            del self._ledger.written[-len(records) :]
+            del self._history.written[-len(records) :]
         self._must_repeat = False
         self._run()
-        self._ledger.written += [(self._number, record) for record in records]  # a start may find a failed write too
+        self._history.written += [(self._number, record) for record in records]  # a start may find a failed write too
         if not self._must_repeat:
             self._waiting = None
         return records
@@ -171,7 +171,7 @@ class SimJournal(Journal):
             return
         node = self._process.node
         node.cluster.log_sync(node.number, records)
-        node.cluster.note(b"sync", node.number, b"".join(records))
+        node.cluster.hash_event(b"sync", node.number, b"".join(records))
         if self._oldest != self._checked_oldest:
             self._checked_oldest = self._oldest
             self._check_readable()
@@ -188,8 +188,8 @@ class SimJournal(Journal):
             "the journal reported durability after a failure",
         )
         require(self._disk.is_synced(), "2 durable before it is acknowledged", "some writes are not synced yet")
-        if not self._is_dying:
-            self._ledger.durable_count = len(self._ledger.written) + len(self._waiting[0] if self._waiting else ())
+        if not self._is_crashing:
+            self._history.durable_count = len(self._history.written) + len(self._waiting[0] if self._waiting else ())
 
     def _note_failure(self, error: BaseException) -> None:
         self._error = self._error or error
@@ -202,13 +202,13 @@ class SimJournal(Journal):
 
     def crash(self) -> None:
         """Writes the current batch up to a random disk call."""
-        self._is_dying = True
+        self._is_crashing = True
         last = self.last_call() if self._waiting is not None else BEFORE_FIRST_CALL
         if last == BEFORE_FIRST_CALL:
             return
-        self._disk.dies_in = last
+        self._disk.crash_after = last
         self._write_taken()
-        self._disk.dies_in = -1
+        self._disk.crash_after = -1
         if self._error is not None and not isinstance(self._error, Crashed | OSError):
             raise self._error
 
@@ -220,7 +220,7 @@ class SimJournal(Journal):
             return self._rng.randint(0, 2)
         if self._count_obsolete() and self._rng.random() < 0.6:
             return self._rng.randint(6, 8 + self._count_obsolete())
-        return self._rng.randint(0, CALLS)
+        return self._rng.randint(0, NEW_SEGMENT_CALLS)
 
     # -- checks
 
@@ -233,8 +233,8 @@ class SimJournal(Journal):
             applied = LogPosition(group.store.applied, group.store.epoch)
             core, logs = type(group.log), records.get(code, [])
             try:
-                known = driver.placement.configuration_of(group.group, group.store, logs)
-                core(driver.node, known, logs, random.Random(0), Timing(), False, applied)
+                config = driver.placement.configuration_of(group.group, group.store, logs)
+                core(driver.node, config, logs, random.Random(0), Timing(), False, applied)
             except (Corrupt, AssertionError) as error:
                 raise Violation("7 readable journal", f"n{driver.node}, {group.group}: {error}") from error
 

@@ -76,11 +76,11 @@ class SimNetwork:
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
         network_faults = self._cluster.network_faults
         if peer not in self.known.addresses and (peer not in self.known.membership.removed or peer in self._removed):
-            self._cluster.lose(self._process.node.number, peer, items, "lost: unknown peer")
+            self._cluster.log_drop(self._process.node.number, peer, items, "lost: unknown peer")
             return
         if network_faults.cut_logs:
             cut = [item for item in items if self._is_cut(peer, item, network_faults)]
-            self._cluster.lose(self._process.node.number, peer, cut, "lost: cut off")
+            self._cluster.log_drop(self._process.node.number, peer, cut, "lost: cut off")
             items = [item for item in items if not self._is_cut(peer, item, network_faults)]
         if network_faults.targeted_messages or network_faults.crash_at:
             items = self._apply_targeted_faults(peer, items, network_faults)
@@ -132,9 +132,9 @@ class SimNetwork:
     ) -> None:
         rng, sender, network_faults = self._rng, self._process.node.number, self._cluster.network_faults
         data = peer_codec.encode(items)
-        self._cluster.note(b"send", sender, data)
+        self._cluster.hash_event(b"send", sender, data)
         if loss_rate and rng.random() < loss_rate:
-            self._cluster.lose(sender, peer, items, "lost")
+            self._cluster.log_drop(sender, peer, items, "lost")
             return
         if network_faults.late_duplicate_rate and rng.random() < network_faults.late_duplicate_rate:
             self._cluster.post(self._long_delay(), sender, peer, data, "again")

@@ -41,8 +41,8 @@ LOOP_BUDGET.clock = stopped_clock  # the choice between inline work and a worker
 class SimStores:
     """Implements `StoreManager` of nodes/core/engine.py, and survives restarts."""
 
-    def __init__(self, rng: random.Random, has_room: Callable[[], bool] = lambda: True) -> None:
-        self.has_room = has_room
+    def __init__(self, rng: random.Random, has_space: Callable[[], bool] = lambda: True) -> None:
+        self.has_space = has_space
         self.live: dict[str, SqliteStore] = {}
         self.durable: dict[str, bytes] = {}
         self.lost: dict[str, SqliteStore] = {}  # stores lost since the current process started
@@ -88,18 +88,18 @@ class SimStores:
         self.damaged.pop(group, None)
         self._corruption_seen.discard(group)
         for stores in (self.live, self.lost):
-            if (known := stores.pop(group, None)) is not None:
-                known.close()
+            if (opened := stores.pop(group, None)) is not None:
+                opened.close()
         for contents in (self.durable, self._sampled_commit, self._after_reopen):
             contents.pop(group, None)
         self._commits.pop(group, None)
 
-    def keep(self, group: str, store: SqliteStore) -> bool:
+    def sync(self, group: str, store: SqliteStore) -> bool:
         """Syncs the group's store, unless it was or will be replaced. Returns whether it did."""
-        is_ours = self.live.get(group) is store
-        if is_ours:
+        is_current = self.live.get(group) is store
+        if is_current:
             self._durable_now(group, store._main.db.serialize("main"))
-        return is_ours
+        return is_current
 
     def _durable_now(self, group: str, content: bytes) -> None:
         self.durable[group] = content
@@ -170,7 +170,9 @@ class SimStores:
     def repair(self) -> None:
         """Repairs damage that no statement has hit yet."""
         for group in [
-            group for group, is_aside in self.damaged.items() if not is_aside and group not in self._corruption_seen
+            group
+            for group, quarantined in self.damaged.items()
+            if not quarantined and group not in self._corruption_seen
         ]:
             del self.damaged[group]
             if group in self.live:
@@ -188,7 +190,7 @@ class _FailingExecute:
     def __init__(self, error: type[Exception]) -> None:
         self.error = error
 
-    def __call__(self, *arguments: Any, **named: Any) -> Any:
+    def __call__(self, *arguments: Any, **kwargs: Any) -> Any:
         raise self.error(LOST)
 
 
@@ -198,9 +200,9 @@ class _CorruptExecute:
     def __init__(self, execute: Any, rng: random.Random, on_corruption: Callable[[], None]) -> None:
         self._execute, self._rng, self._on_corruption = execute, rng, on_corruption
 
-    def __call__(self, sql: str, *arguments: Any, **named: Any) -> Any:
+    def __call__(self, sql: str, *arguments: Any, **kwargs: Any) -> Any:
         if sql.startswith("ROLLBACK") or self._rng.random() < 0.7:
-            return self._execute(sql, *arguments, **named)
+            return self._execute(sql, *arguments, **kwargs)
         count("corruption detected")
         self._on_corruption()
         error = apsw.IOError(DAMAGED)
@@ -216,7 +218,7 @@ class _SimStore(SqliteStore):
         super().__init__(None, clock=stopped_clock)  # type: ignore[call-arg]
 
     def _apply(self, sql: str, params: Sequence[Any] = ()) -> None:
-        if sql == "COMMIT" and not self._stores.has_room():
+        if sql == "COMMIT" and not self._stores.has_space():
             count("store not written for lack of space")
             raise self._fail(apsw.FullError("database or disk is full"))
         super()._apply(sql, params)
@@ -232,7 +234,7 @@ class _SimStore(SqliteStore):
         require(slot == self.applied, "10 applied slot", f"{self._group} applied {self.applied} to a file at {slot}")
 
     def sync(self) -> int:
-        return self.applied if self._stores.keep(self._group, self) else 0
+        return self.applied if self._stores.sync(self._group, self) else 0
 
 
 class SimEngine(_SimStore, SqliteEngine):

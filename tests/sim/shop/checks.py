@@ -44,7 +44,7 @@ def _check_states(model: ReferenceModel) -> None:
             if shard.created.get(id, FOREVER) <= ts < shard.dropped.get(id, FOREVER)
         }
         for entry in live.values():
-            tables = [live[name] for name in entry.needs[:2] if name in live]
+            tables = [live[name] for name in entry.depends_on[:2] if name in live]
             if isinstance(entry.detail, IndexDef) and entry.detail.keys:
                 _check_index(entry, entry.detail, tables[0], state, ts)
             elif isinstance(entry.detail, ForeignKeyDef):

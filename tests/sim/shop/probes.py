@@ -12,7 +12,7 @@ from tests.sim.coverage import _after, _before, _if
 
 _before(SnapshotAccess, "run")(lambda self, parts, deadline: _if(self.ts, "gathered at a snapshot in several rounds"))
 _before(SequenceAllocator, "_on_taken")(
-    lambda self, of, timeout, asked, *rest: _if(asked[1:], "sequence advanced for several statements")
+    lambda self, sequence, timeout, requests, *rest: _if(requests[1:], "sequence advanced for several statements")
 )
 _before(GatherExecutor, "_gather")(
     lambda self, scan, limit, pages=None: _if(pages and any(pages.after.values()), "later page of a write")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 SEEDS = range(2, 1 << 62, 3)  # these have a shop beside the faults of their profile, in which many requests fail
-BUSY = range(1_000_000_000, 1 << 62)  # these have the profile "shop", with few faults and many more requests
+BUSY_SEEDS = range(1_000_000_000, 1 << 62)  # these have the profile "shop", with few faults and many more requests
 OWNERS, ORDERS, STOCK, KINDS = 4, 6, 8, 30
 MAILS = "abcde"
 PAGE_ROWS = 2
@@ -37,37 +37,44 @@ class ShopMix:
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.kinds = {
-            self.claims: 3, self.orphans: 4, self.deferred: 2, self.skew: 2, self.totals: 3, self.views: 1,
-            self.numbers: 2, self.backfills: 5, self.anything: 3,
+            self.unique_conflicts: 3, self.orphans: 4, self.deferred: 2, self.skew: 2, self.totals: 3, self.views: 1,
+            self.sequences: 2, self.backfills: 5, self.mixed: 3,
         }  # fmt: skip
 
     def draw(self) -> list[Steps]:
         return self.rng.choices(list(self.kinds), list(self.kinds.values()))[0]()
 
-    def claims(self) -> list[Steps]:
+    def unique_conflicts(self) -> list[Steps]:
         mail = self.rng.choice(MAILS)
-        return [[self._claim(mail)] for _ in range(3)]
+        return [[self._write_mail(mail)] for _ in range(3)]
 
-    def _claim(self, mail: str) -> Step:
-        return self.rng.choice(("sign", "offer", "visit", "visit", "rename")), [self.rng.randrange(OWNERS + 2), mail]
+    def _write_mail(self, mail: str) -> Step:
+        return self.rng.choice(("add_owner", "try_add_owner", "upsert_owner", "upsert_owner", "set_mail")), [
+            self.rng.randrange(OWNERS + 2),
+            mail,
+        ]
 
     def orphans(self) -> list[Steps]:
         """An owner leaves while orders come, and returns."""
         rng, owner = self.rng, self.rng.randrange(OWNERS)
-        orders: list[Steps] = [[(rng.choice(("order", "pass")), [rng.randrange(ORDERS + 4), owner])] for _ in range(3)]
-        return [[("leave", [owner])], *orders, [("offer", [owner, rng.choice(MAILS)])]]
+        orders: list[Steps] = [
+            [(rng.choice(("order", "move_order")), [rng.randrange(ORDERS + 4), owner])] for _ in range(3)
+        ]
+        return [[("delete_owner", [owner])], *orders, [("try_add_owner", [owner, rng.choice(MAILS)])]]
 
     def deferred(self) -> list[Steps]:
         """A note may come before its order, and go after it."""
         rng, id = self.rng, self.rng.randrange(ORDERS + 4)
-        comes: Steps = [("note", [id, id]), ("order", [id, rng.randrange(OWNERS)])]
-        goes: Steps = [("remove", ["orders", id]), ("remove", ["notes", id])]
-        return [comes[: rng.randint(1, 2)], goes[: rng.randint(1, 2)]]
+        inserts: Steps = [("note", [id, id]), ("order", [id, rng.randrange(OWNERS)])]
+        deletes: Steps = [("remove", ["orders", id]), ("remove", ["notes", id])]
+        return [inserts[: rng.randint(1, 2)], deletes[: rng.randint(1, 2)]]
 
     def skew(self) -> list[Steps]:
         """Each request searches an index where the other one adds an entry."""
         one, other = self.rng.sample(range(OWNERS), 2)
-        return [[("bought", [a]), ("order", [self.rng.randrange(10, 999), b])] for a, b in ((one, other), (other, one))]
+        return [
+            [("orders_of", [a]), ("order", [self.rng.randrange(10, 999), b])] for a, b in ((one, other), (other, one))
+        ]
 
     def totals(self) -> list[Steps]:
         return [[self._spend()], [self._join()], [self._spend()], [self._join()], [self._join()]]
@@ -76,38 +83,40 @@ class ShopMix:
         return "spend", [self.rng.randrange(ORDERS)]
 
     def _join(self) -> Step:
-        return ("worths", []) if self.rng.random() < 0.5 else ("worth", [self.rng.choice(MAILS)])
+        return ("totals", []) if self.rng.random() < 0.5 else ("total", [self.rng.choice(MAILS)])
 
     def views(self) -> list[Steps]:
-        return [[("reward", [self.rng.randrange(100)])], *([("perks", [])] for _ in range(4))]
+        return [[("replace_view", [self.rng.randrange(100)])], *([("perks", [])] for _ in range(4))]
 
-    def numbers(self) -> list[Steps]:
+    def sequences(self) -> list[Steps]:
         """Requests share a sequence's transaction only if three of them meet at one node."""
-        return [[self._count()] for _ in range(4)] if self.rng.random() < 0.5 else [[("ticket", [])]] * 9
+        return [[self._nextval()] for _ in range(4)] if self.rng.random() < 0.5 else [[("ticket", [])]] * 9
 
-    def _count(self) -> Step:
-        return ("ticket", []) if self.rng.random() < 0.4 else ("draw", [self.rng.randint(1, 3)])
+    def _nextval(self) -> Step:
+        return ("ticket", []) if self.rng.random() < 0.4 else ("next_values", [self.rng.randint(1, 3)])
 
     def backfills(self) -> list[Steps]:
         rng = self.rng
         index: Step = ("index", rng.choice(INDEXES))
         rewrite: Step = ("rewrite", [rng.choice(("INT", "BIGINT"))])
-        change = rng.choice((index, index, index, index, rewrite, rewrite, ("unindex", index[1][1:])))
-        return [[change], *([self._of_stock()] for _ in range(8))]
+        change = rng.choice((index, index, index, index, rewrite, rewrite, ("drop_index", index[1][1:])))
+        return [[change], *([self._stock_step()] for _ in range(8))]
 
-    def _of_stock(self) -> Step:
+    def _stock_step(self) -> Step:
         id, kind = self.rng.randrange(STOCK + 2), self.rng.randrange(KINDS)
-        sort: Step = ("sort", [id, kind])
+        update: Step = ("set_kind", [id, kind])
         others: Steps = [("stock", [id, kind]), ("remove", ["stock", id]), ("kind", [id]), ("restock", [kind])]
-        return self.rng.choice((sort, sort, sort, *others))
+        return self.rng.choice((update, update, update, *others))
 
-    def anything(self) -> list[Steps]:
+    def mixed(self) -> list[Steps]:
         return [[self.step() for _ in range(self.rng.randint(1, 3))]]
 
     def step(self) -> Step:
         rng = self.rng
-        others: Steps = [("whose", [rng.choice(MAILS)]), ("perks", []), self._of_stock(), self._count()]
-        kind = rng.choice((self.claims, self.orphans, self.deferred, self.skew, self.totals, lambda: [others]))
+        others: Steps = [("by_mail", [rng.choice(MAILS)]), ("perks", []), self._stock_step(), self._nextval()]
+        kind = rng.choice(
+            (self.unique_conflicts, self.orphans, self.deferred, self.skew, self.totals, lambda: [others])
+        )
         return rng.choice(rng.choice(kind()))
 
 
@@ -122,7 +131,7 @@ class Shop:
     def __init__(self, simulation: Simulation, seed: int) -> None:
         self.simulation = simulation
         self.rng = simulation.schedule.rng
-        self.is_open = seed in SEEDS or simulation.profile == "shop"
+        self.is_enabled = seed in SEEDS or simulation.profile == "shop"
 
     @contextmanager
     def small_pages(self) -> Iterator[None]:
@@ -130,8 +139,8 @@ class Shop:
             yield
 
     def set_up(self) -> None:
-        if self.is_open:
-            rows: Steps = [("sign", [id, MAILS[id]]) for id in range(OWNERS)]
+        if self.is_enabled:
+            rows: Steps = [("add_owner", [id, MAILS[id]]) for id in range(OWNERS)]
             rows += [("order", [id, id % OWNERS]) for id in range(ORDERS)]
             self.simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
             self.simulation._until_committed(rows + [("stock", [id, id]) for id in range(STOCK)])
@@ -139,7 +148,7 @@ class Shop:
     def plan(self, within: int) -> None:
         rng, at = self.rng, self.simulation.schedule.at
         bursts, within = (60, FAULT_PHASE) if self.simulation.profile == "shop" else (rng.randint(6, 12), within // 2)
-        for _ in range(bursts if self.is_open else 0):
+        for _ in range(bursts if self.is_enabled else 0):
             burst, spread = rng.randint(0, within), rng.choice((1, 5, 40, 100))
             for steps in ShopMix(rng).draw():
                 at(burst + rng.randint(0, spread * MS), "request of the shop", partial(self._request, steps))
@@ -148,15 +157,15 @@ class Shop:
 
     def _request(self, steps: Steps) -> None:
         simulation, rng = self.simulation, self.rng
-        node, way = rng.choice(simulation.cluster.members()), rng.random()
+        node, choice = rng.choice(simulation.cluster.members()), rng.random()
         reads_rows = all(
             step_name in READS and step_name != "perks" for step_name, _ in steps
         )  # the past is read with today's views
-        if way < 0.15 and reads_rows:
-            simulation.stale.ask(steps, node, rng.choice((100, 1_000)), simulation.set_up_at)
-        elif way < 0.15:
+        if choice < 0.15 and reads_rows:
+            simulation.stale.submit(steps, node, rng.choice((100, 1_000)), simulation.setup_ts)
+        elif choice < 0.15:
             simulation.submit(steps, node, key=str(UUID(int=rng.getrandbits(128))))
-        elif not (reads_rows and simulation.past.maybe_submit(steps)):
+        elif not (reads_rows and simulation.historical.maybe_submit(steps)):
             simulation.submit_any(steps)
 
     def _begin(self) -> None:
@@ -166,11 +175,11 @@ class Shop:
 
     def read_final_state(self) -> None:
         """Reads every table, and then every row again through the indexes."""
-        if self.is_open:
+        if self.is_enabled:
             steps: Steps = [("dump", [name]) for name in ("owners", "orders", "notes", "stock")]
-            steps += [("whose", [mail]) for mail in MAILS] + [("bought", [id]) for id in range(OWNERS + 2)]
-            self.simulation._until_committed([*steps, ("worths", []), ("perks", [])])
+            steps += [("by_mail", [mail]) for mail in MAILS] + [("orders_of", [id]) for id in range(OWNERS + 2)]
+            self.simulation._until_committed([*steps, ("totals", []), ("perks", [])])
 
     def check(self) -> None:
-        if self.is_open:
+        if self.is_enabled:
             checks.check(self.simulation.model, self.simulation.operations)

@@ -17,7 +17,7 @@ from tests.sim.tracing.recorder import DOWN, PAUSED, UP, ChartEvent
 WIDTH = 160
 LAST = 60
 COLUMN = 9  # characters between two nodes
-EVERY = 15  # the minimum number of lines between two heartbeat summaries
+SUMMARY_EVERY = 15  # the minimum number of lines between two heartbeat summaries
 GAP_S = 0.3  # after a gap of this length, the summary is printed earlier
 LEGEND = __doc__.splitlines()[2:4]
 _LIFELINES = {UP: "│", PAUSED: "┆", DOWN: " "}
@@ -43,7 +43,11 @@ def _lines(steps: Iterable[ChartEvent]) -> Iterator[str]:
         if len(step.node_states) != columns:
             columns = len(step.node_states)
             yield heading(columns)
-        if heartbeats and not step.is_heartbeat and (shown - counted_at >= EVERY or step.at - before > GAP_S * SECOND):
+        if (
+            heartbeats
+            and not step.is_heartbeat
+            and (shown - counted_at >= SUMMARY_EVERY or step.at - before > GAP_S * SECOND)
+        ):
             yield heartbeats.line(before)
             counted_at = shown
         if step.is_heartbeat:
@@ -62,7 +66,7 @@ def _line(at: int, drawing: str, group: str, text: str) -> str:
 
 def _text(step: ChartEvent) -> str:
     """Puts the marks first, so that truncating the line does not remove them."""
-    return f"({', '.join(step.marks)}) {step.text}" if step.marks else step.text
+    return f"({', '.join(step.labels)}) {step.text}" if step.labels else step.text
 
 
 def _drawing(step: ChartEvent) -> str:
@@ -110,9 +114,9 @@ class _Heartbeats:
         leaders: dict[int, list[str]] = {}
         for node, group in sorted(self._from):
             leaders.setdefault(node, []).append(group)
-        whose = ", ".join(f"n{node} for {' '.join(groups)}" for node, groups in leaders.items())
+        senders = ", ".join(f"n{node} for {' '.join(groups)}" for node, groups in leaders.items())
         lost = f", {self._lost} lost" if self._lost else ""
-        text = f"{self._count} heartbeats and answers{lost}" + (f": {whose}" if whose else "")
+        text = f"{self._count} heartbeats and answers{lost}" + (f": {senders}" if senders else "")
         drawing = "".join(char if char != " " else "·" for char in _drawing(ChartEvent(0, self._last.node_states, "")))
         line = _line(max(after, self._last.at), drawing, "", text)
         self._clear()

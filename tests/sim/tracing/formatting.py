@@ -26,7 +26,7 @@ HIDDEN = frozenset((
     "priority", "timeout_ms", "clock_ms", "rows", "digest", "result", "data", "boot", "locks", "images", "binding",
     "table", "waited_ms", "status", "incarnations", "statement", "attempt", "membership", "membership_slot",
 ))  # fmt: skip
-SHOWN_WHEN_FALSE = frozenset(("granted", "commit", "known", "leads"))
+SHOWN_WHEN_FALSE = frozenset(("granted", "commit", "is_active", "is_leader"))
 TIMESTAMPS_FROM = 1 << 50  # only timestamps and ballots are this large
 PAIRS = {"prev_slot": "prev_epoch", "last_slot": "last_epoch", "hint_slot": "hint_epoch"}
 HEX_ID = re.compile(rf"\b[0-9a-f]{{{2 * ids.ID_BYTES}}}\b")
@@ -39,7 +39,7 @@ def txn_name(id: bytes) -> str:
     return f"n{ids.node_of(id)}.{int.from_bytes(id[9:12], 'big')}.{int.from_bytes(id[12:17], 'big')}"
 
 
-def with_names(text: str) -> str:
+def with_short_ids(text: str) -> str:
     """Replaces the transaction ids in the text with their short names."""
     text = HEX_ID.sub(lambda match: txn_name(bytes.fromhex(match[0])), text)
     return TEXT_ID.sub(lambda match: txn_name(ids.from_text(match[0])), text)
@@ -88,13 +88,13 @@ def _value(group: str, name: str, value: Any) -> str:
         return epoch(group, value)
     if isinstance(value, int) and value >= TIMESTAMPS_FROM:
         return timestamp(value)
-    if name == "number":
+    if name in ("request_id", "transfer_id"):
         return str(value & NUMBER_MASK)
     if isinstance(value, list | tuple):
         return _list(group, name, value)
     if hasattr(value, "__struct_fields__"):
         return f"({format_message(group, value)})"
-    return with_names(str(value))
+    return with_short_ids(str(value))
 
 
 def _list(group: str, name: str, values: list[Any] | tuple[Any, ...]) -> str:
@@ -122,10 +122,10 @@ def _payload(group: str, data: bytes) -> str:
 def answer(response: Reply | TxnStatus | StoreError) -> str:
     """Formats the answer to a client."""
     if isinstance(response, StoreError):
-        return with_names(f"{response.info.code} ({response.info.outcome}): {response.info.message}")
+        return with_short_ids(f"{response.info.code} ({response.info.outcome}): {response.info.message}")
     if isinstance(response, TxnStatus):
-        return with_names(f"{response.state} {response.transaction} {response.reason}")
+        return with_short_ids(f"{response.state} {response.transaction} {response.reason}")
     rows = [result.rows or result.row_count for result in response.results]
-    text = f"{response.state} as {with_names(response.id)}" if response.id else response.state
+    text = f"{response.state} as {with_short_ids(response.id)}" if response.id else response.state
     at = f"at {timestamp(response.commit_ts or response.ts)}" if response.commit_ts or response.ts else "under locks"
     return f"{text} {at}{', repeated' if response.repeated else ''}: {' '.join(map(str, rows))}"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.messages import GATEWAY_CODE, NODE_CODE, decode_record, peer_codec
 from tests.sim.env.timeline import MS
-from tests.sim.schedule import number_text
+from tests.sim.schedule import format_event_id
 from tests.sim.tracing import formatting
 from txstore.protocol import ids
 
@@ -30,7 +30,7 @@ class ChartEvent:
     """One line of the chart.
 
     `node` is 0 if the step belongs to no node. A message has its receiver in `to`, its target in `group` and its faults
-    in `marks`. `node_states` has each node's state, and `sign` is the character for the node's column.
+    in `labels`. `node_states` has each node's state, and `sign` is the character for the node's column.
     """
 
     at: int
@@ -40,7 +40,7 @@ class ChartEvent:
     sign: str = "*"
     to: int = 0
     group: str = ""
-    marks: tuple[str, ...] = ()
+    labels: tuple[str, ...] = ()
     is_lost: bool = False
     is_heartbeat: bool = False
 
@@ -69,11 +69,11 @@ class Recorder:
         at = timeline.at
 
         def watched(delay: int, callback: Callable[[], None]) -> None:
-            def do() -> None:
+            def execute() -> None:
                 callback()
                 self._poll()
 
-            at(delay, do)
+            at(delay, execute)
 
         timeline.at = watched  # type: ignore[method-assign]
         self._network_faults = dataclasses.asdict(self._cluster.network_faults)
@@ -84,7 +84,7 @@ class Recorder:
         event = self._simulation.schedule.current
         if event is not None:
             event.effects.append(f"n{node} {text}" if node else text)
-            text += f"  [{number_text(event.number)} {event.what}]"
+            text += f"  [{format_event_id(event.number)} {event.label}]"
         self._append(text, node, sign=sign)
 
     def syncs(self, node: int, batch: list[bytes]) -> None:
@@ -93,35 +93,35 @@ class Recorder:
             text.append(f"{target(code)} {formatting.format_message(target(code), record)}")
         self._append("synced " + "; ".join(text), node, sign="s")
 
-    def on_delivered(self, sender: int, peer: int, data: bytes, sent: int, mark: str) -> None:
-        """Records a delivered frame. `mark` is "" for its first copy."""
+    def on_delivered(self, sender: int, peer: int, data: bytes, sent: int, label: str) -> None:
+        """Records a delivered frame. `label` is "" for its first copy."""
         delay = self._cluster.timeline.now - sent
-        marks = [mark] if mark else []
+        labels = [label] if label else []
         if delay > LATE:
-            marks.append(f"late {delay // MS} ms")
+            labels.append(f"late {delay // MS} ms")
         if sent < self._newest.get((sender, peer), 0):
-            marks.append("crossed")
+            labels.append("crossed")
         self._newest[sender, peer] = max(sent, self._newest.get((sender, peer), 0))
         process = self._cluster.nodes[peer].process
         if process is not None and process.is_paused:
-            marks.append(f"n{peer} is paused")
-        self._message(sender, peer, peer_codec.decode(data), marks, False)
+            labels.append(f"n{peer} is paused")
+        self._message(sender, peer, peer_codec.decode(data), labels, False)
 
     def on_lost(self, sender: int, peer: int, items: list[tuple[int, Any]], reason: str) -> None:
         self._message(sender, peer, items, [reason], True)
 
-    def _message(self, sender: int, peer: int, items: list[tuple[int, Any]], marks: list[str], lost: bool) -> None:
+    def _message(self, sender: int, peer: int, items: list[tuple[int, Any]], labels: list[str], lost: bool) -> None:
         for code, message in items:
-            group, quiet = target(code), type(message).__name__ in HEARTBEATS
+            group, heartbeat = target(code), type(message).__name__ in HEARTBEATS
             text = formatting.format_message(group, message)
-            self._append(text, sender, to=peer, group=group, marks=tuple(marks), is_lost=lost, is_heartbeat=quiet)
+            self._append(text, sender, to=peer, group=group, labels=tuple(labels), is_lost=lost, is_heartbeat=heartbeat)
 
     def _append(self, text: str, node: int = 0, **more: Any) -> None:
         self.steps.append(ChartEvent(self._cluster.timeline.now, self._node_states(), text, node, **more))
 
     def _node_states(self) -> tuple[str, ...]:
-        lives = [node.process for node in self._cluster.nodes.values()]
-        return tuple(DOWN if process is None else PAUSED if process.is_paused else UP for process in lives)
+        processes = [node.process for node in self._cluster.nodes.values()]
+        return tuple(DOWN if process is None else PAUSED if process.is_paused else UP for process in processes)
 
     # -- state that is polled after each step
 
@@ -132,25 +132,25 @@ class Recorder:
         self._poll_network_faults()
 
     def _poll_leaders(self) -> None:
-        led: dict[str, tuple[int, int]] = {}
+        leaders: dict[str, tuple[int, int]] = {}
         for driver in self._cluster.drivers():
             for group in driver.groups.values():
                 if group.served_epoch:
-                    led[group.group] = max(led.get(group.group, (0, 0)), (group.served_epoch, driver.node))
-        if led == self._leaders:
+                    leaders[group.group] = max(leaders.get(group.group, (0, 0)), (group.served_epoch, driver.node))
+        if leaders == self._leaders:
             return
-        for name, (epoch, node) in led.items():
+        for name, (epoch, node) in leaders.items():
             if self._leaders.get(name) != (epoch, node):
                 self._append(f"leads {name} in epoch {formatting.epoch(name, epoch)}", node, sign="L")
         for name, (_, node) in self._leaders.items():
-            if name not in led:
+            if name not in leaders:
                 self._append(f"stops leading {name}, which now has no leader", node, sign="l")
-        self._leaders = led
+        self._leaders = leaders
 
     def _poll_logs(self) -> None:
         for group, log in self._simulation.model.logs.items():
-            known = self._chosen.get(group, 0)
-            for entry in log[known:]:
+            recorded = self._chosen.get(group, 0)
+            for entry in log[recorded:]:
                 self._append(f"{group} chosen and applied {formatting.entry(group, entry)}", sign="")
             self._chosen[group] = len(log)
 

@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 
-def linger(simulation: Simulation) -> None:
+def light_traffic(simulation: Simulation) -> None:
     """Sends light traffic so that all groups forget, while late duplicates and repeats of expiring keys arrive."""
-    simulation.keyed.plan_expiries()
+    simulation.idempotency.plan_expiries()
     for _ in range(15):
         for account in range(ACCOUNTS):
             simulation._until_committed([("add", [account, 1])])
@@ -26,21 +26,26 @@ def idle(simulation: Simulation) -> None:
 
     That gateway then writes to the idle shards, and every request must commit.
     """
-    rested, busy = simulation.rng.choice(simulation.cluster.members()), simulation.rng.randint(1, simulation.shards)
-    others = [node for node in simulation.cluster.members() if node != rested]
+    idle_node, busy_shard = (
+        simulation.rng.choice(simulation.cluster.members()),
+        simulation.rng.randint(1, simulation.shards),
+    )
+    others = [node for node in simulation.cluster.members() if node != idle_node]
     accounts: dict[bool, list[int]] = {True: [], False: []}
     for account in range(ACCOUNTS):
-        accounts[shard_of(account, simulation.shards) == busy].append(account)
+        accounts[shard_of(account, simulation.shards) == busy_shard].append(account)
     for _ in range(simulation.cluster.constants.outcomes_kept_ms // 2_000 + 5):
         steps: Steps = [("add", [simulation.rng.choice(accounts[True]), 1])]
         simulation._until_committed(steps, simulation.rng.choice(others), _new_key(simulation))
         simulation._run(2 * SECOND)
-    quiet = accounts[False]
+    idle_accounts = accounts[False]
     simulation._until_committed(
-        [("add", [account, 1]) for account in quiet], rested, simulation.rng.choice(("", _new_key(simulation)))
+        [("add", [account, 1]) for account in idle_accounts],
+        idle_node,
+        simulation.rng.choice(("", _new_key(simulation))),
     )
-    for account in quiet:
-        simulation._until_committed([("add", [account, 1])], rested, _new_key(simulation))
+    for account in idle_accounts:
+        simulation._until_committed([("add", [account, 1])], idle_node, _new_key(simulation))
     simulation._run(2 * SECOND)
 
 

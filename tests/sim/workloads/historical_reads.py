@@ -53,7 +53,7 @@ class HistoricalReads:
         for node in simulation.cluster.members():
             before = counted[SERVED_BY_REPLICAS]
             for _ in range(MAX_TRIES):
-                read = simulation.stale.ask([("sum", [])], node, 4_000, 0)
+                read = simulation.stale.submit([("sum", [])], node, 4_000, 0)
                 simulation._run(SECOND // 10)
                 if isinstance(read.response, Reply):
                     self._read([("sum", [])], node, 4_000, str(read.response.ts))
@@ -69,9 +69,9 @@ class HistoricalReads:
     def _draw(self) -> str:
         response = [each.response for each in self.simulation.operations if isinstance(each.response, Reply)]
         ahead = self.simulation.max_acknowledged_ts + at_ms(self.rng.choice(AHEAD_MS))
-        known = self.rng.choice([reply.commit_ts or reply.ts or 1 for reply in response])
+        past_ts = self.rng.choice([reply.commit_ts or reply.ts or 1 for reply in response])
         ago = self.rng.choice(AGO)
-        return self.rng.choice((ago, ago, str(known), str(ahead)))
+        return self.rng.choice((ago, ago, str(past_ts), str(ahead)))
 
     @staticmethod
     def on_response(operation: Operation, response: Reply | StoreError) -> None:

@@ -22,18 +22,18 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 SPAN_S = 3.0  # the requests under one key come within this time, long before its record expires
-SHORT_S = 12  # records with at most this retention expire during a run
+SHORT_RETENTION_S = 12  # records with at most this retention expire during a run
 EVERY_S = 0.15
 
 
 @dataclass(eq=False)
 class KeyLookup:
-    """A request for a key's status, or a fence. `newest` is the largest commit_ts in any log when it was sent."""
+    """A request for a key's status, or a fence. `max_commit_ts` is the largest in any log when it was sent."""
 
     fence: bool
     since: int
-    newest: int
-    asked_at: int
+    max_commit_ts: int
+    sent_at: int
     response: TxnStatus | StoreError | None = None
 
 
@@ -60,13 +60,13 @@ class IdempotencyWorkload:
 
     def plan_expiries(self) -> None:
         """Plans repeated requests for keys around the time when their records expire."""
-        kept_s = self.simulation.cluster.constants.outcomes_kept_ms // 1000
-        if kept_s > SHORT_S:
+        retention_s = self.simulation.cluster.constants.outcomes_kept_ms // 1000
+        if retention_s > SHORT_RETENTION_S:
             return
         for _ in range(3):
-            self._plan_bound(self._new_key(), kept_s)
-            self._plan_fenced(self._new_key(), kept_s)
-            self._plan_expired(self._new_key(), kept_s)
+            self._plan_bound(self._new_key(), retention_s)
+            self._plan_fenced(self._new_key(), retention_s)
+            self._plan_expired(self._new_key(), retention_s)
 
     def plan_stale(self, commit_group: str, leader: int, seconds: float) -> None:
         """Binds keys elsewhere while the commit group's old leader is isolated, then sends it repeats and status
@@ -96,43 +96,43 @@ class IdempotencyWorkload:
         rng = self.rng
         steps, locked = self.simulation.mix.draw(), rng.random() < 0.3
         for _ in range(rng.randint(1, 4)):
-            own = self.simulation.mix.draw() if rng.random() < 0.1 else steps
+            variant = self.simulation.mix.draw() if rng.random() < 0.1 else steps
             delay = int(rng.choice((0, rng.uniform(0, 0.05), rng.uniform(0, SPAN_S))) * SECOND)
-            self._at(begin + delay, partial(self._submit, key_history, own, locked))
+            self._at(begin + delay, partial(self._submit, key_history, variant, locked))
         if rng.random() < 0.4:
             self._at(
                 begin + int(rng.uniform(0, SPAN_S) * SECOND), partial(self._look_up, key_history, rng.random() < 0.5)
             )
 
-    def _plan_bound(self, key_history: KeyHistory, kept_s: float) -> None:
+    def _plan_bound(self, key_history: KeyHistory, retention_s: float) -> None:
         """Usually pauses the commit group during the first request, so that it commits long after its id was minted."""
         steps = self._addition()
         self._at(SECOND, partial(self._submit, key_history, steps, False))
         if self.rng.random() < 0.8:
             self._at(SECOND, partial(self._pause_commit_group, key_history, self.rng.uniform(1, 2.5)))
-        for second in self._moments(kept_s - 1, kept_s + 7):
+        for second in self._retry_times(retention_s - 1, retention_s + 7):
             self._at(int(second * SECOND), partial(self._submit, key_history, steps, False))
             if self.rng.random() < 0.2:
                 self._at(int(second * SECOND), partial(self._look_up, key_history, False))
         for _ in range(2):
-            self._at(int((kept_s + self.rng.uniform(2, 9)) * SECOND), partial(self._look_up, key_history, True))
+            self._at(int((retention_s + self.rng.uniform(2, 9)) * SECOND), partial(self._look_up, key_history, True))
 
-    def _plan_fenced(self, key_history: KeyHistory, kept_s: float) -> None:
+    def _plan_fenced(self, key_history: KeyHistory, retention_s: float) -> None:
         """Fences a key twice. The second fence restarts the retention period."""
-        steps, again = self._addition(), self.rng.uniform(0.3, 0.9) * kept_s
+        steps, again = self._addition(), self.rng.uniform(0.3, 0.9) * retention_s
         self._at(SECOND, partial(self._look_up, key_history, True))
         self._at(int(again * SECOND), partial(self._look_up, key_history, True))
-        for second in self._moments(kept_s - 1, kept_s + again + 2):
+        for second in self._retry_times(retention_s - 1, retention_s + again + 2):
             self._at(int(second * SECOND), partial(self._submit, key_history, steps, False))
 
-    def _plan_expired(self, key_history: KeyHistory, kept_s: float) -> None:
+    def _plan_expired(self, key_history: KeyHistory, retention_s: float) -> None:
         """Fences a key after its commit was forgotten. A client with an earlier `since` must not hear "never"."""
         self._at(SECOND, partial(self._submit, key_history, self._addition(), False))
         for _ in range(6):
-            when = int((kept_s + self.rng.uniform(3, 12)) * SECOND)
+            when = int((retention_s + self.rng.uniform(3, 12)) * SECOND)
             self._at(when, partial(self._look_up, key_history, self.rng.random() < 0.5))
 
-    def _moments(self, begin: float, end: float) -> list[float]:
+    def _retry_times(self, begin: float, end: float) -> list[float]:
         count = int((end - begin) / EVERY_S)
         return [begin + (number + self.rng.random()) * EVERY_S for number in range(count)]
 
@@ -142,8 +142,8 @@ class IdempotencyWorkload:
     # -- actions
 
     def _at(self, delay: int, callback: partial[None]) -> None:
-        what = callback.func.__name__.strip("_").replace("_", " ")
-        self.simulation.schedule.at(delay, f"{what}, key {callback.args[0].key[:8]}", callback)
+        label = callback.func.__name__.strip("_").replace("_", " ")
+        self.simulation.schedule.at(delay, f"{label}, key {callback.args[0].key[:8]}", callback)
 
     def _submit(self, key_history: KeyHistory, steps: Steps, locked: bool, node: int = 0) -> None:
         timeout_ms = self.rng.choice((400, 1500, 4000))
@@ -161,7 +161,7 @@ class IdempotencyWorkload:
             return
         first = key_history.operations[0].start_ts if key_history.operations else simulation.max_acknowledged_ts
         since = self.rng.choice((0, first))
-        request = KeyLookup(fence, since, simulation.model.newest, simulation.cluster.timeline.now)
+        request = KeyLookup(fence, since, simulation.model.max_commit_ts, simulation.cluster.timeline.now)
         key_history.lookups.append(request)
         name = f"{'fence' if fence else 'status'} of key {key_history.key}"
 
@@ -169,12 +169,12 @@ class IdempotencyWorkload:
             request.response = response
             simulation.cluster.log_event(f"{name} gets {formatting.answer(response)}", driver.node, "<")
 
-        def ask() -> None:
+        def send() -> None:
             simulation.cluster.log_event(name, driver.node, ">")
             driver.gateway.rpc.txn_status(key_history.key, fence, 3_000, callback, since)
             driver.wake()
 
-        process.do(ask)
+        process.execute(send)
 
     def _look_up_or_fence(self, key_history: KeyHistory, operation: Operation) -> None:
         self.simulation.look_up_or_fence(operation)

@@ -1,6 +1,6 @@
 """Runs two or three concurrent transactions, and checks that some serial order explains their results.
 
-Each transaction has one or two statements. A case has its own random tables (schemas.py), and runs in several rounds
+Each transaction has one or two statements. A case has its own random tables (random_sql.py), and runs in several rounds
 from the same rows. Each round fixes the order in which the transactions arrive at each shard. For two transactions, the
 rounds cover every such order. Outcomes and snapshot reads reach the shards with random delays. Several cases run at the
 same time in one cluster.
@@ -53,9 +53,9 @@ class Case:
     """One set of transactions. `orders` gives their order of arrival for each round and shard."""
 
     tables: list[str]
-    first: list[Statement]  # resets the tables to their initial rows
+    setup: list[Statement]  # resets the tables to their initial rows
     transactions: list[list[Statement]]
-    last: list[Statement]  # reads the final rows
+    final_reads: list[Statement]  # reads the final rows
     locked: list[bool]
     orders: list[dict[str, tuple[int, ...]]]
     round: dict[int, Operation] = field(default_factory=dict)  # the current round, by index in `transactions`
@@ -74,7 +74,7 @@ class Interleavings:
         execution.MAX_ACTIVE = MAX_ACTIVE  # no transaction is refused because a shard is busy
         self._run_phases()
         simulation.wait_for_quiescence()
-        simulation.replays.check_at_end(simulation._run)
+        simulation.snapshots.check_at_end(simulation._run)
         simulation.check_logs()
         simulation.check_engines()
 
@@ -106,12 +106,14 @@ class Interleavings:
             self.serial.create(table.sql)
             self._wait_for([self._submit([Statement(table.sql)])])
         generator = SqlGenerator(rng, tables)
-        first = [*(Statement(f"DELETE FROM {table.name}") for table in tables), *generator.rows()]
+        setup = [*(Statement(f"DELETE FROM {table.name}") for table in tables), *generator.rows()]
         transactions = generator.transactions(rng.choice((2, 2, 3)))
-        last = [Statement(f"SELECT * FROM {table.name}") for table in tables]
-        alike = rng.random() < 0.5
-        locked = [alike if rng.random() < 0.8 else not alike for _ in transactions]
-        return Case([table.sql for table in tables], first, transactions, last, locked, self._orders(len(transactions)))
+        final_reads = [Statement(f"SELECT * FROM {table.name}") for table in tables]
+        default = rng.random() < 0.5
+        locked = [default if rng.random() < 0.8 else not default for _ in transactions]
+        return Case(
+            [table.sql for table in tables], setup, transactions, final_reads, locked, self._orders(len(transactions))
+        )
 
     def _orders(self, count: int) -> list[dict[str, tuple[int, ...]]]:
         """Returns an order of arrival for each round. All orders are used if there are enough rounds."""
@@ -122,7 +124,7 @@ class Interleavings:
 
     def _run_round(self, cases: list[Case], number: int) -> None:
         self.simulation.schedule.begin(f"round {number}")
-        self._wait_for([self._submit(case.first) for case in cases])
+        self._wait_for([self._submit(case.setup) for case in cases])
         for case in cases:
             case.round = {}
             gap = self.rng.choice((0, MS, 4 * MS, 12 * MS))
@@ -132,11 +134,11 @@ class Interleavings:
                 self.simulation.schedule.at(delay, "concurrent transaction", begin)
         self.simulation._run(20 * MS)
         self._wait_for_responses([operation for case in cases for operation in case.round.values()])
-        reads = [self._submit(case.last) for case in cases]
+        reads = [self._submit(case.final_reads) for case in cases]
         self._wait_for_responses(reads)
         for case, read in zip(cases, reads, strict=True):
             while isinstance(read.response, SnapshotTooOld):  # some runs keep history only very briefly
-                read = self._submit(case.last)
+                read = self._submit(case.final_reads)
                 self._wait_for_responses([read])
             self._wait_for([read])
             self._check_serializable(case, read)
@@ -145,13 +147,13 @@ class Interleavings:
         number = len(self.simulation.operations)
         for shard, order in orders.items():
             self.delays[number, shard] = order.index(index) * gap
-        named = self.rng.random() < 0.15  # a named request is not retried after a conflict
-        case.round[index] = self._submit(case.transactions[index], case.locked[index], named)
+        no_retry = self.rng.random() < 0.15  # a named request is not retried after a conflict
+        case.round[index] = self._submit(case.transactions[index], case.locked[index], no_retry)
 
-    def _submit(self, statements: list[Statement], locked: bool = False, named: bool = False) -> Operation:
+    def _submit(self, statements: list[Statement], locked: bool = False, no_retry: bool = False) -> Operation:
         steps: Steps = [("sql", [each.sql, each.expect_rows]) for each in statements]
         return self.simulation.submit(
-            steps, self.rng.choice(self.simulation.cluster.members()), named, TIMEOUT_MS, locked=locked
+            steps, self.rng.choice(self.simulation.cluster.members()), no_retry, TIMEOUT_MS, locked=locked
         )
 
     def _wait_for_responses(self, operations: list[Operation]) -> None:
@@ -183,7 +185,7 @@ class Interleavings:
     ) -> None:
         delay = 0
         if isinstance(message, Execute):
-            operation = self.simulation.monitor.of_txn.get(message.txn)
+            operation = self.simulation.monitor.by_txn.get(message.txn)
             delay = self.delays.pop((operation.number, name), 0) if operation is not None else 0
         elif isinstance(message, SnapshotRead | Outcome):
             rng = process.node.cluster.rng_for(process.node.number)
@@ -202,7 +204,7 @@ class Interleavings:
 
     def _check_serializable(self, case: Case, read: Operation) -> None:
         assert isinstance(read.response, Reply), "the final read failed"
-        left = comparable_rows(read.response.results)
+        final = comparable_rows(read.response.results)
         response = {index: self._outcome(operation) for index, operation in sorted(case.round.items())}
         if len(response) > 1:  # otherwise shrinking left a transaction out
             count(f"{len(response)} transactions at once")
@@ -210,13 +212,13 @@ class Interleavings:
         for order in permutations(response):
             if self._is_allowed(case, order):
                 for chosen in self._choices(case, order):
-                    ways, rows = self._serial(case, chosen)
-                    if rows == left and all(response[i] is None or response[i] in ways[i] for i in chosen):
+                    results, rows = self._serial(case, chosen)
+                    if rows == final and all(response[i] is None or response[i] in results[i] for i in chosen):
                         self._count(response, order)
                         return
-                    serial.append(f"the order {chosen} gives {[sorted(ways[i]) for i in chosen]} and leaves {rows}")
-        asked = [[each.sql for each in statements] for statements in (case.first, *case.transactions)]
-        message = f"after {case.tables} and {asked[0]}, the concurrent {asked[1:]} got {response} and left {left}"
+                    serial.append(f"the order {chosen} gives {[sorted(results[i]) for i in chosen]} and leaves {rows}")
+        texts = [[each.sql for each in statements] for statements in (case.setup, *case.transactions)]
+        message = f"after {case.tables} and {texts[0]}, the concurrent {texts[1:]} got {response} and left {final}"
         require(False, PAIRS, f"{message}; serially, {'; '.join(serial)}")
 
     def _count(self, response: dict[int, ComparableResult | None], order: tuple[int, ...]) -> None:
@@ -258,8 +260,8 @@ class Interleavings:
         self, case: Case, order: tuple[int, ...]
     ) -> tuple[dict[int, frozenset[ComparableResult]], ComparableResult]:
         """Runs the transactions serially. Returns the possible answers of each, and the final rows."""
-        made = self.serial.run(case.first)
-        assert all(way[0] == "rows" for way in made), f"the serial store refuses {case.first}: {made}"
-        ways = {index: self.serial.run(case.transactions[index]) for index in order}
-        (left,) = self.serial.run(case.last)
-        return ways, left
+        outcomes = self.serial.run(case.setup)
+        assert all(result[0] == "rows" for result in outcomes), f"the serial store refuses {case.setup}: {outcomes}"
+        results = {index: self.serial.run(case.transactions[index]) for index in order}
+        (final,) = self.serial.run(case.final_reads)
+        return results, final

@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 ROWS = 5
-FIRST = 0  # the initial value of every register
+INITIAL = 0  # the initial value of every register
 SCHEMA = "CREATE TABLE lists (id BIGINT PRIMARY KEY, items TEXT NOT NULL, value BIGINT NOT NULL)"
 GROUPS = "CREATE TABLE groups (grp BIGINT, id BIGINT, PRIMARY KEY (grp, id)) SHARD BY (id)"
-READING = ("items", "value", "read_all", "read_set")
-STEP_NAMES = ("append", "write", "add_to_set", *READING)
-READS.update(READING)
+READ_STEPS = ("items", "value", "read_all", "read_set")
+STEP_NAMES = ("append", "write", "add_to_set", *READ_STEPS)
+READS.update(READ_STEPS)
 
 STATEMENTS.update({
-    "fill": lambda: ("INSERT INTO lists VALUES " + ", ".join(f"({row}, '', {FIRST})" for row in range(ROWS)), [], -1),
+    "fill": lambda: ("INSERT INTO lists VALUES " + ", ".join(f"({row}, '', {INITIAL})" for row in range(ROWS)), [], -1),
     "append": lambda row, element: ("UPDATE lists SET items = items || $1 WHERE id = $2", [f" {element}", row], 1),
     "write": lambda row, value: ("UPDATE lists SET value = $1 WHERE id = $2", [value, row], 1),
     "add_to_set": lambda group, row: ("INSERT INTO groups (grp, id) VALUES ($1, $2)", [group, row], 1),
@@ -36,44 +36,44 @@ STATEMENTS.update({
 })  # fmt: skip
 
 
-def _lists(bank: SerialState) -> dict[int, list[Any]]:
-    return bank.tables.setdefault("lists", {})
+def _lists(state: SerialState) -> dict[int, list[Any]]:
+    return state.tables.setdefault("lists", {})
 
 
-def _replay_fill(bank: SerialState) -> tuple[list[list[Any]], int]:
-    _lists(bank).update({row: [row, "", FIRST] for row in range(ROWS)})
+def _replay_fill(state: SerialState) -> tuple[list[list[Any]], int]:
+    _lists(state).update({row: [row, "", INITIAL] for row in range(ROWS)})
     return [], ROWS
 
 
-def _replay_append(bank: SerialState, row: int, element: int) -> tuple[list[list[Any]], int]:
-    _lists(bank)[row][1] += f" {element}"
+def _replay_append(state: SerialState, row: int, element: int) -> tuple[list[list[Any]], int]:
+    _lists(state)[row][1] += f" {element}"
     return [], 1
 
 
-def _replay_write(bank: SerialState, row: int, value: int) -> tuple[list[list[Any]], int]:
-    _lists(bank)[row][2] = value
+def _replay_write(state: SerialState, row: int, value: int) -> tuple[list[list[Any]], int]:
+    _lists(state)[row][2] = value
     return [], 1
 
 
-def _replay_enter(bank: SerialState, group: int, row: int) -> tuple[list[list[Any]], int]:
-    bank.tables.setdefault("groups", {})[row] = [group, row]
+def _replay_add_to_set(state: SerialState, group: int, row: int) -> tuple[list[list[Any]], int]:
+    state.tables.setdefault("groups", {})[row] = [group, row]
     return [], 1
 
 
-def _replay_inside(bank: SerialState, group: int) -> tuple[list[list[Any]], int]:
-    rows = [[row] for row, (place, _) in sorted(bank.tables.get("groups", {}).items()) if place == group]
+def _replay_read_set(state: SerialState, group: int) -> tuple[list[list[Any]], int]:
+    rows = [[row] for row, (place, _) in sorted(state.tables.get("groups", {}).items()) if place == group]
     return rows, len(rows)
 
 
 REPLAYS.update({
-    "add_to_set": _replay_enter,
-    "read_set": _replay_inside,
+    "add_to_set": _replay_add_to_set,
+    "read_set": _replay_read_set,
     "fill": _replay_fill,
     "append": _replay_append,
     "write": _replay_write,
-    "items": lambda bank, row: ([[_lists(bank)[row][1]]], 1),
-    "value": lambda bank, row: ([[_lists(bank)[row][2]]], 1),
-    "read_all": lambda bank: ([list(row) for _, row in sorted(_lists(bank).items())], ROWS),
+    "items": lambda state, row: ([[_lists(state)[row][1]]], 1),
+    "value": lambda state, row: ([[_lists(state)[row][2]]], 1),
+    "read_all": lambda state: ([list(row) for _, row in sorted(_lists(state).items())], ROWS),
 })  # fmt: skip
 
 
@@ -83,7 +83,7 @@ class ListWorkload:
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.rng = simulation.schedule.rng
-        self.given = 0  # the last unique element or value
+        self.last_value = 0  # the last unique element or value
 
     def set_up(self) -> None:
         for sql in (SCHEMA, GROUPS):
@@ -112,16 +112,16 @@ class ListWorkload:
         if rng.random() < 0.1:
             return [[("read_set", [row]) for row in rows]]
         if rng.random() < 0.4:
-            ways = (("items", "append"), ("value", "write"), ("items", "write"), ("read_set", "add_to_set"))
-            read, change = rng.choice(ways)
+            pairs = (("items", "append"), ("value", "write"), ("items", "write"), ("read_set", "add_to_set"))
+            read, change = rng.choice(pairs)
             both = [[(read, [one]), (change, [other, self._next()])] for one, other in (rows, rows[::-1])]
             return both[: rng.randint(1, 2)]
         return [[self._step(rng.choice(rows)) for _ in range(rng.randint(1, 3))]]
 
     def _step(self, row: int) -> tuple[str, list[Any]]:
         step_name = self.rng.choice(("append", "append", "write", "add_to_set", "items", "value", "read_set"))
-        return (step_name, [row]) if step_name in READING else (step_name, [row, self._next()])
+        return (step_name, [row]) if step_name in READ_STEPS else (step_name, [row, self._next()])
 
     def _next(self) -> int:
-        self.given += 1
-        return self.given
+        self.last_value += 1
+        return self.last_value

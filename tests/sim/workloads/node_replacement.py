@@ -22,7 +22,7 @@ RETRY_INTERVAL = 400 * MS
 
 
 class NodeReplacement:
-    """`plan` schedules the replacement. After the faults, `why_not_done` describes what is still missing."""
+    """`plan` schedules the replacement. After the faults, `pending_reason` describes what is still missing."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
@@ -68,17 +68,17 @@ class NodeReplacement:
             if isinstance(response, NodeRemovals) and self._commands[:1] == [command]:
                 self._commands.pop(0)
 
-        def ask() -> None:
+        def send() -> None:
             assert driver is not None, "a running node has a driver"
             driver.gateway.rpc.change_nodes(command, 2_000, callback)
             driver.wake()
 
         if process is not None and driver is not None:
             cluster.log_event(f"order: {command.action} n{command.node}", driver.node, ">")
-            process.do(ask)
+            process.execute(send)
         self.simulation.schedule.later(RETRY_INTERVAL, self._send_command)
 
-    def why_not_done(self) -> str:
+    def pending_reason(self) -> str:
         if self._commands:
             return f"{self._commands[0]} is not recorded yet"
         for driver in self.simulation.cluster.drivers():

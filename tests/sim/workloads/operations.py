@@ -1,6 +1,6 @@
 """Defines the clients' operations, and their meaning in a serial execution.
 
-`Operation.replay(bank)` returns the results that the statements have when they run alone on that bank. history.py
+`Operation.replay(state)` returns the results that the statements have when they run alone on that bank. history.py
 compares them with the client's answer.
 """
 
@@ -18,9 +18,9 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request, Result, Statement
 
 ACCOUNTS = 8
-START = 100
-EXTRAS = ("extra1", "extra2")  # these tables are created, altered and dropped during a run
-EXTRA_KEYS = 6
+INITIAL_BALANCE = 100
+DDL_TABLES = ("extra1", "extra2")  # these tables are created, altered and dropped during a run
+DDL_KEYS = 6
 CONTENDED_IDS = 6  # ledger ids below this are contended
 SCHEMA = (
     "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))",
@@ -57,7 +57,7 @@ class Operation:
     number: int
     steps: Steps
     node: int
-    named: bool = False
+    no_retry: bool = False
     locked: bool = False  # if it only reads, it uses locks instead of a snapshot
     timeout_ms: int = 4_000
     txns: list[bytes] = field(default_factory=list)
@@ -83,9 +83,9 @@ class Operation:
     def title(self) -> str:
         """Describes the request for the chart."""
         steps = "; ".join(" ".join([step_name, *map(str, arguments)]) for step_name, arguments in self.steps)
-        under = f" under key {self.key}" if self.key else f" as of {self.as_of}" if self.as_of else ""
-        under += f", may be {self.staleness_ms} ms old" if self.staleness_ms else ""
-        return f"request {self.number} ({self.timeout_ms} ms{under}): {steps}"
+        options = f" under key {self.key}" if self.key else f" as of {self.as_of}" if self.as_of else ""
+        options += f", may be {self.staleness_ms} ms old" if self.staleness_ms else ""
+        return f"request {self.number} ({self.timeout_ms} ms{options}): {steps}"
 
     @property
     def reads_a_snapshot(self) -> bool:
@@ -95,10 +95,10 @@ class Operation:
     def is_historical(self) -> bool:
         return bool(self.as_of or self.staleness_ms)
 
-    def replay(self, bank: SerialState) -> Results:
-        results = [REPLAYS[step_name](bank, *arguments) for step_name, arguments in self.steps]
+    def replay(self, state: SerialState) -> Results:
+        results = [REPLAYS[step_name](state, *arguments) for step_name, arguments in self.steps]
         for check in AT_COMMIT:
-            check(bank)
+            check(state)
         return results
 
 
@@ -144,14 +144,14 @@ STATEMENTS: dict[str, Any] = {
     "lock_range": lambda limit: (
         "SELECT id, balance FROM accounts WHERE balance < $1 ORDER BY id FOR UPDATE", [limit], -1
     ),
-    "claim": lambda most: (CLAIM if most == 2 else CLAIM_ON_SHARDS, [most], -1),
+    "claim": lambda count: (CLAIM if count == 2 else CLAIM_ON_SHARDS, [count], -1),
     "claimed": lambda *accounts: (CLAIM, [len(accounts)], -1),
     "range_update": lambda limit: ("UPDATE accounts SET balance = balance + 1 WHERE balance < $1", [limit], -1),
     "sum": lambda: ("SELECT SUM(balance), COUNT(*) FROM accounts", [], -1),
     "count": lambda: ("SELECT COUNT(*) FROM ledger", [], -1),
     "delete_entry": lambda entry_id: ("DELETE FROM ledger WHERE id = $1", [entry_id], -1),
     "open": lambda *accounts: (
-        "INSERT INTO accounts (id, balance) VALUES " + ", ".join(f"({a}, {START})" for a in accounts), [], -1
+        "INSERT INTO accounts (id, balance) VALUES " + ", ".join(f"({a}, {INITIAL_BALANCE})" for a in accounts), [], -1
     ),
     "create": lambda name: (f"CREATE TABLE {name} (id BIGINT PRIMARY KEY, amount BIGINT)", [], -1),
     "create_if_missing": lambda name: (
@@ -169,105 +169,105 @@ STATEMENTS: dict[str, Any] = {
 }  # fmt: skip
 
 
-def _replay_add(bank: SerialState, account: int, amount: int) -> tuple[list[list[Any]], int]:
-    row = bank.accounts[account]
+def _replay_add(state: SerialState, account: int, amount: int) -> tuple[list[list[Any]], int]:
+    row = state.accounts[account]
     assert row[1] + amount >= 0, "a committed transaction breaks a CHECK constraint in the serial execution"
-    bank.accounts[account] = [account, row[1] + amount]
+    state.accounts[account] = [account, row[1] + amount]
     return [[row[1] + amount]], 1
 
 
-def _replay_set(bank: SerialState, account: int, balance: int) -> tuple[list[list[Any]], int]:
-    bank.accounts[account] = [account, balance]
+def _replay_set(state: SerialState, account: int, balance: int) -> tuple[list[list[Any]], int]:
+    state.accounts[account] = [account, balance]
     return [], 1
 
 
 def _replay_insert_entry(
-    bank: SerialState, entry_id: int, source: int, target: int, amount: int
+    state: SerialState, entry_id: int, source: int, target: int, amount: int
 ) -> tuple[list[list[Any]], int]:
-    assert entry_id not in bank.ledger, "a committed INSERT finds its key taken in the serial execution"
-    bank.ledger[entry_id] = [entry_id, source, target, amount]
+    assert entry_id not in state.ledger, "a committed INSERT finds its key taken in the serial execution"
+    state.ledger[entry_id] = [entry_id, source, target, amount]
     return [], 1
 
 
-def _replay_delete_entry(bank: SerialState, entry_id: int) -> tuple[list[list[Any]], int]:
-    return [], int(bank.ledger.pop(entry_id, None) is not None)
+def _replay_delete_entry(state: SerialState, entry_id: int) -> tuple[list[list[Any]], int]:
+    return [], int(state.ledger.pop(entry_id, None) is not None)
 
 
-def _replay_range_update(bank: SerialState, limit: int) -> tuple[list[list[Any]], int]:
-    poor = [row for row in bank.accounts.values() if row[1] < limit]
-    for account, balance in poor:
-        bank.accounts[account] = [account, balance + 1]
-    return [], len(poor)
+def _replay_range_update(state: SerialState, limit: int) -> tuple[list[list[Any]], int]:
+    matching = [row for row in state.accounts.values() if row[1] < limit]
+    for account, balance in matching:
+        state.accounts[account] = [account, balance + 1]
+    return [], len(matching)
 
 
-def _replay_lock_range(bank: SerialState, limit: int) -> tuple[list[list[Any]], int]:
-    poor = sorted(list(row) for row in bank.accounts.values() if row[1] < limit)
-    return poor, len(poor)
+def _replay_lock_range(state: SerialState, limit: int) -> tuple[list[list[Any]], int]:
+    matching = sorted(list(row) for row in state.accounts.values() if row[1] < limit)
+    return matching, len(matching)
 
 
-def _replay_claimed(bank: SerialState, *accounts: int) -> tuple[list[list[Any]], int]:
+def _replay_claimed(state: SerialState, *accounts: int) -> tuple[list[list[Any]], int]:
     """Returns the claimed rows. SKIP LOCKED may skip any row, but those that it returns must be current."""
-    rows = [list(bank.accounts[account]) for account in accounts]
+    rows = [list(state.accounts[account]) for account in accounts]
     return sorted(rows, key=lambda row: row[::-1]), len(rows)
 
 
-def _replay_open(bank: SerialState, *accounts: int) -> tuple[list[list[Any]], int]:
+def _replay_open(state: SerialState, *accounts: int) -> tuple[list[list[Any]], int]:
     for account in accounts:
-        bank.accounts[account] = [account, START]
+        state.accounts[account] = [account, INITIAL_BALANCE]
     return [], len(accounts)
 
 
-def _replay_sum(bank: SerialState) -> tuple[list[list[Any]], int]:
-    balances = [row[1] for row in bank.accounts.values()]
+def _replay_sum(state: SerialState) -> tuple[list[list[Any]], int]:
+    balances = [row[1] for row in state.accounts.values()]
     return [[str(sum(balances)) if balances else None, len(balances)]], 1  # a SUM of BIGINT is NUMERIC: text
 
 
-def _replay_create(bank: SerialState, name: str) -> tuple[list[list[Any]], int]:
-    assert name not in bank.tables, "a table was created twice"
-    bank.tables[name], bank.added[name] = {}, []
+def _replay_create(state: SerialState, name: str) -> tuple[list[list[Any]], int]:
+    assert name not in state.tables, "a table was created twice"
+    state.tables[name], state.added[name] = {}, []
     return [], 0
 
 
-def _replay_create_if_missing(bank: SerialState, name: str) -> tuple[list[list[Any]], int]:
-    return ([], 0) if name in bank.tables else _replay_create(bank, name)
+def _replay_create_if_missing(state: SerialState, name: str) -> tuple[list[list[Any]], int]:
+    return ([], 0) if name in state.tables else _replay_create(state, name)
 
 
-def _replay_drop(bank: SerialState, name: str) -> tuple[list[list[Any]], int]:
-    del bank.tables[name], bank.added[name]
+def _replay_drop(state: SerialState, name: str) -> tuple[list[list[Any]], int]:
+    del state.tables[name], state.added[name]
     return [], 0
 
 
-def _replay_add_column(bank: SerialState, name: str, column: str, default: int) -> tuple[list[list[Any]], int]:
-    bank.added[name].append(default)
-    for row in bank.tables[name].values():
+def _replay_add_column(state: SerialState, name: str, column: str, default: int) -> tuple[list[list[Any]], int]:
+    state.added[name].append(default)
+    for row in state.tables[name].values():
         row.append(default)
     return [], 0
 
 
-def _replay_increment(bank: SerialState, name: str, key: int) -> tuple[list[list[Any]], int]:
-    row = bank.tables[name].get(key)
+def _replay_increment(state: SerialState, name: str, key: int) -> tuple[list[list[Any]], int]:
+    row = state.tables[name].get(key)
     if row is None:
         return [], 0
     row[1] += 1
     return [list(row)], 1
 
 
-def _replay_scan(bank: SerialState, name: str) -> tuple[list[list[Any]], int]:
-    rows = [list(row) for _, row in sorted(bank.tables[name].items())]
+def _replay_scan(state: SerialState, name: str) -> tuple[list[list[Any]], int]:
+    rows = [list(row) for _, row in sorted(state.tables[name].items())]
     return rows, len(rows)
 
 
-def _replay_group(bank: SerialState, name: str) -> tuple[list[list[Any]], int]:
+def _replay_group(state: SerialState, name: str) -> tuple[list[list[Any]], int]:
     groups: dict[int, list[int]] = {}
-    for key, row in bank.tables[name].items():
+    for key, row in state.tables[name].items():
         groups.setdefault(row[1], []).append(key)
     return [[amount, len(found), str(sum(found))] for amount, found in sorted(groups.items())], len(groups)
 
 
-def _replay_put(bank: SerialState, name: str, key: int, amount: int) -> tuple[list[list[Any]], int]:
-    assert name in bank.tables, "a committed INSERT finds no table in the serial execution"
-    assert key not in bank.tables[name], "a committed INSERT finds its key taken in the serial execution"
-    bank.tables[name][key] = [key, amount, *bank.added[name]]
+def _replay_put(state: SerialState, name: str, key: int, amount: int) -> tuple[list[list[Any]], int]:
+    assert name in state.tables, "a committed INSERT finds no table in the serial execution"
+    assert key not in state.tables[name], "a committed INSERT finds its key taken in the serial execution"
+    state.tables[name][key] = [key, amount, *state.added[name]]
     return [], 1
 
 
@@ -278,11 +278,11 @@ REPLAYS: dict[str, Any] = {
     "delete_entry": _replay_delete_entry,
     "open": _replay_open,
     "range_update": _replay_range_update,
-    **dict.fromkeys(("read", "lock", "lock_nowait"), lambda bank, account: ([[bank.accounts[account][1]]], 1)),
+    **dict.fromkeys(("read", "lock", "lock_nowait"), lambda state, account: ([[state.accounts[account][1]]], 1)),
     **dict.fromkeys(("share_range", "lock_range"), _replay_lock_range),
     "claimed": _replay_claimed,
     "sum": _replay_sum,
-    "count": lambda bank: ([[len(bank.ledger)]], 1),
+    "count": lambda state: ([[len(state.ledger)]], 1),
     "create": _replay_create,
     "create_if_missing": _replay_create_if_missing,
     "put": _replay_put,
@@ -291,7 +291,7 @@ REPLAYS: dict[str, Any] = {
     "drop": _replay_drop,
     "scan": _replay_scan,
     "group": _replay_group,
-    "schema": lambda bank, sql: ([], 0),
+    "schema": lambda state, sql: ([], 0),
 }
 
 
@@ -313,7 +313,7 @@ class OperationMix:
             self.by_shard.setdefault(shard_of(account, shards), []).append(account)
         self.kinds = {
             self.transfer: 10, self.local: 5, self.deposit: 4, self.read: 5, self.skew: 6, self.audit: 1,
-            self.contend: 3, self.overdraw: 1, self.point_read: 3, self.extra: rng.choice((3, 3, 60)),
+            self.contend: 3, self.overdraw: 1, self.point_read: 3, self.ddl: rng.choice((3, 3, 60)),
             self.delete_entry: 1.5, self.range_update: 1.5,
         }  # fmt: skip
 
@@ -378,16 +378,16 @@ class OperationMix:
 
     def range_update(self) -> Steps:
         """Returns an update by predicate, whose row locks come from its images."""
-        return [("range_update", [START + self.rng.randint(-10, 5)])]
+        return [("range_update", [INITIAL_BALANCE + self.rng.randint(-10, 5)])]
 
     def overdraw(self) -> Steps:
         one, other = self._accounts()
         return [("add", [one, 5]), ("add", [other, -1_000_000])]
 
-    def extra(self) -> Steps:
+    def ddl(self) -> Steps:
         """Returns a step that creates, alters, drops or uses one of the extra tables."""
         rng = self.rng
-        name = rng.choice(EXTRAS)
+        name = rng.choice(DDL_TABLES)
         kinds = {
             "put": 3,
             "increment": 6,
@@ -399,12 +399,12 @@ class OperationMix:
             "create_if_missing": 1.5,
         }
         kind = rng.choices(list(kinds), list(kinds.values()))[0]
-        key = rng.randint(1, EXTRA_KEYS)
+        key = rng.randint(1, DDL_KEYS)
         if kind == "add_column":
             self.columns += 1
             return [("add_column", [name, f"c{self.columns}", self.columns])]
         if kind == "put":
             return [("put", [name, key, rng.randint(1, 3)]), *rng.choice(([], [("add", [rng.choice(self.hot), 1])]))]
         if kind == "increment":
-            return [("increment", [name, key]), *rng.choice(([], [("increment", [name, key % EXTRA_KEYS + 1])]))]
+            return [("increment", [name, key]), *rng.choice(([], [("increment", [name, key % DDL_KEYS + 1])]))]
         return [(kind, [name])]

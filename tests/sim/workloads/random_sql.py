@@ -37,10 +37,10 @@ class Table:
 
 
 class Condition(NamedTuple):
-    """A WHERE clause. `named` maps the key columns that it constrains to their values."""
+    """A WHERE clause. `key_values` maps the key columns that it constrains to their values."""
 
     text: str
-    named: dict[str, str]
+    key_values: dict[str, str]
 
 
 # Maps each type of key column to the format of its literals.
@@ -77,15 +77,15 @@ def draw_table(rng: random.Random, name: str, shards: int) -> Table:
         keys["k0"] = keys["k0"][: rng.choice((1, 2))]
     found = [rng.choice(_NUMBERS).format(i) for i in range(rng.randint(1, 2))]
     columns += [f"n{i} {kind}" for i, kind in enumerate(found)]
-    message = {f"w{i}": rng.choice(list(_OTHER_COLUMNS)) for i in range(rng.randint(0, 1))}
-    columns += [f"{column} {kind.format(0)}" for column, kind in message.items()]
+    other_types = {f"w{i}": rng.choice(list(_OTHER_COLUMNS)) for i in range(rng.randint(0, 1))}
+    columns += [f"{column} {kind.format(0)}" for column, kind in other_types.items()]
     shard_by = ["k0", "k1"] if width > 1 and rng.random() < 0.2 else ["k0"]
     if width > 1 and rng.random() < 0.25:  # then a key prefix does not determine the shard
         keys = {column: keys[column] for column in rng.sample(list(keys), width)}
     sql = (
         f"CREATE TABLE {name} ({', '.join(columns)}, PRIMARY KEY ({', '.join(keys)})) SHARD BY ({', '.join(shard_by)})"
     )
-    values = {column: _OTHER_COLUMNS[kind] for column, kind in message.items()}
+    values = {column: _OTHER_COLUMNS[kind] for column, kind in other_types.items()}
     return Table(name, sql, keys, shard_by, [f"n{i}" for i in range(len(found))], values)
 
 
@@ -144,9 +144,9 @@ class SqlGenerator:
         for counted, added in rng.choice((((one, other), (other, one)), ((one, one), (other, other)))):
             text = " AND ".join(f"{column} = {value}" for column, value in zip(names[:width], counted, strict=True))
             key = [*added, *(self._value(table, column) for column in names[width:])]
-            look = Statement(f"SELECT count(*) FROM {table.name} WHERE {text}")
+            select = Statement(f"SELECT count(*) FROM {table.name} WHERE {text}")
             add = f"INSERT INTO {table.name} ({', '.join(names)}) VALUES ({', '.join(key)})"
-            found.append([look, Statement(add)])
+            found.append([select, Statement(add)])
         return found
 
     def _any(self, table: Table) -> Statement:
@@ -174,7 +174,7 @@ class SqlGenerator:
         rng = self.rng
         columns = [*table.keys, *(c for c in table.columns if c not in table.keys and rng.random() < 0.7)]
         rows = [
-            [where.named.get(column) or self._value(table, column) for column in columns]
+            [where.key_values.get(column) or self._value(table, column) for column in columns]
             for _ in range(rng.choice((1, 1, 2)))
         ]
         listed = ", ".join(f"({', '.join(row)})" for row in rows)
@@ -202,15 +202,15 @@ class SqlGenerator:
     def _select(self, table: Table, where: Condition | None = None) -> Statement:
         where = self._where(table) if where is None else where
         number = self.rng.choice(table.numbers)
-        what = self.rng.choice(("*", "*", "count(*)", f"count(*), sum({number})", f"max({number})"))
+        targets = self.rng.choice(("*", "*", "count(*)", f"count(*), sum({number})", f"max({number})"))
         tail = ""
         if self.rng.random() < 0.15:
-            what, tail = f"{number}, count(*)", f" GROUP BY {number}"
-        elif what == "*" and self.rng.random() < 0.2:
+            targets, tail = f"{number}, count(*)", f" GROUP BY {number}"
+        elif targets == "*" and self.rng.random() < 0.2:
             tail = f" ORDER BY {', '.join(table.keys)} LIMIT 2"
-        if what == "*" and self.rng.random() < 0.25:
+        if targets == "*" and self.rng.random() < 0.25:
             tail += self.rng.choice((" FOR UPDATE", " FOR SHARE"))
-        return Statement(f"SELECT {what} FROM {table.name}{where.text}{tail}")
+        return Statement(f"SELECT {targets} FROM {table.name}{where.text}{tail}")
 
     def _where(self, table: Table) -> Condition:
         """Draws a condition on the full key, a key prefix, the shard key or another column, or no condition."""
@@ -231,27 +231,27 @@ class SqlGenerator:
         rng, names = self.rng, list(table.keys)
         if kind != "key":
             names = table.shard_by if kind == "shard" else names[: rng.randint(1, len(names) - 1)]
-        named = {column: self._value(table, column) for column in names}
+        key_values = {column: self._value(table, column) for column in names}
         texts = [
             f"{column} IN ({value}, {self._value(table, column)})" if rng.random() < 0.2 else f"{column} = {value}"
-            for column, value in named.items()
+            for column, value in key_values.items()
         ]
         if kind == "prefix" and rng.random() < 0.25:
             column = list(table.keys)[len(names)]
             texts.append(f"{column} {rng.choice(('<=', '>'))} {self._value(table, column)}")
         if rng.random() < 0.25:
-            texts = [self._fails_on_some(table), *texts, *self._named_again(table, named)]
-        return Condition(" WHERE " + " AND ".join(texts), named)
+            texts = [self._fails_on_some(table), *texts, *self._extra_condition(table, key_values)]
+        return Condition(" WHERE " + " AND ".join(texts), key_values)
 
     def _fails_on_some(self, table: Table) -> str:
         """Returns a condition that fails on rows with a 0. An error reveals data, so only locked rows may cause it."""
         return f"2 / {self.rng.choice(table.numbers)} >= 0"
 
-    def _named_again(self, table: Table, named: dict[str, str]) -> list[str]:
+    def _extra_condition(self, table: Table, key_values: dict[str, str]) -> list[str]:
         """Sometimes constrains a column a second time: to the same value, to other values, or to NULL."""
-        column = self.rng.choice(list(named))
+        column = self.rng.choice(list(key_values))
         again = f"{column} IN ({self._value(table, column)}, {self._value(table, column)})"
-        same, nothing = f"{column} = {named[column]}", f"{column} IN (NULL, NULL)"
+        same, nothing = f"{column} = {key_values[column]}", f"{column} IN (NULL, NULL)"
         return self.rng.choice(([], [], [same], [again], [again], [nothing]))
 
     def _returning(self) -> str:

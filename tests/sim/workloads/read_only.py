@@ -13,7 +13,7 @@ from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.workloads.lists import ROWS
-from tests.sim.workloads.operations import ACCOUNTS, START
+from tests.sim.workloads.operations import ACCOUNTS, INITIAL_BALANCE
 from tests.sim.workloads.sessions import MAX_CLAIMED, SessionClient
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, COMMITTED, Reply, TxnStatus
@@ -31,11 +31,11 @@ class ReadOnlyClient(SessionClient):
     def __init__(self, simulation: Simulation, rng: random.Random, number: int) -> None:
         super().__init__(simulation, rng, number)
         self.is_large = False
-        self.of_lists = rng.random() < 0.5
+        self.reads_lists = rng.random() < 0.5
 
     def _step(self) -> tuple[str, list[Any]]:
         rng, account = self.rng, self.rng.choice(self.hot)
-        if self.of_lists:
+        if self.reads_lists:
             row = account % ROWS
             return rng.choice((("items", [row]), ("value", [row]), ("read_all", []), ("read_set", [row])))
         kind = rng.random()
@@ -43,7 +43,11 @@ class ReadOnlyClient(SessionClient):
             return rng.choice(("read", "read", "read", "lock", "lock_nowait")), [account]
         if kind < 0.8:
             return "claim", [rng.randint(1, MAX_CLAIMED)]
-        return ("sum", []) if kind < 0.9 else (rng.choice(("lock_range", "share_range")), [START + rng.randint(-6, 3)])
+        return (
+            ("sum", [])
+            if kind < 0.9
+            else (rng.choice(("lock_range", "share_range")), [INITIAL_BALANCE + rng.randint(-6, 3)])
+        )
 
     def end(self) -> None:
         """Commits a scripted reader if it has run its script."""
@@ -91,16 +95,18 @@ class ReadOnlyWorkload:
         self.simulation.schedule.later(reader.rng.randint(until // 10, until), reader.end)
 
     def check_fences(self) -> None:
-        for is_late in (True, False):
+        for is_too_old in (True, False):
             # A handover to the preferred leader may abort the transaction, so it gets several tries.
             for _ in range(TRIES):
-                state = self._fence_one(is_late)
+                state = self._fence_one(is_too_old)
                 count(f"fence of a read-only transaction: {state}")
-                if state == COMMITTED or not is_late:
+                if state == COMMITTED or not is_too_old:
                     break
-            require(not is_late or state == COMMITTED, ONE_DECISION, f"a reader was {state} each time after the faults")
+            require(
+                not is_too_old or state == COMMITTED, ONE_DECISION, f"a reader was {state} each time after the faults"
+            )
 
-    def _fence_one(self, is_late: bool) -> str:
+    def _fence_one(self, is_too_old: bool) -> str:
         """Fences a reader during or after its commit, checks that both get the same outcome, and returns it."""
         simulation, rng, until = self.simulation, self._rng, self.simulation.sessions.until
         for _ in range(TRIES):
@@ -114,7 +120,7 @@ class ReadOnlyWorkload:
         reader.end()
         operation = reader.operation
         assert operation is not None, "the reader did not send its commit"
-        if is_late:
+        if is_too_old:
             until(lambda: operation.response is not None, "a commit got no answer after the faults")
         else:
             simulation.cluster.run(rng.randint(0, 6 * MS))

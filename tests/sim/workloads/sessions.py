@@ -18,7 +18,15 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.faults import FAULT_IDS, FAULT_PHASE
 from tests.sim.tracing import formatting
 from tests.sim.workloads import spills
-from tests.sim.workloads.operations import ACCOUNTS, CONTENDED_IDS, START, Operation, Steps, as_received, statement
+from tests.sim.workloads.operations import (
+    ACCOUNTS,
+    CONTENDED_IDS,
+    INITIAL_BALANCE,
+    Operation,
+    Steps,
+    as_received,
+    statement,
+)
 from txstore.errors import UNKNOWN, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
@@ -28,11 +36,11 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
 TIMEOUT_MS = 1_500
-NAMES = ("a", "b")
-VERBS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVEPOINT: "saves", ROLLBACK_TO: "rolls back to"}
+SAVEPOINT_NAMES = ("a", "b")
+ACTIONS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVEPOINT: "saves", ROLLBACK_TO: "rolls back to"}
 NOT_OPEN, NOT_AVAILABLE = "25P01", "55P03"
 MAX_CLAIMED = 3
-OLD_MS = 12_000
+SHORT_LIFETIME_MS = 12_000
 FENCED = "8 progress of the fenced"
 POLLS = 100  # polls, 50 ms apart
 FENCE_POLLS = 10  # far shorter than the idle timeout, which would also end the transaction
@@ -46,7 +54,7 @@ class SessionWorkload:
         self.simulation = simulation
         self.seed = seed
         self.begun = 0
-        self.is_over = False  # after the faults, open transactions finish because others need their locks
+        self.is_healed = False  # after the faults, open transactions finish because others need their locks
         self.clients: list[SessionClient] = []
         self._lookup_rng = random.Random(f"{seed} fates of sessions")  # mutant_seeds.json depends on this label
 
@@ -74,10 +82,12 @@ class SessionWorkload:
 
     def _look_up_or_fence(self) -> None:
         """Asks for the status of a recent transaction, open or not, or fences it."""
-        rng, known = self._lookup_rng, [each.id for each in self.clients if each.id]
-        if known:
-            here = self.simulation.cluster.members()
-            self.simulation.look_up_status(ids.from_text(rng.choice(known[-3:])), rng.random() < 0.2, rng.choice(here))
+        rng, txn_ids = self._lookup_rng, [each.id for each in self.clients if each.id]
+        if txn_ids:
+            members = self.simulation.cluster.members()
+            self.simulation.look_up_status(
+                ids.from_text(rng.choice(txn_ids[-3:])), rng.random() < 0.2, rng.choice(members)
+            )
 
     def look_up_soon(self, txn: bytes) -> None:
         """Sometimes asks for a transaction's status while it is being decided."""
@@ -86,8 +96,8 @@ class SessionWorkload:
                 self._lookup_rng.choice(self.simulation.cluster.members()),
                 self._lookup_rng.randint(1_000, 12_000),
             )
-            ask = partial(self.simulation.look_up_status, txn, False, node)
-            self.simulation.cluster.timeline.at(delay, ask)
+            send = partial(self.simulation.look_up_status, txn, False, node)
+            self.simulation.cluster.timeline.at(delay, send)
 
     def fence_one(self) -> None:
         """Checks after the faults that a transaction with a lock is active until a fence promptly aborts it."""
@@ -125,12 +135,12 @@ class SessionClient:
         self.node = rng.choice(simulation.cluster.members())
         self.seq = self.answered = 0
         self.is_large = simulation.seed in spills.SEEDS  # it writes more, and uses more savepoints
-        self.left = rng.randint(1, 12 if self.is_large else 5)  # requests to send before the end
+        self.steps_left = rng.randint(1, 12 if self.is_large else 5)  # requests to send before the end
         # A slow client finishes just as its transaction reaches the maximum age.
-        self.is_slow = rng.random() < 0.05 and simulation.cluster.constants.interactive_lives_ms <= OLD_MS
+        self.is_slow = rng.random() < 0.05 and simulation.cluster.constants.interactive_lives_ms <= SHORT_LIFETIME_MS
         self.steps: Steps = []
         self.results: list[Result] = []
-        self.saved: dict[str, int] = {}  # savepoint -> the number of steps before it
+        self.savepoints: dict[str, int] = {}  # savepoint -> the number of steps before it
         self.balances_read: dict[int, int] = {}
         self.hot = rng.sample(range(ACCOUNTS), 3)
         self.operation: Operation | None = None
@@ -142,7 +152,7 @@ class SessionClient:
             return
         driver = process.driver
 
-        def ask() -> None:
+        def send() -> None:
             driver.gateway.interactive.begin(0, b"", callback)
             driver.wake()
 
@@ -151,7 +161,7 @@ class SessionClient:
                 self.id, self.begun_at = begun.id, self.simulation.cluster.timeline.now
                 self._pause()
 
-        process.do(ask)
+        process.execute(send)
 
     # -- choosing the next request
 
@@ -161,34 +171,34 @@ class SessionClient:
                 self._request(RUN, self.script)
             return
         pause = 4 * SECOND if self.rng.random() < 0.03 else self.rng.choice(PAUSES)
-        if self.is_slow and not self.simulation.sessions.is_over:
+        if self.is_slow and not self.simulation.sessions.is_healed:
             pause = self._slow_pause()
         self.simulation.cluster.timeline.at(pause, self._next)
 
     def _slow_pause(self) -> int:
         """Returns a pause of two seconds, or the pause that ends within milliseconds of the maximum age."""
         cluster = self.simulation.cluster
-        left = self.begun_at + cluster.constants.interactive_lives_ms * MS - cluster.timeline.now
-        if left < 3 * SECOND:
-            self.left = 0
-            return max(0, left + self.rng.randint(-60 * MS, 10 * MS))
-        self.left = 2
+        time_left = self.begun_at + cluster.constants.interactive_lives_ms * MS - cluster.timeline.now
+        if time_left < 3 * SECOND:
+            self.steps_left = 0
+            return max(0, time_left + self.rng.randint(-60 * MS, 10 * MS))
+        self.steps_left = 2
         return 2 * SECOND
 
     def _next(self) -> None:
         rng = self.rng
-        self.left = -1 if self.simulation.sessions.is_over else self.left - 1
-        if self.left < 0:
+        self.steps_left = -1 if self.simulation.sessions.is_healed else self.steps_left - 1
+        if self.steps_left < 0:
             if rng.random() < 0.05:
                 count("interactive transaction abandoned")
             elif rng.random() < 0.1:
                 self._request(ROLLBACK)
             else:
                 self._commit()
-        elif rng.random() < (0.7 if self.is_large and not self.saved else 0.15):
-            self._request(SAVEPOINT, name=rng.choice(NAMES))
-        elif self.saved and rng.random() < (0.3 if self.is_large else 0.2):
-            self._request(ROLLBACK_TO, name=rng.choice(list(self.saved)))
+        elif rng.random() < (0.7 if self.is_large and not self.savepoints else 0.15):
+            self._request(SAVEPOINT, name=rng.choice(SAVEPOINT_NAMES))
+        elif self.savepoints and rng.random() < (0.3 if self.is_large else 0.2):
+            self._request(ROLLBACK_TO, name=rng.choice(list(self.savepoints)))
         elif self.is_large and rng.random() < 0.5:
             self._request(RUN, [self._large_step(number) for number in range(rng.randint(1, 3))])
         else:
@@ -196,21 +206,21 @@ class SessionClient:
 
     def _large_step(self, number: int) -> tuple[str, list[Any]]:
         """Returns a write of many rows, or one that deletes or inserts a row that the client may have written."""
-        rng, own = self.rng, [arguments[0] for step_name, arguments in self.steps if step_name == "insert_entry"]
+        rng, inserted = self.rng, [arguments[0] for step_name, arguments in self.steps if step_name == "insert_entry"]
         entry_id = FAULT_IDS * 3 + 1_000 * self.number + 100 * (number + 1) + self.seq
         steps: Steps = [
-            ("range_update", [START + rng.randint(-3, 10)]),
+            ("range_update", [INITIAL_BALANCE + rng.randint(-3, 10)]),
             ("insert_entry", [rng.choice((entry_id, entry_id, rng.randrange(CONTENDED_IDS))), 0, 0, 1]),
-            ("delete_entry", [rng.choice([*own, rng.randrange(CONTENDED_IDS)])]),
+            ("delete_entry", [rng.choice([*inserted, rng.randrange(CONTENDED_IDS)])]),
             (rng.choice(("sum", "count")), []),
         ]
         return rng.choice(steps)
 
     def _step(self) -> tuple[str, list[Any]]:
         rng, account = self.rng, self.rng.choice(self.hot)
-        known = [each for each in self.hot if each in self.balances_read]
-        if known and rng.random() < 0.6:
-            account = rng.choice(known)
+        already_read = [each for each in self.hot if each in self.balances_read]
+        if already_read and rng.random() < 0.6:
+            account = rng.choice(already_read)
             return "set", [account, max(0, self.balances_read.pop(account) + rng.randint(-3, 3))]
         kind = rng.random()
         if kind < 0.24:
@@ -220,7 +230,7 @@ class SessionClient:
         if kind < 0.56:
             return "claim", [rng.randint(1, MAX_CLAIMED)]
         if kind < 0.58:
-            return rng.choice(("lock_range", "share_range")), [START + rng.randint(-6, 3)]
+            return rng.choice(("lock_range", "share_range")), [INITIAL_BALANCE + rng.randint(-6, 3)]
         if kind < 0.6:
             return "sum", []
         if kind < 0.65:
@@ -236,7 +246,7 @@ class SessionClient:
         operation = Operation(number, steps, self.node, locked=True, timeout_ms=TIMEOUT_MS)
         operation.start_ts, operation.begun_at = simulation.max_acknowledged_ts, simulation.cluster.timeline.now
         operation.txns = [ids.from_text(self.id)]
-        simulation.monitor.of_txn[operation.txns[0]] = operation
+        simulation.monitor.by_txn[operation.txns[0]] = operation
         simulation.operations.append(operation)
         self.operation = operation
         simulation.sessions.look_up_soon(operation.txns[0])
@@ -244,27 +254,27 @@ class SessionClient:
 
     # -- requests and answers
 
-    def _request(self, verb: int, steps: Steps | None = None, name: str = "") -> None:
+    def _request(self, op: int, steps: Steps | None = None, name: str = "") -> None:
         self.seq += 1
         statements = [statement(step_name, arguments) for step_name, arguments in steps or []]
-        self._send(TxnRequest(0, self.id, verb, self.seq, statements, name, TIMEOUT_MS), steps or [], 3)
+        self._send(TxnRequest(0, self.id, op, self.seq, statements, name, TIMEOUT_MS), steps or [], 3)
 
     def _send(self, message: TxnRequest, steps: Steps, tries: int) -> None:
         """Sends the request to the client's node or to a random one, and resends it if no answer comes."""
         cluster = self.simulation.cluster
         node = self.node if self.rng.random() < 0.6 else self.rng.choice(cluster.members())
         process = cluster.nodes[node].process
-        cluster.log_event(f"session {self.number} {VERBS[message.verb]} {steps or message.name}", node, ">")
+        cluster.log_event(f"session {self.number} {ACTIONS[message.op]} {steps or message.name}", node, ">")
         if process is not None and process.driver is not None:
             driver = process.driver
 
-            def ask() -> None:
+            def send() -> None:
                 driver.gateway.interactive.handle(
                     message, lambda end: self._on_response(node, message, steps, as_received(end))
                 )
                 driver.wake()
 
-            process.do(ask)
+            process.execute(send)
         if tries:
             cluster.timeline.at((TIMEOUT_MS + 200) * MS, lambda: self._on_timeout(message, steps, tries))
 
@@ -284,19 +294,19 @@ class SessionClient:
         self.answered = message.seq
         text = formatting.answer(end) if isinstance(end, StoreError) else "answered"
         self.simulation.cluster.log_event(f"session {self.number} gets {text}", node, "<")
-        if message.verb == COMMIT:
+        if message.op == COMMIT:
             self._on_end(end)
         elif isinstance(end, StoreError):
-            if message.verb != ROLLBACK:
+            if message.op != ROLLBACK:
                 self._on_error(end)
         else:
             self._on_done(message, steps, end)
 
     def _on_done(self, message: TxnRequest, steps: Steps, end: Any) -> None:
-        if message.verb == ROLLBACK:
+        if message.op == ROLLBACK:
             return
-        if message.verb == RUN:
-            self.steps += [_known(step, result) for step, result in zip(steps, end, strict=True)]
+        if message.op == RUN:
+            self.steps += [_replayable(step, result) for step, result in zip(steps, end, strict=True)]
             self.results += end
             for (step_name, arguments), result in zip(steps, end, strict=True):
                 if step_name in ("read", "lock", "lock_nowait") and result.rows:
@@ -304,18 +314,18 @@ class SessionClient:
                 elif step_name in ("claim", "lock_range"):
                     self.balances_read.update(result.rows)
                     self.hot += [account for account, _ in result.rows if account not in self.hot]
-        elif message.verb == SAVEPOINT:
-            self.saved.pop(message.name, None)
-            self.saved[message.name] = len(self.steps)
+        elif message.op == SAVEPOINT:
+            self.savepoints.pop(message.name, None)
+            self.savepoints[message.name] = len(self.steps)
         else:
             count("rollback to a savepoint")
             self._undo(message.name)
         self._pause()
 
     def _undo(self, name: str) -> None:
-        kept = self.saved[name]
-        while next(reversed(self.saved)) != name:
-            self.saved.popitem()
+        kept = self.savepoints[name]
+        while next(reversed(self.savepoints)) != name:
+            self.savepoints.popitem()
         del self.steps[kept:], self.results[kept:]
         self.balances_read.clear()
 
@@ -323,9 +333,13 @@ class SessionClient:
         """Rolls back to a savepoint after a failed statement if possible. Otherwise the transaction ends."""
         if error.info.sqlstate == NOT_AVAILABLE:
             count("row that NOWAIT did not wait for")
-        if error.info.sqlstate in ("23514", "02000", "23505", "23503", NOT_AVAILABLE) and self.saved and self.left > 0:
+        if (
+            error.info.sqlstate in ("23514", "02000", "23505", "23503", NOT_AVAILABLE)
+            and self.savepoints
+            and self.steps_left > 0
+        ):
             count("statement failed in an interactive transaction")
-            self._request(ROLLBACK_TO, name=self.rng.choice(list(self.saved)))
+            self._request(ROLLBACK_TO, name=self.rng.choice(list(self.savepoints)))
         elif error.info.detail.get("age"):
             count("interactive transaction lost")
         else:
@@ -343,10 +357,10 @@ class SessionClient:
             end = Reply(end.id, end.state, end.commit_ts, 1, end.shards, self.results, end.ts)
             simulation.max_acknowledged_ts = max(simulation.max_acknowledged_ts, end.commit_ts, end.ts)
         operation.response = end
-        operation.end_ts = max(simulation.max_acknowledged_ts, simulation.model.newest)
+        operation.end_ts = max(simulation.max_acknowledged_ts, simulation.model.max_commit_ts)
 
 
-def _known(step: tuple[str, list[Any]], result: Result) -> tuple[str, list[Any]]:
+def _replayable(step: tuple[str, list[Any]], result: Result) -> tuple[str, list[Any]]:
     """Replaces a claim with the rows that it returned, so that it can be replayed."""
     step_name, _ = step
     return ("claimed", [account for account, _ in result.rows]) if step_name == "claim" else step

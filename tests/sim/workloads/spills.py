@@ -19,5 +19,5 @@ def limits(seed: int) -> AbstractContextManager[Any]:
     """Sets the limits for this seed's run."""
     if seed not in SEEDS:
         return nullcontext()
-    kept, spilled = random.Random(f"{seed} spills").choice(((0, 0), (0, 0), (0, 1), (1, 0), (2, 2)))
-    return patch.multiple(spilling, MAX_BUFFERED_ROWS=kept, SPILL_ROWS=spilled)
+    buffered, spilled = random.Random(f"{seed} spills").choice(((0, 0), (0, 0), (0, 1), (1, 0), (2, 2)))
+    return patch.multiple(spilling, MAX_BUFFERED_ROWS=buffered, SPILL_ROWS=spilled)

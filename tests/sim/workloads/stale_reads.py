@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count, counted
 from tests.sim.env.timeline import MS, SECOND
-from tests.sim.workloads.operations import ACCOUNTS, EXTRAS, Operation, Steps
+from tests.sim.workloads.operations import ACCOUNTS, DDL_TABLES, Operation, Steps
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.requests import Reply
 
@@ -49,12 +49,12 @@ class StaleReads:
 
     def _read(self, rng: random.Random, node: int, staleness_ms: int, left: int) -> None:
         token = rng.choice((0, 0, self._acknowledged[-1][1], rng.choice(self._acknowledged)[1]))
-        self.ask(_draw(rng), node, staleness_ms, token, rng.choice((400, 1_500, 4_000)))
+        self.submit(_draw(rng), node, staleness_ms, token, rng.choice((400, 1_500, 4_000)))
         if left > 1:
             pause = rng.choice(PAUSES)
             self.simulation.cluster.timeline.at(pause, lambda: self._read(rng, node, staleness_ms, left - 1))
 
-    def ask(self, steps: Steps, node: int, staleness_ms: int, token: int, timeout_ms: int = 4_000) -> Operation:
+    def submit(self, steps: Steps, node: int, staleness_ms: int, token: int, timeout_ms: int = 4_000) -> Operation:
         simulation = self.simulation
         operation = Operation(
             len(simulation.operations),
@@ -94,7 +94,7 @@ class StaleReads:
         for node in self.simulation.cluster.members():
             before = counted["follower read"]
             for _ in range(MAX_TRIES):
-                self.ask([("sum", [])], node, 4_000, 0)
+                self.submit([("sum", [])], node, 4_000, 0)
                 self.simulation._run(SECOND // 10)
                 if counted["follower read"] > before:
                     break
@@ -107,4 +107,4 @@ def _draw(rng: random.Random) -> Steps:
         return rng.choice(([("sum", [])], [("sum", []), ("count", [])], [("read_all", [])]))
     if kind < 0.6:
         return [("read", [account]) for account in rng.sample(range(ACCOUNTS), rng.choice((1, 2)))]
-    return [(rng.choice(("scan", "scan", "group")), [rng.choice(EXTRAS)])]
+    return [(rng.choice(("scan", "scan", "group")), [rng.choice(DDL_TABLES)])]

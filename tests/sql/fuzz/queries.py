@@ -35,7 +35,7 @@ class Query(NamedTuple):
     is_ordered: bool = False
 
 
-class Queries:
+class QueryGenerator:
     """Makes one statement. If it `has_parameters`, `finish` turns some of its values into parameters."""
 
     def __init__(self, rng: random.Random, tables: dict[str, Table], has_parameters: bool) -> None:
@@ -54,19 +54,19 @@ class Queries:
 
     # -- expressions
 
-    def given(self, value: Any) -> str:
+    def argument(self, value: Any) -> str:
         if not self._has_parameters or self.chance(0.3):
             return literal(value)
         self._values.append(value)
         return f"@{len(self._values) - 1}"
 
     def value(self, kind: Kind) -> str:
-        return self.given(None if self.chance(0.03) else self.rng.choice(kind.values))
+        return self.argument(None if self.chance(0.03) else self.rng.choice(kind.values))
 
     def constant(self, kind: Kind) -> Item:
         return Item(f"{self.value(kind)}::{kind.types[0]}", kind)
 
-    def like(self, items: list[Item], kind: Kind, mixes: bool = False) -> Item:
+    def of_kind(self, items: list[Item], kind: Kind, mixes: bool = False) -> Item:
         """Returns a column of this kind, or else a constant. If it `mixes`, a comparable kind may serve too."""
         kinds = next((group for group in COMPARABLE if kind in group and mixes and self.chance(0.3)), (kind,))
         return self.rng.choice([each for each in items if each.kind in kinds] or [self.constant(kind)])
@@ -76,11 +76,11 @@ class Queries:
         if self.chance(0.8):
             return item
         exprs = [*item.kind.exprs, "coalesce({0}, {1})", "nullif({0}, {1})", "CASE WHEN {2} THEN {0} ELSE {1} END"]
-        other = self.constant(item.kind) if self.chance(0.5) else self.like(items, item.kind)
+        other = self.constant(item.kind) if self.chance(0.5) else self.of_kind(items, item.kind)
         sql = self.rng.choice(exprs + ["{0} + {1}"] * (item.kind == INT))
-        return Item(f"({sql.format(item.sql, other.sql, self._test(self.rng.choice(items)))})", item.kind)
+        return Item(f"({sql.format(item.sql, other.sql, self._predicate(self.rng.choice(items)))})", item.kind)
 
-    def _test(self, item: Item) -> str:
+    def _predicate(self, item: Item) -> str:
         sql, kind, no = item.sql, item.kind, "NOT " * self.chance(0.2)
         tests = [
             *[lambda: f"{sql} {self.rng.choice(OPERATORS)} {self.value(kind)}"] * 5,
@@ -89,19 +89,24 @@ class Queries:
             lambda: f"{sql} {no}BETWEEN {self.value(kind)} AND {self.value(kind)}",
             lambda: f"{sql} IS {self.rng.choice(('', 'NOT '))}NULL",
             lambda: f"{sql} IS {no}DISTINCT FROM {self.value(kind)}",
-            lambda: f"{sql} {self.rng.choice(OPERATORS)} {self.like([], kind).sql}",
+            lambda: f"{sql} {self.rng.choice(OPERATORS)} {self.of_kind([], kind).sql}",
         ]
         if kind not in (ARRAY, JSONB):
             values = self.rng.choices([*kind.values, None], k=self.rng.randrange(6))
-            tests += [lambda: f"{sql} {self.rng.choice(('= ANY', '= ANY', '<> ALL', '< ANY'))} ({self.given(values)})"]
+            tests += [
+                lambda: f"{sql} {self.rng.choice(('= ANY', '= ANY', '<> ALL', '< ANY'))} ({self.argument(values)})"
+            ]
         if kind == TEXT:
-            tests += [lambda: f"{sql} {no}LIKE {self.given(self.rng.choice(('a%', '%b', '_', 'A_')))}"]
+            tests += [lambda: f"{sql} {no}LIKE {self.argument(self.rng.choice(('a%', '%b', '_', 'A_')))}"]
         return self.rng.choice(tests)()
 
-    def link(self, one: list[Item], other: list[Item], sign: str = "=") -> str:
+    def join_qual(self, one: list[Item], other: list[Item], sign: str = "=") -> str:
         kinds = {each.kind for each in other}
         left = self.rng.choice([each for each in one if each.kind in kinds or self.chance(0.1)] or one)
-        operands = [self.expression(one, left).sql, self.expression(other, self.like(other, left.kind, mixes=True)).sql]
+        operands = [
+            self.expression(one, left).sql,
+            self.expression(other, self.of_kind(other, left.kind, mixes=True)).sql,
+        ]
         return f" {sign} ".join(self.rng.sample(operands, 2))
 
     def condition(self, source: Source, depth: int) -> str:
@@ -109,13 +114,12 @@ class Queries:
         if roll < 0.25 and source.hints:
             return self.rng.choice(source.hints)
         if roll < 0.6:
-            return self._test(self.expression(items))
+            return self._predicate(self.expression(items))
         if roll < 0.66:
-            return self.link(items, items, self.rng.choice((*OPERATORS, "IS NOT DISTINCT FROM")))
+            return self.join_qual(items, items, self.rng.choice((*OPERATORS, "IS NOT DISTINCT FROM")))
         if roll < 0.76 or depth <= 0:
-            return (
-                f"{'NOT ' * self.chance(0.2)}({self.condition(source, depth)} OR {self._test(self.expression(items))})"
-            )
+            no = "NOT " * self.chance(0.2)
+            return f"{no}({self.condition(source, depth)} OR {self._predicate(self.expression(items))})"
         return self._sublink(items, depth - 1)
 
     def _sublink(self, items: list[Item], depth: int) -> str:
@@ -131,7 +135,7 @@ class Queries:
 
     def scalar(self, depth: int, outer: list[Item], kind: Kind) -> Item:
         source = self.joined(depth, self.rng.choice((1, 1, 1, 2)))
-        item, rest = self.like(source.items, kind), f"FROM {source.sql}{self.where(source, depth, outer)}"
+        item, rest = self.of_kind(source.items, kind), f"FROM {source.sql}{self.where(source, depth, outer)}"
         if kind.has_min and self.chance(0.5):
             call = self.rng.choice(("min", "max", "count") if kind == INT else ("min", "max"))
             return Item(f"(SELECT {call}({item.sql}) {rest})", kind)
@@ -139,7 +143,7 @@ class Queries:
 
     def where(self, source: Source, depth: int, outer: Sequence[Item] = ()) -> str:
         parts = [self.condition(source, depth) for _ in range(self.rng.choice((0, 0, 1, 1, 1, 2)))]
-        parts += [self.link(source.items, list(outer), "=" if self.chance(0.85) else "<")] if outer else []
+        parts += [self.join_qual(source.items, list(outer), "=" if self.chance(0.85) else "<")] if outer else []
         return f" WHERE {' AND '.join(parts)}" if parts else ""
 
     # -- sources
@@ -156,7 +160,7 @@ class Queries:
                 Item(NAME.sub(rf"{alias}.\g<0>", f"({key})"), table.column(NAME.findall(key)[0]).kind)
                 for key in index.keys[: self.rng.randint(1, len(index.keys))]
             ]
-            parts = [*(f"{key.sql} = {self.value(key.kind)}" for key in keys[:-1]), self._test(keys[-1])]
+            parts = [*(f"{key.sql} = {self.value(key.kind)}" for key in keys[:-1]), self._predicate(keys[-1])]
             parts += [NAME.sub(rf"{alias}.\g<0>", index.condition)] if index.condition and self.chance(0.8) else []
             hints.append(" AND ".join(parts))
         return Source(f"{table.name} AS {alias}", items, hints)
@@ -186,8 +190,8 @@ class Queries:
             keyword = "LEFT JOIN"  # PostgreSQL can plan a full join only with an equality between its sides
         both = Source("", left.items + right.items, [*left.hints, *right.hints])
         linked = [each for each in left.items if keyword != "FULL JOIN" or each.kind in kinds]
-        parts = [self.link(linked, right.items, "=" if keyword == "FULL JOIN" or self.chance(0.93) else "<")]
-        parts += [self.link(left.items, right.items)] if self.chance(0.15) else []
+        parts = [self.join_qual(linked, right.items, "=" if keyword == "FULL JOIN" or self.chance(0.93) else "<")]
+        parts += [self.join_qual(left.items, right.items)] if self.chance(0.15) else []
         parts += [self.condition(both, 0)] if self.chance(0.25) else []
         condition = "true" if right.sql.startswith("LATERAL") and self.chance(0.7) else " AND ".join(parts)
         return both._replace(sql=f"({left.sql} {keyword} {right.sql} ON {condition})")
@@ -196,15 +200,15 @@ class Queries:
 
     def statement(self) -> Query:
         """The queries of WITH count as tables afterwards."""
-        named = []
+        ctes = []
         for _ in range(self.rng.choice((0, 0, 0, 0, 0, 0, 1, 2))):
             query, name = self.query(1), self.alias()
             columns = [Column(f"c{at}", kind.types[0]) for at, kind in enumerate(query.kinds)]
             hint = self.rng.choice(("", "MATERIALIZED ", "NOT MATERIALIZED "))
-            named.append(f"{name} ({', '.join(each.name for each in columns)}) AS {hint}({query.sql})")
+            ctes.append(f"{name} ({', '.join(each.name for each in columns)}) AS {hint}({query.sql})")
             self.tables += [Table(name, columns=columns)] * 3
         query = self.query(self.rng.choice((0, 1, 1, 1, 2)), is_top=True)
-        return query._replace(sql=f"WITH {', '.join(named)} {query.sql}") if named else query
+        return query._replace(sql=f"WITH {', '.join(ctes)} {query.sql}") if ctes else query
 
     def query(self, depth: int, outer: Sequence[Item] = (), kinds: Sequence[Kind] = (), is_top: bool = False) -> Query:
         """Returns a query whose columns have these `kinds`, if there are any. It may refer to the `outer` columns."""
@@ -214,56 +218,56 @@ class Queries:
             query = Query(f"({left.sql}) {self.rng.choice(SET_OPERATIONS)} ({right.sql})", left.kinds)
             return self._ordered(query) if self.chance(0.3) else query
         source = self.joined(depth, self.rng.choice((1, 1, 2, 2, 2, 3) if is_top else (1, 1, 1, 2)))
-        listed, rest = self._listed(source, depth, kinds), f"FROM {source.sql}{self.where(source, depth, outer)}"
+        targets, rest = self._targets(source, depth, kinds), f"FROM {source.sql}{self.where(source, depth, outer)}"
         shape = self.rng.choice([self._plain] * 7 + [self._grouped] * 2 + [self._windowed, self._distinct])
-        query = shape(source, listed, rest, not kinds)
+        query = shape(source, targets, rest, not kinds)
         is_open = not query.is_ordered and self.chance(0.55 if is_top else 0.2)
         return self._ordered(query) if is_open else query
 
-    def _listed(self, source: Source, depth: int, kinds: Sequence[Kind]) -> list[Item]:
+    def _targets(self, source: Source, depth: int, kinds: Sequence[Kind]) -> list[Item]:
         """Often takes all columns from one table, so that its first rows can answer ORDER BY … LIMIT."""
         if kinds:
-            return [self.expression(source.items, self.like(source.items, kind)) for kind in kinds]
+            return [self.expression(source.items, self.of_kind(source.items, kind)) for kind in kinds]
         alias = self.rng.choice(source.items).sql.partition(".")[0] + "." if self.chance(0.4) else ""
         items = [each for each in source.items if each.sql.startswith(alias)]
-        listed = [self.expression(items) for _ in range(self.rng.randint(1, 4))]
-        return listed + ([self.scalar(depth - 1, source.items, INT)] if depth > 0 and self.chance(0.15) else [])
+        targets = [self.expression(items) for _ in range(self.rng.randint(1, 4))]
+        return targets + ([self.scalar(depth - 1, source.items, INT)] if depth > 0 and self.chance(0.15) else [])
 
-    def _plain(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
+    def _plain(self, source: Source, targets: list[Item], rest: str, may_add: bool) -> Query:
         if may_add and self.chance(0.04):  # any rows will do, so only their number is certain
             return Query(f"SELECT 1 {rest}{self._limit()}", [INT], is_ordered=True)
         if may_add and self.chance(0.04):
-            listed = [*listed, Item(f"generate_series(1, ({self.like(source.items, INT).sql} % 3)::int)", INT)]
-        return _select("", listed, rest)
+            targets = [*targets, Item(f"generate_series(1, ({self.of_kind(source.items, INT).sql} % 3)::int)", INT)]
+        return _select("", targets, rest)
 
-    def _distinct(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
+    def _distinct(self, source: Source, targets: list[Item], rest: str, may_add: bool) -> Query:
         if self.chance(0.5):
-            return _select("DISTINCT ", listed, rest)
-        return self._ordered(_select("DISTINCT ON (1) ", listed, rest))
+            return _select("DISTINCT ", targets, rest)
+        return self._ordered(_select("DISTINCT ON (1) ", targets, rest))
 
     def _aggregate(self, source: Source) -> Item:
-        item, number = self.expression(source.items), self.like(source.items, self.rng.choice((INT, INT, NUMERIC)))
+        item, number = self.expression(source.items), self.of_kind(source.items, self.rng.choice((INT, INT, NUMERIC)))
         calls = [Item("count(*)", INT), Item(f"count({'DISTINCT ' * self.chance(0.4)}{item.sql})", INT)]
         calls += [Item(f"{self.rng.choice(('min', 'max'))}({item.sql})", item.kind)] * item.kind.has_min
         call = self.rng.choice([*calls, Item(f"sum({number.sql})", NUMERIC)])
         is_filtered = self.chance(0.1)
         return call._replace(sql=f"{call.sql} FILTER (WHERE {self.condition(source, 0)})") if is_filtered else call
 
-    def _grouped(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
-        keys = [] if may_add and self.chance(0.25) else listed[:2] if may_add else listed
-        places = ", ".join(str(at + 1) for at in range(len(keys)))
+    def _grouped(self, source: Source, targets: list[Item], rest: str, may_add: bool) -> Query:
+        keys = [] if may_add and self.chance(0.25) else targets[:2] if may_add else targets
+        ordinals = ", ".join(str(at + 1) for at in range(len(keys)))
         form = self.rng.choice(["{}"] * 6 + ["ROLLUP ({})", "CUBE ({})", "GROUPING SETS (({}), (1))"])
         if len({key.sql for key in keys}) < len(keys):
             form = "{}"  # PostgreSQL itself does not sort such sets by the second of two equal keys
-        rest += f" GROUP BY {form.format(places)}" if keys else ""
-        rest += f" HAVING {self._test(self._aggregate(source))}" if self.chance(0.25) else ""
+        rest += f" GROUP BY {form.format(ordinals)}" if keys else ""
+        rest += f" HAVING {self._predicate(self._aggregate(source))}" if self.chance(0.25) else ""
         return _select("", keys + [self._aggregate(source) for _ in range(self.rng.randint(1, 2) * may_add)], rest)
 
-    def _windowed(self, source: Source, listed: list[Item], rest: str, may_add: bool) -> Query:
-        partition = f"PARTITION BY {self.rng.choice(listed).sql} " * self.chance(0.6)
+    def _windowed(self, source: Source, targets: list[Item], rest: str, may_add: bool) -> Query:
+        partition = f"PARTITION BY {self.rng.choice(targets).sql} " * self.chance(0.6)
         window = f"{partition}ORDER BY {self.rng.choice(source.items).sql}{self.rng.choice(DIRECTIONS)}"
-        call = self.rng.choice(("rank()", "dense_rank()", "count(*)", f"max({self.like(source.items, INT).sql})"))
-        return _select("", listed + [Item(f"{call} OVER ({window})", INT)] * may_add, rest)
+        call = self.rng.choice(("rank()", "dense_rank()", "count(*)", f"max({self.of_kind(source.items, INT).sql})"))
+        return _select("", targets + [Item(f"{call} OVER ({window})", INT)] * may_add, rest)
 
     def _ordered(self, query: Query) -> Query:
         """Sorts by all columns, so that rows which tie are equal."""
@@ -271,9 +275,9 @@ class Queries:
         return Query(f"{query.sql} ORDER BY {order}{self._limit() if self.chance(0.85) else ''}", query.kinds, True)
 
     def _limit(self) -> str:
-        limit = self.given(self.rng.choice((1, 1, 1, 2, 2, 2, 3, 3, 5, 8, 0, None)))
-        return f" LIMIT {limit}" + (f" OFFSET {self.given(self.rng.randrange(4))}" if self.chance(0.25) else "")
+        limit = self.argument(self.rng.choice((1, 1, 1, 2, 2, 2, 3, 3, 5, 8, 0, None)))
+        return f" LIMIT {limit}" + (f" OFFSET {self.argument(self.rng.randrange(4))}" if self.chance(0.25) else "")
 
 
-def _select(keyword: str, listed: list[Item], rest: str) -> Query:
-    return Query(f"SELECT {keyword}{', '.join(each.sql for each in listed)} {rest}", [each.kind for each in listed])
+def _select(keyword: str, targets: list[Item], rest: str) -> Query:
+    return Query(f"SELECT {keyword}{', '.join(each.sql for each in targets)} {rest}", [each.kind for each in targets])

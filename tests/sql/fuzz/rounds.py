@@ -20,10 +20,10 @@ from typing import Any
 
 from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference
 from tests.sql.fuzz.feeds import FeedCopy
-from tests.sql.fuzz.queries import Queries
-from tests.sql.fuzz.schemas import Schemas, Table, read_tables
+from tests.sql.fuzz.queries import QueryGenerator
+from tests.sql.fuzz.schemas import SchemaGenerator, Table, read_tables
 from tests.sql.fuzz.values import TYPES
-from tests.sql.fuzz.writes import Contents, Writes
+from tests.sql.fuzz.writes import Contents, WriteGenerator
 from txstore.errors import StoreError
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.dump import back_up
@@ -64,7 +64,7 @@ class Round:
         self.counts = Counter[str]()
         self.script: list[str] = []
         self._databases, self._seed, self._rng = databases, seed, random.Random(seed)
-        self._schemas = Schemas(self._rng)
+        self._schemas = SchemaGenerator(self._rng)
         self._tables: dict[str, Table] = {}
         self._contents: Contents = {}
         self._copies: dict[int, FeedCopy] = {}  # by the ids of the tables
@@ -75,7 +75,7 @@ class Round:
         self._databases.clear()
         self._execute()
         self._compare_all()
-        for table in self._stored():
+        for table in self._base_tables():
             self._compare_feed(table, table)
             self._compare_snapshots(table)
         self._compare_backup()
@@ -86,15 +86,15 @@ class Round:
             self._rng.choices((self._query, self._write, self._transaction, self._change), (76, 19, 3, 2))[0]()
 
     def _compare_all(self) -> None:
-        self._compare_contents(self._stored())
-        for table in self._stored():
+        self._compare_contents(self._base_tables())
+        for table in self._base_tables():
             self._search_indexes(table, 4)
 
-    def _stored(self) -> list[Table]:
+    def _base_tables(self) -> list[Table]:
         return [each for each in self._tables.values() if not each.is_view]
 
-    def _make(self) -> Queries:
-        return Queries(self._rng, self._tables, has_parameters=self._rng.random() < 0.4)
+    def _gen(self) -> QueryGenerator:
+        return QueryGenerator(self._rng, self._tables, has_parameters=self._rng.random() < 0.4)
 
     def _set_up(self) -> None:
         rng, schemas = self._rng, self._schemas
@@ -103,29 +103,31 @@ class Round:
         for _ in range(rng.randint(2, 4)):
             self._define(*schemas.table())
         for _ in range(rng.randint(1, 7)):
-            self._define(schemas.index(rng.choice(self._stored())))
+            self._define(schemas.index(rng.choice(self._base_tables())))
         for _ in range(rng.randrange(5)):
-            self._define(schemas.foreign_key(*sorted(rng.choices(self._stored(), k=2), key=self._stored().index)[::-1]))
-        for table in self._stored() * 2:
+            self._define(
+                schemas.foreign_key(*sorted(rng.choices(self._base_tables(), k=2), key=self._base_tables().index)[::-1])
+            )
+        for table in self._base_tables() * 2:
             self._fill(table)
         if rng.random() < 0.3:
-            query = Queries(rng, self._tables, has_parameters=False).query(1)
+            query = QueryGenerator(rng, self._tables, has_parameters=False).query(1)
             self._define(schemas.view(query.sql, len(query.kinds)))
 
     def _fill(self, table: Table) -> None:
-        make = Queries(self._rng, self._tables, has_parameters=False)
-        sql = Writes(make, table, self._contents).fill(self._rng.choice((4, 15, 25)))
+        gen = QueryGenerator(self._rng, self._tables, has_parameters=False)
+        sql = WriteGenerator(gen, table, self._contents).fill(self._rng.choice((4, 15, 25)))
         if not all(index.is_immediate for index in table.indexes):  # ON CONFLICT refuses such an index
-            sql = Writes(make, table, self._contents).fill(3).removesuffix(" ON CONFLICT DO NOTHING")
+            sql = WriteGenerator(gen, table, self._contents).fill(3).removesuffix(" ON CONFLICT DO NOTHING")
         self._apply(sql)
         self._compare_contents([table])
 
     # -- random statements
 
     def _query(self) -> bool:
-        make = self._make()
-        query = make.statement()
-        sql, params = make.finish(query.sql)
+        gen = self._gen()
+        query = gen.statement()
+        sql, params = gen.finish(query.sql)
         theirs = self._databases.theirs.query(sql, params)
         # An empty result shows little.
         is_uninformative = not theirs.error and not theirs.rows and self._rng.random() < 0.75
@@ -135,21 +137,21 @@ class Round:
         return self._count("query", theirs)
 
     def _write(self) -> bool:
-        make, table = self._make(), self._rng.choice(self._stored())
+        gen, table = self._gen(), self._rng.choice(self._base_tables())
         if len(self._contents[table.name]) < 4 and self._databases.ours.transaction is None:
             self._fill(table)
         elif len(self._contents[table.name]) > 80:
             self._apply(f"DELETE FROM {table.name} WHERE {table.columns[0].name} % 7 IS DISTINCT FROM 0")
-        answer = self._apply(*make.finish(Writes(make, table, self._contents).statement()))
+        answer = self._apply(*gen.finish(WriteGenerator(gen, table, self._contents).statement()))
         if not answer.error or self._databases.ours.transaction is None:
-            is_parent = any(key.parent == table.name for each in self._stored() for key in each.references)
-            self._compare_contents(self._stored() if is_parent else [table])
+            is_parent = any(key.parent == table.name for each in self._base_tables() for key in each.references)
+            self._compare_contents(self._base_tables() if is_parent else [table])
             self._search_indexes(table, int(answer.row_count > 0))
         return self._count("write", answer)
 
     def _change(self) -> None:
-        self._count("change", self._define(self._schemas.change(*self._rng.choices(self._stored(), k=2))))
-        self._compare_contents(self._stored())
+        self._count("change", self._define(self._schemas.change(*self._rng.choices(self._base_tables(), k=2))))
+        self._compare_contents(self._base_tables())
 
     def _transaction(self) -> None:
         rng, names = self._rng, ["s0"]
@@ -159,13 +161,13 @@ class Round:
             if rng.random() < 0.3:
                 names.append(f"s{step}")
                 self._apply(f"SAVEPOINT s{step}")
-            is_fine = rng.choices((self._query, self._write, self._set_constraints), (3, 6, 1))[0]()
-            if not is_fine or rng.random() < 0.15:
+            succeeded = rng.choices((self._query, self._write, self._set_constraints), (3, 6, 1))[0]()
+            if not succeeded or rng.random() < 0.15:
                 del names[rng.randint(1, len(names)) :]
                 self._apply(f"ROLLBACK TO {names[-1]}")
-                self._compare_contents(self._stored())
+                self._compare_contents(self._base_tables())
         self._apply(rng.choice(("COMMIT", "COMMIT", "COMMIT", "ROLLBACK")))
-        self._compare_contents(self._stored())
+        self._compare_contents(self._base_tables())
 
     def _set_constraints(self) -> bool:
         return not self._apply(f"SET CONSTRAINTS ALL {self._rng.choice(('DEFERRED', 'IMMEDIATE'))}").error
@@ -177,7 +179,7 @@ class Round:
     # -- comparisons
 
     def _define(self, sql: str, shard_by: str = "") -> QueryOutcome:
-        ts, before = self._now(), {table.id: (table, self._rows_of(table)) for table in self._stored()}
+        ts, before = self._now(), {table.id: (table, self._rows_of(table)) for table in self._base_tables()}
         ours = self._databases.ours.query(sql + shard_by)
         if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
             self.script.append(sql + shard_by)
@@ -185,14 +187,14 @@ class Round:
                 sql, (), self._databases.theirs.query(sql)._replace(row_count=0), ours, is_ordered=False
             )
             self._tables = read_tables(self._databases.theirs)
-        for table in self._stored():
+        for table in self._base_tables():
             old, rows = before.get(table.id, (None, QueryOutcome()))
             if old not in (None, table):
                 self._snapshots.setdefault(table.id, []).append((ts, f"SELECT * FROM {old.name}", rows))
                 self._compare_snapshots(table)
                 self._compare_feed(old, table)
             if old != table:
-                self._follow(table)
+                self._start_feed(table)
         return ours
 
     def _now(self) -> int:
@@ -209,7 +211,7 @@ class Round:
                     sql, (), QueryOutcome(rows=theirs.rows), QueryOutcome(rows=rows), is_ordered=False
                 )
 
-    def _follow(self, table: Table) -> None:
+    def _start_feed(self, table: Table) -> None:
         names = [each.name for each in table.columns]
         key = [names.index(name) for index in table.indexes if index.is_primary for name in index.keys]
         self._copies[table.id] = FeedCopy(self._databases.ours.client, table.name, self._rows_of(table).rows, key)
@@ -240,9 +242,9 @@ class Round:
         except MismatchError as error:
             raise MismatchError(f"{what}: {error}") from None
         except (StoreError, BackupError, ValueError) as error:
-            raise self._differs(f"{what}: {error!r}") from error
+            raise self._mismatch(f"{what}: {error!r}") from error
 
-    def _differs(self, message: str) -> MismatchError:
+    def _mismatch(self, message: str) -> MismatchError:
         replay = f'make sql-random SEED={self._seed} COUNT=1 ARGS="--trace --only {self.NAME}"'
         return MismatchError(f"{shortened(message)}\n  replay: {replay}")
 
@@ -278,7 +280,7 @@ class Round:
             return
         one, other = (each._replace(rows=_by_value(list(each.rows))) for each in (theirs, ours))
         if diff := difference(one, other, is_ordered):
-            raise self._differs(f"{sql} -- {params}{diff}")
+            raise self._mismatch(f"{sql} -- {params}{diff}")
 
 
 def shortened(text: str) -> str:

@@ -82,12 +82,12 @@ def read_tables(postgres: PostgresClient) -> dict[str, Table]:
     for name, *index in postgres.query(_INDEXES).rows:
         tables[name].indexes.append(Index(*index))
     for child, parent, text, name in postgres.query(_REFERENCES).rows:
-        own, theirs = map(NAME.findall, text.split("REFERENCES"))
-        tables[child].references.append(ForeignKey(name, own, parent, theirs))
+        child_columns, parent_columns = map(NAME.findall, text.split("REFERENCES"))
+        tables[child].references.append(ForeignKey(name, child_columns, parent, parent_columns))
     return tables
 
 
-class Schemas:
+class SchemaGenerator:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._names = 0
@@ -133,9 +133,9 @@ class Schemas:
             else each.name
             for each in columns
         ]
-        listed = ", ".join(key + rng.choice(("", "", "", " DESC", " NULLS FIRST")) for key in keys)
+        targets = ", ".join(key + rng.choice(("", "", "", " DESC", " NULLS FIRST")) for key in keys)
         condition = f" WHERE {self._condition(table)}" if rng.random() < 0.25 else ""
-        return f"CREATE {'UNIQUE ' * (rng.random() < 0.25)}INDEX ON {table.name} ({listed}){nulls}{condition}"
+        return f"CREATE {'UNIQUE ' * (rng.random() < 0.25)}INDEX ON {table.name} ({targets}){nulls}{condition}"
 
     def _condition(self, table: Table) -> str:
         column = self._rng.choice([each for each in table.columns if not each.is_generated])
@@ -144,15 +144,15 @@ class Schemas:
 
     def foreign_key(self, child: Table, parent: Table) -> str:
         """Returns an index instead, if the child has no columns that fit a key of the parent."""
-        rng, own = self._rng, [each for each in child.columns if not each.is_generated]
+        rng, child_columns = self._rng, [each for each in child.columns if not each.is_generated]
         keys = [each.keys for each in parent.indexes if each.is_unique and each.is_immediate and not each.condition]
         taken = {name for each in child.references if each.parent == parent.name for name in each.columns}
-        own = [
-            each for each in own if each.name not in taken
+        child_columns = [
+            each for each in child_columns if each.name not in taken
         ]  # the order of two such keys matters (docs/reference/sql.md)
         for key in rng.sample(keys, len(keys)):
             kinds = [parent.column(name).kind if NAME.fullmatch(name) else None for name in key]
-            choices = [[each for each in own if each.kind == kind] for kind in kinds]
+            choices = [[each for each in child_columns if each.kind == kind] for kind in kinds]
             if all(choices) and len(set(columns := [rng.choice(each) for each in choices])) == len(key):
                 timing = rng.choice(TIMINGS)
                 match = " MATCH FULL" * (not timing and rng.random() < 0.2)  # the store never defers its test for NULL

@@ -38,7 +38,7 @@ class StorageRound(Round):
             weights = (1, 0, 0, 0) if self._fails_late(type) else (3, 1, 1, 1)
             for _ in range(STEPS):
                 rng.choices((self._write_rows, self._search, self._index, self._alter), weights)[0](table, type)
-            self._compare_contents(self._stored())
+            self._compare_contents(self._base_tables())
         self._check_with_clock()
         if self._seed % 8 == 3:
             self._grow_row()
@@ -132,8 +132,8 @@ class StorageRound(Round):
 
     def _compare_all(self) -> None:
         """The texts show what a client's values hide, such as the digits of a number in JSON."""
-        self._compare_contents(self._stored())
-        for table in self._stored():
+        self._compare_contents(self._base_tables())
+        for table in self._base_tables():
             self._check(f"SELECT n, md5(t::text) FROM {table.name} AS t")
             for index in table.indexes:
                 rest, key = f"FROM {table.name} WHERE {index.condition or 'true'}", index.keys[0]

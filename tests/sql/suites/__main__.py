@@ -27,13 +27,13 @@ from tests.support.cluster import ROOT
 from tests.support.reference import reference
 from tests.support.sql_server import serve_sql
 
-KNOWN = Path(__file__).with_name("differences.toml")
+KNOWN_DIFFERENCES = Path(__file__).with_name("differences.toml")
 LOGS = ROOT / "build" / "sql-suites"
 
 
 def tally(name: str, outcomes: Iterator[Outcome]) -> Counter[str]:
     """A difference is known by its file and a hash of its statement, because lines move between releases."""
-    groups = tomllib.loads(KNOWN.read_text())
+    groups = tomllib.loads(KNOWN_DIFFERENCES.read_text())
     reasons = {id: f"differs: {reason}" for reason, files in groups.items() for id in files.get(name, "").split()}
     counts, started = Counter[str](), time.monotonic()
     with (LOGS / f"{name}.log").open("w", buffering=1) as log:
@@ -58,7 +58,7 @@ def main() -> int:
     parser.add_argument("--source", type=Path, help="src/test of PostgreSQL's source code, instead of Debian's package")
     parser.add_argument("--permutations", type=int, default=6, help="how many to run of each isolation file")
     arguments = parser.parse_args()
-    folder, statements, permutations = arguments.source or source.fetched(), Counter[str](), Counter[str]()
+    folder, statements, permutations = arguments.source or source.fetch(), Counter[str](), Counter[str]()
     LOGS.mkdir(parents=True, exist_ok=True)
     os.environ[KEEP_PRIORITY] = "1"  # otherwise long statements time out on a busy host
     shape = {"nodes": 1, "replicas": 1, "shards": 2, "constants": {"history_kept_ms": 60_000}}

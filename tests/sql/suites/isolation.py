@@ -128,12 +128,12 @@ def _execute(spec: Spec, permutation: list[str], database: Database) -> History:
     transactions: dict[str, list[Transaction]] = {name: [] for name in names}
 
     def send(step: SpecStep) -> None:
-        session, own = sessions[step.session], transactions[step.session]
+        session, txns = sessions[step.session], transactions[step.session]
         for sql in step.statements:
             if session.is_idle:
-                own.append(Transaction(step.session, time.monotonic()))
-            own[-1].answers.append((sql, session.query(sql)))
-            own[-1].ended = time.monotonic()
+                txns.append(Transaction(step.session, time.monotonic()))
+            txns[-1].answers.append((sql, session.query(sql)))
+            txns[-1].ended = time.monotonic()
 
     with ExitStack() as stack:
         threads, futures = {name: stack.enter_context(ThreadPoolExecutor(1)) for name in names}, []
@@ -188,10 +188,10 @@ def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgre
     theirs = _execute(spec, permutation, postgres)
     if theirs.tables == ours.tables and all(map(SuiteReply.equals, theirs.replies(), replies)):
         return Outcome(EQUAL, subject)
-    kept = [each for each in ours.transactions if all(reply.error != "40001" for _, reply in each.answers)]
-    if difference := serial_difference(spec, History(kept, ours.tables), postgres):
+    survivors = [each for each in ours.transactions if all(reply.error != "40001" for _, reply in each.answers)]
+    if difference := serial_difference(spec, History(survivors, ours.tables), postgres):
         return Outcome(DIFFERENT, subject, difference)
-    if kept != ours.transactions:
+    if survivors != ours.transactions:
         return Outcome(SERIALIZATION_FAILURE, subject)
     return Outcome(LOCK_FAILURE if any(each.error in _NO_LOCK for each in replies) else SERIAL, subject)
 

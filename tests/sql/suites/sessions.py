@@ -13,7 +13,7 @@ from tests.support.cluster import drop_everything
 from txstore.client import Cluster
 
 EQUAL, REFUSED, DIFFERENT = "equal", "refused", "DIFFERENT"
-FIRST_OWN_TYPE = 16384
+FIRST_USER_OID = 16384
 FAILING_SQL = "SELECT 1 / 0"
 # These statements show or choose a plan. The store has other plans, so nobody gets them.
 PLANNER_SQL = re.compile(
@@ -84,7 +84,7 @@ class SuiteSession:
             fields = DiagnosticField.SQLSTATE, DiagnosticField.MESSAGE_PRIMARY
             return SuiteReply(*(_text(result.error_field(each)) or "no answer" for each in fields))
         places = range(result.nfields)
-        columns = [(_text(result.fname(at)), result.ftype(at) * (result.ftype(at) < FIRST_OWN_TYPE)) for at in places]
+        columns = [(_text(result.fname(at)), result.ftype(at) * (result.ftype(at) < FIRST_USER_OID)) for at in places]
         rows = [tuple(_text(result.get_value(row, at)) for at in places) for row in range(result.ntuples)]
         return SuiteReply("", "", _text(result.command_status), columns, copied + rows)
 

@@ -37,7 +37,7 @@ ISOLATION = """
 """.split()  # noqa: SIM905
 
 
-def fetched() -> Path:
+def fetch() -> Path:
     """Returns a folder with `regress` and `isolation`. Debian 12 has an older PostgreSQL, so the package comes from
     unstable, on the machine's mirror. The machine's own lists of packages do not change."""
     folder = ROOT / "build" / f"postgresql-{VERSION}-tests"

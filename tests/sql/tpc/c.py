@@ -96,8 +96,10 @@ class Inputs:
         txn, w, d = self._txn, self._w, self._d
         key = [w, d, self._customer(w, d)]
         txn.execute(f"SELECT c_first, c_last, c_balance FROM customer WHERE {_CUSTOMER} AND c_id = $3", key, 1)
-        own = "FROM orders WHERE o_w_id = $1 AND o_d_id = $2 AND o_c_id = $3"
-        ((order, count, _),) = txn.query(f"SELECT o_id, o_ol_cnt, o_carrier_id {own} ORDER BY o_id DESC LIMIT 1", key)
+        orders = "FROM orders WHERE o_w_id = $1 AND o_d_id = $2 AND o_c_id = $3"
+        ((order, count, _),) = txn.query(
+            f"SELECT o_id, o_ol_cnt, o_carrier_id {orders} ORDER BY o_id DESC LIMIT 1", key
+        )
         txn.execute(
             "SELECT * FROM order_line WHERE ol_w_id = $1 AND ol_d_id = $2 AND ol_o_id = $3", [w, d, order], count
         )
@@ -117,8 +119,8 @@ class Inputs:
 
     def stock_level(self) -> None:
         key = [self._w, self._d]
-        ((following,),) = self._txn.query("SELECT d_next_o_id FROM district WHERE d_w_id = $1 AND d_id = $2", key)
-        self._txn.execute(_LOW_STOCK, [*key, following, self._rng.randint(10, 20)], 1)
+        ((next_id,),) = self._txn.query("SELECT d_next_o_id FROM district WHERE d_w_id = $1 AND d_id = $2", key)
+        self._txn.execute(_LOW_STOCK, [*key, next_id, self._rng.randint(10, 20)], 1)
 
 
 def _transact(client: Cluster, size: Size, seed: int) -> str:

@@ -63,18 +63,18 @@ _OF_CUSTOMERS = (
 def load(client: Cluster, size: Size) -> None:
     for sql in Path(__file__).with_name("c_schema.sql").read_text(encoding="utf-8").split("\n\n"):
         client.execute(sql)
-    given = {"count": size.customers, "delivered": size.delivered, "items": size.items}
-    given["names"] = [last_name(number) for number in range(size.names)]
-    _in_pieces(client, _ITEMS, size.items, {})
+    params = {"count": size.customers, "delivered": size.delivered, "items": size.items}
+    params["names"] = [last_name(number) for number in range(size.names)]
+    _in_batches(client, _ITEMS, size.items, {})
     for w in range(1, size.warehouses + 1):
         client.execute("INSERT INTO warehouse VALUES ($1, 'w', random(0.0000, 0.2000), $2)", [w, 100 * size.customers])
-        client.execute(_DISTRICTS, {**given, "w": w})
-        _in_pieces(client, _STOCK, size.items, {"w": w})
+        client.execute(_DISTRICTS, {**params, "w": w})
+        _in_batches(client, _STOCK, size.items, {"w": w})
         for d, sql in product(DISTRICTS, _OF_CUSTOMERS):
-            _in_pieces(client, sql, size.customers, {**given, "w": w, "d": d})
+            _in_batches(client, sql, size.customers, {**params, "w": w, "d": d})
 
 
-def _in_pieces(client: Cluster, sql: str, count: int, params: dict[str, object]) -> None:
+def _in_batches(client: Cluster, sql: str, count: int, params: dict[str, object]) -> None:
     for first in range(1, count + 1, BATCH_ROWS):
         client.execute(sql, {**params, "first": first, "last": min(count, first + BATCH_ROWS - 1)})
 
@@ -115,5 +115,5 @@ CONDITIONS = {
 
 def violated(client: Cluster, size: Size, w: int, d: int) -> list[int]:
     """Returns the numbers of the conditions that do not hold. Each one reads one snapshot."""
-    given = {"w": w, "d": d, "delivered": size.delivered}
-    return [number for number, sql in CONDITIONS.items() if client.query(sql, given)]
+    params = {"w": w, "d": d, "delivered": size.delivered}
+    return [number for number, sql in CONDITIONS.items() if client.query(sql, params)]

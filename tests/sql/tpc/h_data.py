@@ -22,7 +22,7 @@ REGIONS = {
     "MIDDLE EAST": "EGYPT,IRAN,IRAQ,JORDAN,SAUDI ARABIA",
 }
 NATIONS = [name for names in REGIONS.values() for name in names.split(",")]
-ASKED_NATIONS = [NATIONS.index(name) for name in ("FRANCE", "GERMANY", "BRAZIL", "CANADA", "INDIA", "SAUDI ARABIA")]
+QUERIED_NATIONS = [NATIONS.index(name) for name in ("FRANCE", "GERMANY", "BRAZIL", "CANADA", "INDIA", "SAUDI ARABIA")]
 COLOURS = "forest green almond blue coral ivory khaki lemon linen navy olive peach plum rose snow tan"
 WORDS = "special requests Customer Complaints final quick bold even ironic pending deposits packages accounts ideas"
 TYPES = ("ECONOMY STANDARD SMALL MEDIUM LARGE PROMO", "ANODIZED BURNISHED PLATED POLISHED", "STEEL BRASS TIN NICKEL")
@@ -61,15 +61,15 @@ class Generator:
     def _words(self, *lists: str) -> str:
         return " ".join(self._pick(each.split()) for each in lists)
 
-    def _money(self, least: int, limit: int) -> Decimal:
-        return Decimal(self._rng.randint(100 * least, 100 * limit)).scaleb(-2)
+    def _money(self, low: int, limit: int) -> Decimal:
+        return Decimal(self._rng.randint(100 * low, 100 * limit)).scaleb(-2)
 
     def _supplier(self, part: int, at: int) -> int:
         return (part + at * (self._suppliers // 4)) % self._suppliers + 1
 
     def _firms(self, word: str, count: int) -> Iterator[Row]:
         for key in range(1, count + 1):
-            nation = ASKED_NATIONS[key // 2 % len(ASKED_NATIONS)] if key % 2 else self._rng.randrange(len(NATIONS))
+            nation = QUERIED_NATIONS[key // 2 % len(QUERIED_NATIONS)] if key % 2 else self._rng.randrange(len(NATIONS))
             phone, comment = f"{nation * 4 % 25 + 10}-555-{key:08}", self._words(*[WORDS] * 7)
             yield [key, f"{word}#{key:09}", f"{key} High Street", nation, phone, self._money(-999, 9_999), comment]
 

@@ -75,7 +75,7 @@ class _JsonLines:
         self._keys = [f"{msgspec.json.encode(column.name).decode()}:" for column in layout.columns]
 
     def add(self, rows: list[list[Value]]) -> bool:
-        pairs = ([key + _shallow(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows)
+        pairs = ([key + _cap_depth(text or "null") for key, text in zip(self._keys, row, strict=True)] for row in rows)
         self._file.write(_lines(f"{{{','.join(each)}}}" for each in pairs))
         return True
 
@@ -83,7 +83,7 @@ class _JsonLines:
         self._file.flush()
 
 
-def _shallow(json: str) -> str:
+def _cap_depth(json: str) -> str:
     """Turns a value into a string if it is nested too deeply for the reader."""
     if json[0] not in "[{" or json.count("[") + json.count("{") <= MAX_DEPTH:
         return json

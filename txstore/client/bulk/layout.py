@@ -86,15 +86,15 @@ class TableLayout:
 
 def _records(columns: list[ColumnLayout]) -> str:
     """A JSON column is read as text, so that a string in a record is always the value's text."""
-    listed = ", ".join(f"{each.sql} {'text' if each.base in _JSONS else each.type}" for each in columns)
-    return f"json_to_recordset($1::text::json) AS r ({listed})"
+    column_list = ", ".join(f"{each.sql} {'text' if each.base in _JSONS else each.type}" for each in columns)
+    return f"json_to_recordset($1::text::json) AS r ({column_list})"
 
 
 def _advance_sequence(column: ColumnLayout) -> str:
-    last, sign, within = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
+    last, sign, clamp = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
     name = (column.sequence or "").replace("'", "''")
     loaded = f"(SELECT {last}({column.sql}) AS last FROM {_LOADED}) AS own"
-    setting = f"setval('{name}', {within}(last, '{column.end}'::bigint))"
+    setting = f"setval('{name}', {clamp}(last, '{column.end}'::bigint))"
     return f"(SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {sign} last_value)"
 
 

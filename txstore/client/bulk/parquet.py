@@ -10,10 +10,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from txstore.client.bulk.layout import ColumnLayout, TableLayout
-from txstore.client.bulk.records import Record, from_dict, unreadable
+from txstore.client.bulk.records import Record, from_dict, parse_error
 from txstore.protocol.requests import Value
 
-ROWS_AT_ONCE = 1_000
+BATCH_ROWS = 1_000
 
 _TYPES = {
     "boolean": pa.bool_(),
@@ -33,7 +33,7 @@ def from_parquet(file: IO[bytes]) -> Iterator[Record]:
     """A record's line is the number of its row."""
     line = 1
     try:
-        for batch in pq.ParquetFile(file).iter_batches(ROWS_AT_ONCE, use_threads=False):
+        for batch in pq.ParquetFile(file).iter_batches(BATCH_ROWS, use_threads=False):
             names = batch.schema.names
             for row in zip(*map(_values, batch.columns), strict=True):
                 yield from_dict(line, dict(zip(names, row, strict=True)))
@@ -41,13 +41,13 @@ def from_parquet(file: IO[bytes]) -> Iterator[Record]:
     except MemoryError:
         raise
     except (pa.ArrowException, OSError, ValueError, OverflowError) as error:
-        raise unreadable(line, f"the file cannot be read as Parquet: {error}") from None
+        raise parse_error(line, f"the file cannot be read as Parquet: {error}") from None
 
 
 def _values(column: Any) -> Any:
     """Text keeps nanoseconds, and lets the float 1.0 into a column of integers, which pandas needs if it has NULL."""
-    is_printed = pa.types.is_floating(column.type) or pa.types.is_timestamp(column.type)
-    return (column.cast(pa.string()) if is_printed else column).to_pylist()
+    as_text = pa.types.is_floating(column.type) or pa.types.is_timestamp(column.type)
+    return (column.cast(pa.string()) if as_text else column).to_pylist()
 
 
 class ParquetWriter:

@@ -31,7 +31,7 @@ class Record(NamedTuple):
     text: bytes
 
 
-def unreadable(line: int, message: str) -> BadRequest:
+def parse_error(line: int, message: str) -> BadRequest:
     return BadRequest(message, sqlstate="22P04", detail={"line": line})
 
 
@@ -41,12 +41,12 @@ def from_csv(file: IO[bytes]) -> Iterator[Record]:
     _, header = next(rows, (1, []))
     names = [name or "" for name in header]
     if len(set(names)) < len(names):
-        raise unreadable(1, "the header names a column twice")
+        raise parse_error(1, "the header names a column twice")
     for line, fields in rows:
         if len(fields) == len(names):
             yield Record(line, names, _encode(dict(zip(names, fields, strict=True))))
         elif fields != [None]:
-            raise unreadable(line, f"the row has {len(fields)} fields, and the header has {len(names)}")
+            raise parse_error(line, f"the row has {len(fields)} fields, and the header has {len(names)}")
 
 
 def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
@@ -61,14 +61,14 @@ def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
         elif len(row) > MAX_LINE_BYTES:
             break
     if is_quoted:
-        raise unreadable(first, "a quoted field does not end")
+        raise parse_error(first, "a quoted field does not end")
 
 
 def _fields(line: int, row: bytearray) -> list[str | None]:
     try:
         text = row.decode()
     except UnicodeDecodeError:
-        raise unreadable(line, "the text is not UTF-8") from None
+        raise parse_error(line, "the text is not UTF-8") from None
     if '"' not in text:
         return [field or None for field in text.split(",", MAX_COLUMNS)]
     fields, at = list[str | None](), 0
@@ -77,7 +77,7 @@ def _fields(line: int, row: bytearray) -> list[str | None]:
         if not (match[2] or match[4]):
             return fields
         at = match.end()
-    raise unreadable(line, "the row has too many fields, or a field with a quote is not quoted as a whole")
+    raise parse_error(line, "the row has too many fields, or a field with a quote is not quoted as a whole")
 
 
 def from_json_lines(file: IO[bytes]) -> Iterator[Record]:
@@ -88,7 +88,7 @@ def from_json_lines(file: IO[bytes]) -> Iterator[Record]:
                 line.decode()
                 yield Record(number, tuple(_decode_object(line)), line)
             except (ValueError, RecursionError) as error:
-                raise unreadable(number, f"the line is not a JSON object in UTF-8: {error}") from None
+                raise parse_error(number, f"the line is not a JSON object in UTF-8: {error}") from None
 
 
 def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
@@ -100,19 +100,19 @@ def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
 
 def from_dict(line: int, row: Mapping[str, Any]) -> Record:
     try:
-        return Record(line, tuple(row), _encode(_plain(row)))
+        return Record(line, tuple(row), _encode(_to_json(row)))
     except (TypeError, ValueError, RecursionError) as error:
-        raise unreadable(line, f"no column holds such a value: {error}") from None
+        raise parse_error(line, f"no column holds such a value: {error}") from None
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     """Replaces the values that JSON lacks, and that msgspec would not write as PostgreSQL reads them."""
     if value is None or isinstance(value, str | int):
         return value
     if isinstance(value, Mapping):
-        return {name: _plain(each) for name, each in value.items()}
+        return {name: _to_json(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(each) for each in value]
+        return [_to_json(each) for each in value]
     if isinstance(value, bytes | bytearray | memoryview):
         return f"\\x{value.hex()}"
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value

@@ -80,18 +80,18 @@ class TokenFile:
     """Keeps the digest of the token file (b"" if there is none), and rereads the file when it changes."""
 
     def __init__(self) -> None:
-        self._known: tuple[Any, bytes] = (None, b"")
+        self._cached: tuple[Any, bytes] = (None, b"")
 
     def digest(self, file: Path) -> bytes:
         try:
             found = os.stat(file)
             stamp = (file, found.st_ino, found.st_mtime_ns, found.st_size)
-            if stamp != self._known[0]:
+            if stamp != self._cached[0]:
                 token = file.read_text().strip()
-                self._known = (stamp, digest_of(token) if token else b"")
+                self._cached = (stamp, digest_of(token) if token else b"")
         except FileNotFoundError:
             return b""
-        return self._known[1]
+        return self._cached[1]
 
 
 class KnoxTokens(TokenAuthentication):

@@ -3,7 +3,7 @@ needs a registered database."""
 
 from txstore.errors import UNKNOWN, ConflictInfo, ErrorInfo
 
-LOST, WON = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))
+TXN, WINNER = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))
 
 
 _CREATE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"
@@ -30,7 +30,7 @@ QUERIES = {"the first page": {"sql": "SELECT id, balance FROM accounts ORDER BY 
 SAVEPOINTS = {"a name": {"name": "before_the_fees"}}
 TOKENS = {"for an hour": {"lifetime_s": 3_600}}
 
-AGE_HELPS = "try again with the age that is told: then it is older than all that begin later"
+RETRY_HINT = "try again with the age that is told: then it is older than all that begin later"
 PROBLEMS = [
     ErrorInfo("bad_request", 'relation "nowhere" does not exist', sqlstate="42P01", statement=0),
     ErrorInfo("not_supported", "FULL JOIN is not supported", sqlstate="0A000"),
@@ -40,31 +40,36 @@ PROBLEMS = [
     ErrorInfo("method_not_allowed", 'Method "DELETE" not allowed.'),
     ErrorInfo(
         "conflict",
-        f"aborted at s2: the older transaction {WON} needs the row (id) = (2) of accounts, which this one had locked; "
-        f"it did not happen: {AGE_HELPS}",
+        f"aborted at s2: the older transaction {WINNER} needs the row (id) = (2) of accounts, which this one had "
+        f"locked; it did not happen: {RETRY_HINT}",
         sqlstate="40001",
         retryable=True,
-        transaction=LOST,
+        transaction=TXN,
         statement=1,
-        conflict=ConflictInfo(WON, "accounts", [2], 12, "wounded", AGE_HELPS),
+        conflict=ConflictInfo(WINNER, "accounts", [2], 12, "wounded", RETRY_HINT),
     ),
     ErrorInfo(
         "constraint",
         'duplicate key value violates unique constraint "accounts_pkey"',
         sqlstate="23505",
-        transaction=LOST,
+        transaction=TXN,
         statement=0,
     ),
-    ErrorInfo("expectation_failed", "0 rows, expected 1", sqlstate="02000", transaction=LOST, statement=0),
-    ErrorInfo("aborted", "the transaction was fenced", sqlstate="40000", transaction=LOST),
+    ErrorInfo("expectation_failed", "0 rows, expected 1", sqlstate="02000", transaction=TXN, statement=0),
+    ErrorInfo("aborted", "the transaction was fenced", sqlstate="40000", transaction=TXN),
     ErrorInfo(
         "lock_not_available",
         'could not obtain lock on row in relation "accounts"',
         sqlstate="55P03",
-        transaction=LOST,
+        transaction=TXN,
         statement=0,
         conflict=ConflictInfo(
-            WON, "accounts", [], 0, "not_available", "try again when the other transaction has ended, or without NOWAIT"
+            WINNER,
+            "accounts",
+            [],
+            0,
+            "not_available",
+            "try again when the other transaction has ended, or without NOWAIT",
         ),
     ),
     ErrorInfo("lock_lost", "the lease of the lock 'report' has expired or was released", sqlstate="55000"),
@@ -75,7 +80,7 @@ PROBLEMS = [
         statement=0,
     ),
     ErrorInfo("too_large", "The request has 10000 statements; the limit is 1000.", sqlstate="54000"),
-    ErrorInfo("key_reused", "the key belongs to another request", sqlstate="22023", transaction=LOST),
+    ErrorInfo("key_reused", "the key belongs to another request", sqlstate="22023", transaction=TXN),
     ErrorInfo("unsupported_media_type", 'Unsupported media type "text/plain" in request.'),
     ErrorInfo(
         "too_many_requests", "The caller has used up its requests. The next one is allowed in 2 s.", retryable=True
@@ -87,7 +92,7 @@ PROBLEMS = [
         "the node gave no answer in time; its fate could not be learnt",
         sqlstate="08007",
         outcome=UNKNOWN,
-        transaction=LOST,
+        transaction=TXN,
     ),
 ]
 LOCKS = {"a lock for 30 seconds": {"name": "nightly-report", "ttl_ms": 30_000, "holder": "worker 7"}}

@@ -111,8 +111,8 @@ class Page(Struct, Generic[Entry]):
     @classmethod
     def of(cls, path: str, query: PageQuery, found: Sequence[Entry], key: Callable[[Entry], object]) -> Self:
         """Builds a page. Fetch `query.limit + 1` entries: the extra one shows that another page follows."""
-        shown = list(found[: query.limit])
-        return cls(shown, query.next_path(path, key(shown[-1])) if len(found) > query.limit else None)
+        entries = list(found[: query.limit])
+        return cls(entries, query.next_path(path, key(entries[-1])) if len(found) > query.limit else None)
 
 
 def timestamp(ts: int) -> str | None:
@@ -125,14 +125,14 @@ def time_of(ts: int) -> str:
     return time_to_json(ids.time_at(ts))
 
 
-def copy_fields(source: object, kind: type[Entry], /, **given: Any) -> Entry:
-    """Builds a reply from the attributes of `source` that have the same names, except for the `given` fields. The store
+def copy_fields(source: object, kind: type[Entry], /, **values: Any) -> Entry:
+    """Builds a reply from the attributes of `source` that have the same names, except for those in `values`. The store
     writes 0 or "" for a missing value, which becomes null in the fields that allow null."""
     for name, is_nullable in _nullable(kind).items():
-        if name not in given:
+        if name not in values:
             value = getattr(source, name)
-            given[name] = value or None if is_nullable else value
-    return kind(**given)
+            values[name] = value or None if is_nullable else value
+    return kind(**values)
 
 
 @functools.cache

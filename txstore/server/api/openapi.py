@@ -41,19 +41,19 @@ KEY_HEADER = {
 _components: dict[str, Schema] = {}
 
 
-def _open(name: str, summary: str, *statuses: int, kind: str = "text/plain") -> Schema:
+def _public(name: str, summary: str, *statuses: int, kind: str = "text/plain") -> Schema:
     """Describes a path that needs no token."""
     content = {kind: {"schema": {"type": "object" if kind == JSON else "string"}}}
-    answers = {str(status): {"description": "", "content": content} for status in statuses}
-    return {"get": {"operationId": name, "summary": summary, "security": [{}], "responses": answers}}
+    responses = {str(status): {"description": "", "content": content} for status in statuses}
+    return {"get": {"operationId": name, "summary": summary, "security": [{}], "responses": responses}}
 
 
-OPEN_PATHS = {
-    "/healthz": _open("healthz", "Does the web server run?", 200),
-    "/readyz": _open("readyz", "Can the store serve? A line for each check.", 200, 503),
-    "/metrics": _open("metrics", "The metrics of the cluster, for Prometheus.", 200),
-    "/api/schema/": _open("schema", "This document.", 200, kind=JSON),
-    "/api/docs/": _open("docs", "This document as a page.", 200, kind="text/html"),
+PUBLIC_PATHS = {
+    "/healthz": _public("healthz", "Does the web server run?", 200),
+    "/readyz": _public("readyz", "Can the store serve? A line for each check.", 200, 503),
+    "/metrics": _public("metrics", "The metrics of the cluster, for Prometheus.", 200),
+    "/api/schema/": _public("schema", "This document.", 200, kind=JSON),
+    "/api/docs/": _public("docs", "This document as a page.", 200, kind="text/html"),
 }
 
 
@@ -61,7 +61,7 @@ OPEN_PATHS = {
 def document() -> Schema:
     """Returns the OpenAPI document, which each process builds once."""
     found: Schema = SchemaGenerator().get_schema(request=None, public=True)
-    found["paths"].update(OPEN_PATHS)
+    found["paths"].update(PUBLIC_PATHS)
     found["components"] = {
         "responses": {f"Error{status}": _error(status) for status in errors.STATUSES},
         "schemas": dict(sorted(_components.items())),

@@ -44,8 +44,8 @@ class CallerThrottle(ScopedRateThrottle):
         """Takes one request from the bucket, which regains it in `interval_s` seconds. Returns 0, or the seconds to
         wait."""
         now = self.timer()
-        known = self.cache.get(key, now)
-        full_at = (known if now < known <= now + period + interval_s else now) + interval_s
+        cached = self.cache.get(key, now)
+        full_at = (cached if now < cached <= now + period + interval_s else now) + interval_s
         # Half an interval of tolerance keeps a rounding error from refusing the last request.
         if full_at - now < period + interval_s / 2:
             self.cache.set(key, full_at, period)

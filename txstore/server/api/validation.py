@@ -136,13 +136,13 @@ def read_query(query: QueryDict, kind: Any) -> Any:
         if more:
             raise BadRequest(f"The query parameter {name!r} appears {len(more) + 1} times.")
         literal = int(text) if re.fullmatch("[0-9]{1,19}", text) else {"true": True, "false": False}.get(text)
-        data[name] = literal if literal is not None and _fits(literal, fields[name].type) else text
+        data[name] = literal if literal is not None and _is_valid(literal, fields[name].type) else text
     return read_body(data, kind)
 
 
 def read_path(value: Any, kind: Any, name: str) -> Any:
     """Returns a part of the path. If it does not fit `kind`, raises NotFound with the type's title or with `name`."""
-    if not _fits(value, kind):
+    if not _is_valid(value, kind):
         raise NotFound(f"There is no {msgspec.json.schema(kind).get('title', name)} {str(value)[:80]!r}.")
     return value
 
@@ -166,7 +166,7 @@ def check_text(text: str, what: str, statement: int) -> None:
         raise BadRequest(f"{what} contains half a surrogate pair.", sqlstate="22021", statement=statement)
 
 
-def _fits(value: Any, kind: Any) -> bool:
+def _is_valid(value: Any, kind: Any) -> bool:
     try:
         msgspec.convert(value, kind)
     except INVALID:
@@ -182,7 +182,7 @@ def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
     if unknown := [name for name in data if name not in fields]:
         raise BadRequest(f"{what} has a field that is not known: {unknown[0][:80]!r}.", statement=statement)
     for name, field in fields.items():
-        if _fits(data[name], field.type) if name in data else not field.required:
+        if _is_valid(data[name], field.type) if name in data else not field.required:
             continue
         value, expected = data.get(name), inspect.type_info(field.type)
         must_be = (getattr(expected, "extra", None) or {}).get("must_be")
@@ -192,7 +192,7 @@ def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
             if len(value) > expected.max_length:
                 raise TooLarge(f"The request has {len(value)} statements; the limit is {expected.max_length}.")
             for number, each in enumerate(value):
-                if not _fits(each, expected.item_type.cls):
+                if not _is_valid(each, expected.item_type.cls):
                     _explain(each, expected.item_type.cls, "A statement", number)
         raise BadRequest(f'"{name}" must be {must_be or _describe_type(expected)}.', statement=statement)
 
@@ -217,8 +217,8 @@ def _describe_type(expected: inspect.Type) -> str:
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
-        ((twice, _),) = Counter(key for key, _ in pairs).most_common(1)
-        raise BadRequest(f"The key {twice!r} appears twice in one object.")
+        ((duplicate, _),) = Counter(key for key, _ in pairs).most_common(1)
+        raise BadRequest(f"The key {duplicate!r} appears twice in one object.")
     return found
 
 
@@ -226,12 +226,12 @@ def _float(text: str) -> float:
     number = float(text)
     if math.isinf(number):
         raise BadRequest(f"The number {text[:40]} is out of range.", sqlstate="22003")
-    if len(text) > EXACT_DIGITS and number and Decimal(text) not in _printed(number):
+    if len(text) > EXACT_DIGITS and number and Decimal(text) not in _decimal_forms(number):
         raise BadRequest(f"The number {text[:40]} has too many digits; send a NUMERIC as a string.", sqlstate="22003")
     return number
 
 
-def _printed(number: float) -> Iterator[Decimal]:
+def _decimal_forms(number: float) -> Iterator[Decimal]:
     """Yields the values that programs print for this double."""
     return (Decimal(format(number, form)) for form in ("", ".16g", ".17g"))
 

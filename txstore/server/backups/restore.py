@@ -30,8 +30,10 @@ def restore(cluster: Cluster, backup: Path, jobs: ParallelJobs) -> Manifest:
     try:
         manifest = archive.verify_backup(backup)
         present = {each.name for each in cluster.definitions(TIMEOUT_S)}
-        if taken := [each for each in manifest.definitions if each.name in present]:
-            raise BackupError(f"the cluster already has the {taken[0].kind} {taken[0].name}: restore into an empty one")
+        if conflicts := [each for each in manifest.definitions if each.name in present]:
+            raise BackupError(
+                f"the cluster already has the {conflicts[0].kind} {conflicts[0].name}: restore into an empty one"
+            )
     except (BackupError, StoreError, OSError) as error:
         raise BackupError(f"{error}. Nothing was restored") from error
     try:
@@ -86,8 +88,8 @@ def _load(cluster: Cluster, backup: Path, table: TableFile, progress: Progress) 
             skip, rows = error.info.detail["committed_rows"], max(1, rows // 8)
 
 
-def _compare(cluster: Cluster, only_counted: set[str], table: TableFile, progress: Progress) -> None:
+def _compare(cluster: Cluster, count_only: set[str], table: TableFile, progress: Progress) -> None:
     cluster.unload(table.table, writer := DigestWriter(), "jsonl", progress, TIMEOUT_S)
-    if writer.rows.count != table.rows.count or (writer.rows != table.rows and table.table not in only_counted):
+    if writer.rows.count != table.rows.count or (writer.rows != table.rows and table.table not in count_only):
         counts = f"it has {writer.rows.count:,} rows, and the backup has {table.rows.count:,}"
         raise BackupError(f"the restored table {table.table} differs from the backup; {counts}")

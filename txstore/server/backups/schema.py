@@ -20,11 +20,11 @@ Requests = list[list[str]]
 
 def user_definitions(definitions: list[SchemaObject]) -> list[SchemaObject]:
     """Leaves out txstore's own tables, and whatever needs them."""
-    own: set[str] = set()
+    internal: set[str] = set()
     for each in _in_dependency_order(definitions):
-        if each.name.startswith(_INTERNAL_TABLES) or own.intersection(each.needs):
-            own.add(each.name)
-    return [each for each in definitions if each.name not in own]
+        if each.name.startswith(_INTERNAL_TABLES) or internal.intersection(each.needs):
+            internal.add(each.name)
+    return [each for each in definitions if each.name not in internal]
 
 
 def pre_data(definitions: list[SchemaObject]) -> Requests:
@@ -36,8 +36,8 @@ def pre_data(definitions: list[SchemaObject]) -> Requests:
             first, *others = _statements(each.script)
             if each.shard_by:
                 first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in each.shard_by)})"
-            listed = [first, *(_statements(keys[each.name].script) if each.name in keys else ()), *others]
-            requests += [listed[at : at + MAX_STATEMENTS] for at in range(0, len(listed), MAX_STATEMENTS)]
+            ddl = [first, *(_statements(keys[each.name].script) if each.name in keys else ()), *others]
+            requests += [ddl[at : at + MAX_STATEMENTS] for at in range(0, len(ddl), MAX_STATEMENTS)]
     return requests
 
 
@@ -49,13 +49,13 @@ def post_data(definitions: list[SchemaObject]) -> Requests:
 def with_generated_ids(definitions: list[SchemaObject]) -> set[str]:
     """Returns the older tables that generate a column from `tableoid`, which has other values after a restore."""
     tokens = {each.name: tokenize(each.script) for each in definitions if "tableoid" in each.script}
-    return {name for name, own in tokens.items() if _GENERATED_ID.search(" ".join(each.text for each in own))}
+    return {name for name, ddl in tokens.items() if _GENERATED_ID.search(" ".join(each.text for each in ddl))}
 
 
 def _in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:
-    named = {each.name: each for each in definitions}
-    needs = {each.name: [name for name in each.needs if name in named] for each in definitions}
-    return [named[name] for name in TopologicalSorter(needs).static_order()]
+    by_name = {each.name: each for each in definitions}
+    needs = {each.name: [name for name in each.needs if name in by_name] for each in definitions}
+    return [by_name[name] for name in TopologicalSorter(needs).static_order()]
 
 
 def _statements(script: str) -> list[str]:

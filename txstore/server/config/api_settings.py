@@ -20,13 +20,13 @@ REDIS_TIMEOUT_S = 0.5
 
 def rates(environment: dict[str, str]) -> dict[str, str | None]:
     """Returns each scope's rate, or None for no limit. `TXSTORE_THROTTLE_*` overrides the defaults."""
-    wanted = {scope: environment.get(f"TXSTORE_THROTTLE_{scope.upper()}") or rate for scope, rate in RATES.items()}
-    for scope, rate in wanted.items():
+    by_scope = {scope: environment.get(f"TXSTORE_THROTTLE_{scope.upper()}") or rate for scope, rate in RATES.items()}
+    for scope, rate in by_scope.items():
         count, _, period = rate.partition("/")
         if rate != "none" and not (count.isdecimal() and int(count) and period in ("s", "min", "h", "day")):
             message = f"TXSTORE_THROTTLE_{scope.upper()} must be none or a rate like 1000/min, not {rate!r}"
             raise ImproperlyConfigured(message)
-    return {scope: None if rate == "none" else rate for scope, rate in wanted.items()}
+    return {scope: None if rate == "none" else rate for scope, rate in by_scope.items()}
 
 
 def cache(url: str) -> dict[str, Any]:

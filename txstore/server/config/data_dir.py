@@ -156,8 +156,8 @@ class DataDir:
         if not self.path.exists() or self.exists():
             return
         # A first `up` that was killed in its first moments may have left these.
-        own = {self.pid_file, self.topology_file.with_name("home.toml.new")}
-        if not self.path.is_dir() or any(file not in own for file in self.path.iterdir()):
+        leftovers = {self.pid_file, self.topology_file.with_name("home.toml.new")}
+        if not self.path.is_dir() or any(file not in leftovers for file in self.path.iterdir()):
             message = f"{self.path} is not empty and not a txstore data directory: name another one in TXSTORE_HOME."
             raise DataDirError(message)
 

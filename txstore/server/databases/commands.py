@@ -32,7 +32,7 @@ from txstore.protocol.classifier import is_dml
 from txstore.protocol.json_values import time_to_json, value_to_json
 
 MAX_ROWS, MAX_RESULT_BYTES = 10_000, 8 << 20  # per result, as for txstore's own tables
-LEADING_MOST = 10_000  # characters
+MAX_PREFIX_LENGTH = 10_000  # characters
 SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
 LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
 BYTEA = 17
@@ -40,11 +40,11 @@ BYTEA = 17
 Value = None | bool | int | float | str
 
 
-def require_dml(sql: str, number: int) -> None:
+def require_dml(sql: str, index: int) -> None:
     """Raises BadRequest unless the statement reads or writes rows."""
-    if not is_dml(sql[:LEADING_MOST]):
+    if not is_dml(sql[:MAX_PREFIX_LENGTH]):
         message = "a database takes SELECT, INSERT, UPDATE, DELETE, MERGE, WITH, VALUES, TABLE and CALL over REST"
-        raise errors.BadRequest(f"{message}; nothing happened", sqlstate="0A000", statement=number)
+        raise errors.BadRequest(f"{message}; nothing happened", sqlstate="0A000", statement=index)
 
 
 def run(alias: str, sql: str, params: Sequence[Value], seconds: float) -> dict[str, Any]:
@@ -171,7 +171,7 @@ ERROR_CLASSES: dict[str, type[errors.StoreError]] = {
     "53": errors.Unavailable,
     "57": errors.Unavailable,
 }
-BROKEN = ("", "08", "57P")  # the session has ended, so a running COMMIT may have succeeded
+CONNECTION_LOST = ("", "08", "57P")  # the session has ended, so a running COMMIT may have succeeded
 
 
 def translate_error(error: Error, database: str, may_have_happened: bool) -> errors.StoreError:
@@ -180,7 +180,7 @@ def translate_error(error: Error, database: str, may_have_happened: bool) -> err
     code = sqlstate(error)
     fields: dict[str, Any] = {"sqlstate": code or "08006", "detail": {"database": database} if database else {}}
     where = f"the database {database}" if database else "a database"
-    if may_have_happened and any(code == start or (start and code.startswith(start)) for start in BROKEN):
+    if may_have_happened and any(code == start or (start and code.startswith(start)) for start in CONNECTION_LOST):
         message = (
             f"the session at {where} ended while it committed. Only an Idempotency-Key lets you look up the outcome"
         )

@@ -51,7 +51,7 @@ def refresh() -> list[str]:
     """Loads all registered databases, unloads deleted ones, and returns the names."""
     with _lock:  # lock before reading, or a database that a request loads meanwhile would seem deleted
         rows = list(Database.objects.all())
-        _put(rows, are_all=True)
+        _put(rows, prune=True)
     if rows:
         recovery.watch()
     return [row.name for row in rows]
@@ -75,17 +75,17 @@ def _run() -> None:
         time.sleep(EVERY_S)
 
 
-def _put(rows: Iterable[Database], are_all: bool = False) -> None:
+def _put(rows: Iterable[Database], prune: bool = False) -> None:
     requested: dict[str, dict[str, object]] = {}
     for row in rows:
         new = _settings(row)
-        requested[alias_of(row.name)] = kept = _settings_of.setdefault(alias_of(row.name), new)
-        if kept != new:
-            kept.update(new)
-    known = connections.settings
-    gone = {alias for alias in known if alias.startswith(REGISTERED)} - requested.keys() if are_all else set()
-    if gone or requested.keys() - known.keys():
-        connections.settings = requested | {alias: each for alias, each in known.items() if alias not in gone}
+        requested[alias_of(row.name)] = entry = _settings_of.setdefault(alias_of(row.name), new)
+        if entry != new:
+            entry.update(new)
+    current = connections.settings
+    deleted = {alias for alias in current if alias.startswith(REGISTERED)} - requested.keys() if prune else set()
+    if deleted or requested.keys() - current.keys():
+        connections.settings = requested | {alias: each for alias, each in current.items() if alias not in deleted}
 
 
 def _settings(row: Database) -> dict[str, object]:

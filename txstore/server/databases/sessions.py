@@ -1,6 +1,6 @@
 """Opens new sessions for each request, because a statement may leave settings, temporary tables or locks behind.
 
-*Invariants*: requests in this process have at most MOST sessions per database, which is more than one user's threads
+*Invariants*: requests in this process have at most MAX_SESSIONS per database, which is more than one user's threads
 (txstore/server/config/environment.py). A statement ends within seconds after its caller disconnects. While a database
 is unreachable, one request per RETRY_S tries to connect, and the others fail at once.
 """

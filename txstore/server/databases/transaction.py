@@ -41,14 +41,14 @@ from txstore.transactions import TxnScope
 
 TEXT = "SELECT CAST($1 AS TEXT)"
 MAX_STORED_BYTES = 24 << 10  # the store keeps 32 KiB for a repeat, including its own results
-REFUSED = Statement("a repeat runs nothing", is_internal=True)  # a node looks up the key before it refuses a request
+KEY_PROBE = Statement("a repeat runs nothing", is_internal=True)  # a node looks up the key before it refuses a request
 
 Results = dict[int, Any]
 """Maps a statement's number to its result in JSON."""
 
 
 class RequestBranch:
-    """Runs the store's branch of the transaction. `own` has the statements for txstore's tables, and `indexes` their
+    """Runs the store's branch of the transaction. `local` has the statements for txstore's tables, and `indexes` their
     numbers in the whole request. `foreign` has the databases' statements. `client` acts on behalf of the user, and
     `left_s` returns the remaining time."""
 
@@ -56,20 +56,20 @@ class RequestBranch:
         self,
         client: Cluster,
         user: int,
-        own: Request,
+        local: Request,
         indexes: Sequence[int],
         foreign: Any,
         left_s: Callable[[], float],
     ) -> None:
-        self._client, self._own, self._indexes, self._left_s = client, own, indexes, left_s
+        self._client, self._local, self._indexes, self._left_s = client, local, indexes, left_s
         self._digest = hashlib.blake2b(msgspec.msgpack.encode(foreign), digest_size=16).hexdigest()
-        self._user, self._key = user, own.key or str(uuid4())
+        self._user, self._key = user, local.key or str(uuid4())
         self.results: Results = {}
         self.reply = Reply("", COMMITTED, 0, 0, [], [])
 
     @property
     def participates(self) -> bool:
-        return bool(self._indexes or self._own.key)
+        return bool(self._indexes or self._local.key)
 
     @property
     def key(self) -> str:
@@ -77,25 +77,25 @@ class RequestBranch:
         return str(UUID(bytes=ids.stored_key(self._key, self._user)))
 
     def commit(self, branches: Sequence[Branch]) -> DecisionRef | None:
-        """Implements `RequestBranch.commit` of txstore/atomic/coordinator.py."""
+        """Implements `StoreBranch.commit` of txstore/atomic/coordinator.py."""
         statements = [Statement(*insert(branches), is_internal=True)] if branches else []
-        self.reply = self._submit(self._key if branches else self._own.key, statements)
+        self.reply = self._submit(self._key if branches else self._local.key, statements)
         return None if self.reply.repeated else DecisionRef(self.reply.id)
 
     def rollback(self) -> None:
         """Picks a new key, because recovery may have fenced a generated one. There is nothing to roll back."""
-        self._key = self._own.key or str(uuid4())
+        self._key = self._local.key or str(uuid4())
 
     def repeated(self) -> bool:
         """Returns whether an earlier request with this key committed, and if so loads its `reply` and `results`. Raises
         KeyReused if that request was different, and TransactionAborted if the key is fenced."""
-        if not self._own.key:
+        if not self._local.key:
             return False
         try:
-            self._client.txn_status(self._own.key)
+            self._client.txn_status(self._local.key)
         except NotFound:
             return False
-        self.reply = self._submit(self._own.key, [REFUSED])
+        self.reply = self._submit(self._local.key, [KEY_PROBE])
         return True
 
     def in_order(self) -> list[Any]:
@@ -103,13 +103,13 @@ class RequestBranch:
         return [] if self.reply.results_lost else [result for _, result in sorted(self.results.items())]
 
     def _submit(self, key: str, added: list[Statement]) -> Reply:
-        before = self._idempotency_statements() if self._own.key else []
+        before = self._idempotency_statements() if self._local.key else []
         timeout_ms = max(1, int(self._left_s() * 1000))
         request = replace(
-            self._own, statements=[*before, *self._own.statements, *added], key=key, timeout_ms=timeout_ms
+            self._local, statements=[*before, *self._local.statements, *added], key=key, timeout_ms=timeout_ms
         )
-        if self._own.key:  # the client would infer it from the statements, which differ in a repeat
-            request.read_only = bool(self._own.read_only)
+        if self._local.key:  # the client would infer it from the statements, which differ in a repeat
+            request.read_only = bool(self._local.read_only)
         try:
             reply = self._client.submit(request)
         except StoreError as error:
@@ -123,19 +123,19 @@ class RequestBranch:
         # Results stay encoded, because a database may return JSON that we cannot decode, such as half a surrogate pair.
         texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
         text = msgspec.json.encode(texts).decode()
-        kept = text if len(text) <= MAX_STORED_BYTES else ""
-        return [Statement(TEXT, [self._digest]), Statement(TEXT, [kept], is_internal=True)]
+        stored = text if len(text) <= MAX_STORED_BYTES else ""
+        return [Statement(TEXT, [self._digest]), Statement(TEXT, [stored], is_internal=True)]
 
     def _collect_results(self, reply: Reply, before: int) -> None:
         """Keeps the store's results, and for a repeat also those of the databases."""
         if reply.repeated and not reply.results_lost:
             (((text,),),) = (reply.results[1].rows,)
             reply.results_lost = not text
-            kept = msgspec.json.decode(text or "[]", type=list[tuple[int, str]])
-            self.results = {index: msgspec.Raw(result.encode()) for index, result in kept}
+            stored = msgspec.json.decode(text or "[]", type=list[tuple[int, str]])
+            self.results = {index: msgspec.Raw(result.encode()) for index, result in stored}
         if not reply.results_lost:
-            own = reply.results[before:]
-            self.results |= {index: result_to_json(each) for index, each in zip(self._indexes, own, strict=False)}
+            local = reply.results[before:]
+            self.results |= {index: result_to_json(each) for index, each in zip(self._indexes, local, strict=False)}
 
 
 RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # the part of the timeout that is reserved for step 3
@@ -147,12 +147,12 @@ def transact(user: AbstractUser, requested: Request, databases: Sequence[str]) -
     statement, with "" for txstore's own tables."""
     names = sorted({name for name in databases if name})
     usable = registry.usable(user, names)
-    for number, name in enumerate(databases):
+    for index, name in enumerate(databases):
         if name and name not in usable:
             message = f"there is no database {name!r} that the user {user.get_username()} may use; nothing happened"
-            raise BadRequest(message, sqlstate="3D000", statement=number, detail={"database": name})
+            raise BadRequest(message, sqlstate="3D000", statement=index, detail={"database": name})
         if name:
-            commands.require_dml(requested.statements[number].sql, number)
+            commands.require_dml(requested.statements[index].sql, index)
     return _DistributedTransaction(user, requested, databases, names).run()
 
 
@@ -161,16 +161,14 @@ class _DistributedTransaction:
         self._request, self._names = requested, names
         self._deadline = time.monotonic() + requested.timeout_ms / 1000
         self._reserve_s = min(RESERVE_S, requested.timeout_ms / 1000 * RESERVE_SHARE)
-        self._steps = [(number, name) for number, name in enumerate(databases) if name]
+        self._steps = [(index, name) for index, name in enumerate(databases) if name]
         self._last_database = ""  # the database that ran a statement last
         self._has_run = False
-        own = [number for number, name in enumerate(databases) if not name]
-        request = replace(requested, statements=[requested.statements[number] for number in own])
-        foreign = [
-            (name, number, *msgspec.structs.astuple(requested.statements[number])) for number, name in self._steps
-        ]
+        local = [index for index, name in enumerate(databases) if not name]
+        request = replace(requested, statements=[requested.statements[index] for index in local])
+        foreign = [(name, index, *msgspec.structs.astuple(requested.statements[index])) for index, name in self._steps]
         self._branch = RequestBranch(
-            store.on_behalf_of(user), user.pk, own=request, indexes=own, foreign=foreign, left_s=self._left_s
+            store.on_behalf_of(user), user.pk, local=request, indexes=local, foreign=foreign, left_s=self._left_s
         )
 
     def _left_s(self) -> float:
@@ -179,12 +177,12 @@ class _DistributedTransaction:
     def run(self) -> RequestBranch:
         if self._branch.repeated():
             return self._branch
-        call, pause, attempts = RetryState(), PAUSE_S, 0
+        retry, pause, attempts = RetryState(), PAUSE_S, 0
         while True:
             attempts += 1
             try:
                 with sessions.open_sessions(self._names):
-                    self._attempt(call)
+                    self._attempt(retry)
                 self._branch.reply.attempts = max(attempts, self._branch.reply.attempts)
                 return self._branch
             except StoreError as error:
@@ -195,20 +193,20 @@ class _DistributedTransaction:
             time.sleep(random.uniform(0, pause))
             pause = min(2 * pause, MAX_PAUSE_S)
 
-    def _attempt(self, call: RetryState) -> None:
+    def _attempt(self, retry: RetryState) -> None:
         aliases = [registry.alias_of(name) for name in self._names]
         self._has_run = False
         try:
             with (
                 tracing.two_phase_commit(dict(zip(aliases, self._names, strict=True))),
-                two_phase_commit(aliases, TxnScope(), self._branch, call),
+                two_phase_commit(aliases, TxnScope(), self._branch, retry),
             ):
                 if self._request.read_only:
                     for alias in aliases:
                         with connections[alias].cursor() as cursor:
                             cursor.execute("SET TRANSACTION READ ONLY")
-                for number, name in self._steps:
-                    self._run_statement(number, name)
+                for index, name in self._steps:
+                    self._run_statement(index, name)
                 self._has_run = True
         except StoreError as error:
             error.info.message = error.info.message.replace(REGISTERED, "")
@@ -217,10 +215,10 @@ class _DistributedTransaction:
             name = self._last_database if not self._has_run or len(self._names) == 1 else ""
             raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
-    def _run_statement(self, number: int, name: str) -> None:
-        statement, left_s = self._request.statements[number], self._left_s() - self._reserve_s
+    def _run_statement(self, index: int, name: str) -> None:
+        statement, left_s = self._request.statements[index], self._left_s() - self._reserve_s
         self._last_database = name
-        detail: dict[str, Any] = {"statement": number, "detail": {"database": name}}
+        detail: dict[str, Any] = {"statement": index, "detail": {"database": name}}
         if left_s <= 0:
             raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014", **detail)
         try:
@@ -228,11 +226,11 @@ class _DistributedTransaction:
                 found = commands.run(registry.alias_of(name), sql, statement.params, left_s)
         except Error as error:
             translated = commands.translate_error(error, name, may_have_happened=False)
-            translated.info.statement = number
+            translated.info.statement = index
             raise translated from error
         except StoreError as error:
-            error.info.statement, error.info.detail = number, {"database": name}
+            error.info.statement, error.info.detail = index, {"database": name}
             raise
         if statement.expect_rows not in (-1, found["row_count"]):
             raise ExpectationFailed.of_rows(statement.expect_rows, found["row_count"], **detail)
-        self._branch.results[number] = found
+        self._branch.results[index] = found

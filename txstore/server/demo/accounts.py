@@ -44,8 +44,8 @@ def _fill(cluster: Cluster, accounts: int, report: OnProgress) -> None:
     """Makes sure that every account exists and holds INITIAL_BALANCE."""
     parts = list(id_ranges(accounts, LOAD_ROWS))
     for index in range(0, len(parts), COUNTS_PER_REQUEST):
-        some = parts[index : index + COUNTS_PER_REQUEST]
-        for (first, end), (existing, full) in zip(some, _counts(cluster, some), strict=True):
+        batch = parts[index : index + COUNTS_PER_REQUEST]
+        for (first, end), (existing, full) in zip(batch, _counts(cluster, batch), strict=True):
             if existing and full < end - first:
                 _repair(cluster, first, end, existing)
             elif not existing:
@@ -56,7 +56,7 @@ def _fill(cluster: Cluster, accounts: int, report: OnProgress) -> None:
 def _counts(cluster: Cluster, parts: list[tuple[int, int]]) -> list[tuple[int, int]]:
     """Returns, for each range, how many accounts exist and how many of them hold INITIAL_BALANCE."""
     count = "SELECT COUNT(*) FROM demo_accounts WHERE id >= $1 AND id < $2"
-    listed = [
+    statements = [
         statement
         for first, end in parts
         for statement in (
@@ -64,7 +64,7 @@ def _counts(cluster: Cluster, parts: list[tuple[int, int]]) -> list[tuple[int, i
             Statement(f"{count} AND balance = $3", [first, end, INITIAL_BALANCE]),
         )
     ]
-    results = cluster.submit(Request(listed, 60_000, True)).results
+    results = cluster.submit(Request(statements, 60_000, True)).results
     counts = [result.rows[0][0] for result in results]
     return list(zip(counts[::2], counts[1::2], strict=True))
 

@@ -127,7 +127,7 @@ class DemoRunner:
             self.screen.add_event(at_s, f"no node was killed: {error}")
             return True
         self._killed, self.screen.killed_s = found, at_s
-        self.screen.add_event(at_s, f"kill -9 of n{found.node}, process {found.pid}, which led {found.led} groups")
+        self.screen.add_event(at_s, f"kill -9 of n{found.node}, process {found.pid}, which led {found.leads} groups")
         return True
 
     def _detect_restart(self, at_s: float) -> None:

@@ -87,8 +87,8 @@ class Screen:
     def _render(self, meter: ThroughputMeter, nodes: list[str], seconds: float) -> RenderableType:
         rates = meter.per_second()
         last = meter.seconds[-2] if len(meter.seconds) > 1 else meter.seconds[-1]
-        figures = Table.grid(padding=(0, 3))
-        figures.add_row(
+        stats = Table.grid(padding=(0, 3))
+        stats.add_row(
             f"[bold]{last.committed:,}[/] transfers/s",
             f"p50 {last.quantile_ms(0.5):.1f} ms",
             f"p99 {last.quantile_ms(0.99):.1f} ms",
@@ -102,5 +102,5 @@ class Screen:
         index = -1 if self.killed_s is None else int(self.killed_s) - (len(rates) - len(shown))
         arrow = " " * index + "[red]▲ kill -9[/]" if index >= 0 else ""
         events = "\n".join(f"{at_s:5.1f} s  {message}" for at_s, message in self.events[-8:])
-        parts: list[RenderableType] = [figures, f"[cyan]{chart}[/] up to {peak:,}/s", arrow, *nodes, events]
+        parts: list[RenderableType] = [stats, f"[cyan]{chart}[/] up to {peak:,}/s", arrow, *nodes, events]
         return Panel(Group(*parts), title=f"{len(rates)} of {seconds:.0f} s", title_align="left")

@@ -67,18 +67,18 @@ class ThroughputMeter:
         """Measures the effect of a kill at `killed_at`, up to `ended`. Both are monotonic times."""
         at = int(killed_at - self.started_at)
         rates = self.per_second()
-        known = rates[max(0, at - BASELINE_S) : at] or [0]
-        before = sum(known) / len(known)
+        baseline = rates[max(0, at - BASELINE_S) : at] or [0]
+        before = sum(baseline) / len(baseline)
         after = rates[at:]
         low = next((index for index, rate in enumerate(after[:DIP_S]) if rate < RECOVERED_FRACTION * before), None)
-        back = next(
+        recovery = next(
             (index for index, rate in enumerate(after) if rate >= RECOVERED_FRACTION * before and index > (low or 0)),
             None,
         )
         commits = sorted([killed_at, *(commit for commit in self._commits if killed_at < commit < ended), ended])
         gap = max((later - earlier for earlier, later in pairwise(commits)), default=0.0)
         return ThroughputDip(
-            before, min(after[: DIP_S if back is None else back + 1], default=0), gap, low is not None, back
+            before, min(after[: DIP_S if recovery is None else recovery + 1], default=0), gap, low is not None, recovery
         )
 
 

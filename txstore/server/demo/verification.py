@@ -39,7 +39,7 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
     """Reads the bank on one snapshot. Raises StoreError, or RuntimeError if the tables have foreign rows."""
     ranges = list(id_ranges(accounts, WINDOW_ROWS))
     ledger_parts = list(id_ranges(last_number, WINDOW_ROWS))
-    listed = [
+    statements = [
         Statement("SELECT COUNT(*) FROM demo_accounts"),
         Statement("SELECT COUNT(*) FROM demo_ledger"),
         *(Statement("SELECT id, balance FROM demo_accounts WHERE id >= $1 AND id < $2", list(part)) for part in ranges),
@@ -48,7 +48,7 @@ def read(cluster: Cluster, accounts: int, last_number: int) -> BankSnapshot:
             for part in ledger_parts
         ),
     ]
-    reply = cluster.submit(Request(listed, 60_000, True))
+    reply = cluster.submit(Request(statements, 60_000, True))
     pages = [result.rows for result in reply.results]
     balances = {id: balance for page in pages[2 : 2 + len(ranges)] for id, balance in page}
     ledger = [Transfer(*row) for page in pages[2 + len(ranges) :] for row in page]
@@ -66,11 +66,13 @@ def check_invariants(
         outcome: [each for each in results if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)
     }
     wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), INITIAL_BALANCE), snapshot.balances, snapshot.ledger)
-    total, wanted = sum(snapshot.balances.values()), accounts * INITIAL_BALANCE
+    total, expected = sum(snapshot.balances.values()), accounts * INITIAL_BALANCE
     return [
         InvariantResult(
             f"the money is all there: {total:,} on {len(snapshot.balances):,} accounts",
-            [] if (total, len(snapshot.balances)) == (wanted, accounts) else [f"{wanted:,} on {accounts:,} there were"],
+            []
+            if (total, len(snapshot.balances)) == (expected, accounts)
+            else [f"{expected:,} on {accounts:,} there were"],
         ),
         InvariantResult("each balance is what it was plus its ledger entries", wrong),
         InvariantResult(

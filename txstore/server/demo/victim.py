@@ -27,7 +27,7 @@ class Victim:
 
     node: int
     pid: int
-    led: int
+    leads: int
 
     def kill(self) -> None:
         """Sends SIGKILL. Raises NoVictim if the process has already exited."""

@@ -30,9 +30,9 @@ def check_reachable() -> None:
 
 def check_not_newer() -> None:
     """Raises DataDirError if a newer version of txstore has migrated the database."""
-    own = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
+    labels = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
     for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _migrations_on_disk()):
-        if label in own:
+        if label in labels:
             message = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
             raise DataDirError(f"{message}: start the version of txstore that wrote it.")
 
@@ -55,10 +55,10 @@ def close_connections() -> None:
 def wait_until_migrated() -> None:
     """Blocks until all migrations are applied, and logs what it waits for."""
     logged = ""
-    while waits_for := _not_ready_reason():
-        if waits_for != logged:
-            logger.warning("waiting for Django's database: %s", waits_for)
-        logged = waits_for
+    while reason := _not_ready_reason():
+        if reason != logged:
+            logger.warning("waiting for Django's database: %s", reason)
+        logged = reason
         time.sleep(POLL_S)
     connection.close()
 

@@ -16,7 +16,7 @@ from txstore.server.launcher.progress import ProgressDisplay
 
 REFRESH_INTERVAL_S = 0.2
 ERROR_TAIL_LINES = 20
-ROUTINE = ("Collecting ", "Requirement already satisfied: ", "  Downloading ", "  Using cached ", "WARNING: ")
+NOISE_PREFIXES = ("Collecting ", "Requirement already satisfied: ", "  Downloading ", "  Using cached ", "WARNING: ")
 INSTALLING = "Installing collected packages: "
 PIP = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-color", "--progress-bar", "off"]
 
@@ -26,11 +26,11 @@ class PipProgress:
 
     def __init__(self, requirements: Path, site: Path) -> None:
         self._site, self._before = site, self._installed(site)
-        self._wanted = sum("==" in line for line in requirements.read_text().splitlines())
+        self._total = sum("==" in line for line in requirements.read_text().splitlines())
         self._collected = self._to_install = 0
 
     def feed(self, line: str) -> None:
-        if line.startswith(ROUTINE[:2]):
+        if line.startswith(NOISE_PREFIXES[:2]):
             self._collected += 1
         elif line.startswith(INSTALLING):
             self._to_install = line.count(",") + 1
@@ -39,7 +39,7 @@ class PipProgress:
         if self._to_install:
             done = min(self._to_install, self._installed(self._site) - self._before)
             return f"{done} of {self._to_install} installed"
-        return f"{min(self._collected, self._wanted)} of {self._wanted} downloaded"
+        return f"{min(self._collected, self._total)} of {self._total} downloaded"
 
     @staticmethod
     def _installed(site: Path) -> int:
@@ -63,7 +63,7 @@ def install(requirements: Path, steps: ProgressDisplay) -> int:
                 continue
             if line is not None:
                 progress.feed(line)
-                if not line.startswith(ROUTINE):
+                if not line.startswith(NOISE_PREFIXES):
                     last.append(line)
     steps.show("Installing the packages", progress.summary())
     if pip.returncode:

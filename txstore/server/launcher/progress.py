@@ -22,19 +22,19 @@ class ProgressDisplay:
         self._out, self._now = out, now
         self._is_live = out.isatty() and os.environ.get("TERM", "dumb") != "dumb"
         self._name = self._detail = ""
-        self._began = self._logged = 0.0
+        self._started_at = self._logged_at = 0.0
 
     def show(self, name: str, detail: str = "") -> None:
         """Shows the current step. A new name ends the previous step."""
         if name != self._name:
             self.end()
-            self._name, self._began, self._logged = name, self._now(), -LOG_EVERY_S
+            self._name, self._started_at, self._logged_at = name, self._now(), -LOG_EVERY_S
         self._detail = detail
         if self._is_live:
             width = shutil.get_terminal_size().columns - 1
             self._write(CLEAR + self._line()[:width])
-        elif self._now() - self._logged >= LOG_EVERY_S:
-            self._logged = self._now()
+        elif self._now() - self._logged_at >= LOG_EVERY_S:
+            self._logged_at = self._now()
             self._write(self._line() + "\n")
 
     def end(self) -> None:
@@ -50,7 +50,7 @@ class ProgressDisplay:
 
     def _line(self) -> str:
         detail = f": {self._detail}" if self._detail else ""
-        return f"{self._now() - self._began:5.0f} s  {self._name}{detail}"
+        return f"{self._now() - self._started_at:5.0f} s  {self._name}{detail}"
 
     def _write(self, text: str) -> None:
         try:

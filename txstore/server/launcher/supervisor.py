@@ -76,9 +76,9 @@ class Supervisor:
             end.setblocking(False)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, self._on_signal)
+        for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN:
+                signal.signal(signum, self._on_signal)
 
     def _on_signal(self, *_: object) -> None:
         self._signals += 1
@@ -112,7 +112,7 @@ class _Child:
         self._started_at = 0.0
         self._due_at: float | None = 0.0
         self._delay_s = program.restart_s or 0.0
-        self._is_elsewhere = self._has_pid_file = False
+        self._is_external = self._has_pid_file = False
         self._last_error = ""
 
     def poll(self) -> None:
@@ -134,7 +134,7 @@ class _Child:
         if self._process and not self.is_alive():
             self._on_exit(now)
         if not self._process and self._due_at is not None and self._due_at <= now:
-            if self._runs_elsewhere():
+            if self._runs_externally():
                 self._due_at = now + POLL_INTERVAL_S
             else:
                 self._start(now)
@@ -172,13 +172,13 @@ class _Child:
         assert self._process, "only a started process has a pid"
         return self._process.pid
 
-    def _runs_elsewhere(self) -> bool:
+    def _runs_externally(self) -> bool:
         """Returns whether somebody else runs the program, and reports that once."""
-        was_elsewhere, self._is_elsewhere = self._is_elsewhere, is_locked(self.program.lock)
-        if self._is_elsewhere and not was_elsewhere:
+        was_external, self._is_external = self._is_external, is_locked(self.program.lock)
+        if self._is_external and not was_external:
             who = f"{self.program.name} runs already, as {describe_process(self.program.pid_file)}"
             self._report(f"{who}: it is left alone, and will be started here when that process exits")
-        return self._is_elsewhere
+        return self._is_external
 
     def _start(self, now: float) -> None:
         supervisor = os.getpid()

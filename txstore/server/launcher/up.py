@@ -81,19 +81,19 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
 
 def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
     """A machine's second PostgreSQL usually has the default port, so the default is the first free one from there."""
-    firsts = filter(None, (options.node_port, options.metrics_port))
-    own = {options.web_port, *(first + node for first in firsts for node in range(options.topology.nodes))}
+    base_ports = filter(None, (options.node_port, options.metrics_port))
+    reserved = {options.web_port, *(first + node for first in base_ports for node in range(options.topology.nodes))}
     if not environment.get("TXSTORE_SQL_PORT"):
-        return next(port for port in range(SQL_PORT, MAX_PORT) if port not in own and is_free(port))
-    if (port := _integer(environment, "TXSTORE_SQL_PORT", SQL_PORT, 1, MAX_PORT)) in own:
+        return next(port for port in range(SQL_PORT, MAX_PORT) if port not in reserved and is_free(port))
+    if (port := _integer(environment, "TXSTORE_SQL_PORT", SQL_PORT, 1, MAX_PORT)) in reserved:
         raise DataDirError(f"Port {port} is configured twice: it is TXSTORE_SQL_PORT, and the cluster uses it too.")
     return port
 
 
 def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
     """Returns the metrics port of n1, or 0 for none. A default that does not fit beside the other ports becomes 0."""
-    nodes, highest, usual = options.topology.nodes, MAX_PORT - MAX_NODE, options.node_port + METRICS_PORT_OFFSET
-    port = _integer(environment, "TXSTORE_METRICS_PORT", usual if usual <= highest else 0, 0, highest)
+    nodes, highest, default = options.topology.nodes, MAX_PORT - MAX_NODE, options.node_port + METRICS_PORT_OFFSET
+    port = _integer(environment, "TXSTORE_METRICS_PORT", default if default <= highest else 0, 0, highest)
     if not port or (abs(port - options.node_port) >= nodes and not port <= options.web_port < port + nodes):
         return port
     if environment.get("TXSTORE_METRICS_PORT"):
@@ -126,10 +126,10 @@ def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> 
         raise DataDirError(f"TXSTORE_ENGINE is one of: {', '.join(ENGINES)}; not {topology.engine!r}.")
     if data_dir.exists():
         for field in fields(Topology):
-            requested, has = getattr(topology, field.name), getattr(stored, field.name)
-            if requested != has:
+            requested, actual = getattr(topology, field.name), getattr(stored, field.name)
+            if requested != actual:
                 variable = f"TXSTORE_{field.name.upper()}"
-                message = f"{variable} is {requested}, but the data directory {data_dir.path} was made with {has}."
+                message = f"{variable} is {requested}, but the data directory {data_dir.path} was made with {actual}."
                 raise DataDirError(message)
     if topology.replicas > topology.nodes:
         raise DataDirError(
@@ -140,12 +140,12 @@ def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> 
 
 def check_ports(options: UpOptions) -> None:
     """Raises DataDirError if a port is taken or is configured twice."""
-    wanted = {options.node_port + n: f"TXSTORE_NODE_PORT, node n{n + 1}" for n in range(options.topology.nodes)}
-    if options.web_port in wanted:
-        message = f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {wanted[options.web_port]}."
+    assigned = {options.node_port + n: f"TXSTORE_NODE_PORT, node n{n + 1}" for n in range(options.topology.nodes)}
+    if options.web_port in assigned:
+        message = f"Port {options.web_port} is configured twice: TXSTORE_WEB_PORT and {assigned[options.web_port]}."
         raise DataDirError(message)
     deadline = time.monotonic() + PORT_GRACE_S
-    ports = {options.web_port: "TXSTORE_WEB_PORT", options.sql_port: "TXSTORE_SQL_PORT", **wanted}
+    ports = {options.web_port: "TXSTORE_WEB_PORT", options.sql_port: "TXSTORE_SQL_PORT", **assigned}
     for port, variable in ports.items():
         while not is_free(port):
             if time.monotonic() > deadline:

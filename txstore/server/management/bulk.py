@@ -38,8 +38,8 @@ def jobs_with_progress(concurrency: int) -> Iterator[ParallelJobs]:
         yield ParallelJobs(concurrency, lambda step, rows: show(rows, title=step))
 
 
-def summary(verb: str, rows: int, where: str, begun: float) -> str:
-    return f"{verb} {rows:,} rows {where} in {time.monotonic() - begun:.1f} s."
+def summary(verb: str, rows: int, where: str, start: float) -> str:
+    return f"{verb} {rows:,} rows {where} in {time.monotonic() - start:.1f} s."
 
 
 def add_backup_arguments(parser: CommandParser, folder: str) -> None:
@@ -49,8 +49,8 @@ def add_backup_arguments(parser: CommandParser, folder: str) -> None:
     )
 
 
-def folder_of(given: Path | None) -> Path:
-    found: Path | None = given or settings.BACKUPS
+def folder_of(folder: Path | None) -> Path:
+    found: Path | None = folder or settings.BACKUPS
     if found is None:
         raise CommandError("Name a folder, or set TXSTORE_BACKUPS. Nothing was done.", returncode=2)
     return found

@@ -46,12 +46,12 @@ def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Node
     )
 
 
-def remove_node(node: int, fewer: bool, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
+def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
     return _logged(
-        f"remove-node {node_name(node)}{' --fewer-replicas' if fewer else ''}",
+        f"remove-node {node_name(node)}{' --fewer-replicas' if fewer_replicas else ''}",
         by,
         via,
-        lambda: _as_operator(lambda cluster: cluster.remove_node(node, fewer, timeout=timeout)),
+        lambda: _as_operator(lambda cluster: cluster.remove_node(node, fewer_replicas, timeout=timeout)),
         lambda nodes: describe_removal(nodes, node),
     )
 
@@ -101,7 +101,7 @@ def cancel(id: str, by: str, via: str) -> bool:
 
 def describe_removal(nodes: NodeRemovals, node: int) -> str:
     """Describes the state of a node that is being removed."""
-    if node in nodes.gone:
+    if node in nodes.removed:
         return "is gone"
     successor = nodes.leaving.get(node, 0)
     return f"leaves, {node_name(successor) if successor else 'any node with room'} takes its place"

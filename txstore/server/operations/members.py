@@ -45,8 +45,8 @@ def members(status: ClusterStatus) -> list[NodeState]:
         node = entry["node"]
         state = LEAVING if node in leaving else MEMBER
         is_up, is_ready = bool(entry["up"]), bool(entry["ready"])
-        held = groups_of(status, node)
-        found.append(NodeState(node, state, entry["address"], leaving.get(node, 0), is_up, is_ready, held))
+        groups = groups_of(status, node)
+        found.append(NodeState(node, state, entry["address"], leaving.get(node, 0), is_up, is_ready, groups))
     return sorted(found, key=lambda member: member.node)
 
 

@@ -22,17 +22,17 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--timeout", type=float, default=600.0, help="seconds to wait until it is done (600)")
 
 
-def wait(console: Console, missing: Callable[[ClusterStatus], str], timeout: float) -> None:
-    """Waits until `missing` returns "". Raises CommandError after `timeout` seconds or at Ctrl-C."""
-    deadline, shown = time.monotonic() + timeout, ""
+def wait(console: Console, pending: Callable[[ClusterStatus], str], timeout: float) -> None:
+    """Waits until `pending` returns "". Raises CommandError after `timeout` seconds or at Ctrl-C."""
+    deadline, previous = time.monotonic() + timeout, ""
     try:
         with console.status("waiting for the cluster") as line:
-            while message := _poll(missing):
-                if message != shown:
+            while message := _poll(pending):
+                if message != previous:
                     line.update(message)
                     if not console.is_terminal:
                         console.print(message, soft_wrap=True)
-                shown = message
+                previous = message
                 if time.monotonic() >= deadline:
                     raise CommandError(f"Not done after {timeout:g} s: {message}. {CONTINUES_HINT}")
                 time.sleep(POLL_INTERVAL_S)
@@ -40,8 +40,8 @@ def wait(console: Console, missing: Callable[[ClusterStatus], str], timeout: flo
         raise CommandError(f"No longer waiting. {CONTINUES_HINT}", returncode=INTERRUPTED) from None
 
 
-def _poll(missing: Callable[[ClusterStatus], str]) -> str:
+def _poll(pending: Callable[[ClusterStatus], str]) -> str:
     try:
-        return missing(store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S))
+        return pending(store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S))
     except StoreError as error:
         return str(error)

@@ -31,8 +31,8 @@ DEFAULT_TIMEOUT_S = 10.0  # the default time-out of a command
 ROUND_TRIP_S = 3.0  # allows for the round trip to the worker
 POLL_INTERVAL_S = 0.05
 RETENTION = timedelta(hours=1)
-_KNOWN: list[Callable[..., Any]] = [audit.transfer_leader, audit.add_node, audit.remove_node, audit.replace_node]
-COMMANDS = {command.__name__: command for command in _KNOWN}
+_ALLOWED: list[Callable[..., Any]] = [audit.transfer_leader, audit.add_node, audit.remove_node, audit.replace_node]
+COMMANDS = {command.__name__: command for command in _ALLOWED}
 
 
 class _Payload(msgspec.Struct):
@@ -80,11 +80,11 @@ def _wait(row: QueuedCommand, seconds: float) -> None:
             time.sleep(POLL_INTERVAL_S)
 
 
-def execute(number: int) -> None:
+def execute(pk: int) -> None:
     """Runs a command in the worker, unless it was withdrawn or has already begun."""
-    if not QueuedCommand.objects.filter(pk=number, state=QueuedCommand.PENDING).update(state=QueuedCommand.BEGUN):
+    if not QueuedCommand.objects.filter(pk=pk, state=QueuedCommand.PENDING).update(state=QueuedCommand.BEGUN):
         return
-    row = QueuedCommand.objects.get(pk=number)
+    row = QueuedCommand.objects.get(pk=pk)
     row.state, answer = QueuedCommand.FAILED, OutcomeUnknown("the worker failed; see its log").info
     try:
         answer = _dispatch(msgspec.json.decode(row.what, type=_Payload))

@@ -88,8 +88,8 @@ def _rewrite_link(part: Token, file: str) -> None:
         path, mark, anchor = str(part.attrGet(name) or "").partition("#")
         if not path or "://" in path:
             continue
-        named = posixpath.normpath(posixpath.join(posixpath.dirname(file), path)).removesuffix(PAGE_SUFFIX)
-        if named in files():
-            part.attrSet(name, ROOT + named + mark + anchor)
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(file), path)).removesuffix(PAGE_SUFFIX)
+        if target in files():
+            part.attrSet(name, ROOT + target + mark + anchor)
         else:
             del part.attrs[name]

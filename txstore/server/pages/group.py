@@ -27,13 +27,13 @@ def group(request: HttpRequest, name: str) -> HttpResponse:
     if request.method == "POST":
         return _transfer(request, name)
     try:
-        reported = store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
+        status = store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
     except StoreError as error:
         return _page(request, name, {"error": str(error)}, 503)
-    found = next((each for each in reported["groups"] if each["group"] == name), None)
+    found = next((each for each in status["groups"] if each["group"] == name), None)
     if found is None:
         raise Http404(f"there is no group {name[:80]}")
-    up = {node["node"] for node in reported["nodes"] if node["up"]}
+    up = {node["node"] for node in status["nodes"] if node["up"]}
     others = [
         {"node": node, "name": node_name(node), "is_up": node in up}
         for node in found["members"]
@@ -49,11 +49,11 @@ def _transfer(request: HttpRequest, name: str) -> HttpResponse:
     if not text.isdecimal():
         raise Http404("there is no such node")
     try:
-        now = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), "admin")
+        result = run_in_worker(audit.transfer_leader, [name, int(text)], request.user.get_username(), "admin")
     except StoreError as error:
         messages.error(request, str(error))
         return redirect("group", name=name)
-    messages.success(request, f"{node_name(now.leader)} leads {now.group}.")
+    messages.success(request, f"{node_name(result.leader)} leads {result.group}.")
     return redirect("monitoring:cluster")
 
 

@@ -38,8 +38,8 @@ READ_S = 2.0
 
 def _context(request: HttpRequest) -> dict[str, Any]:
     try:
-        staff_page = store.cluster().transactions(IN_DOUBT, PAGE_SIZE, "")
-        return list_context(staff_page if may_read(request) else redact(staff_page, keep_ids=True))
+        page = store.cluster().transactions(IN_DOUBT, PAGE_SIZE, "")
+        return list_context(page if may_read(request) else redact(page, keep_ids=True))
     except StoreError as error:
         return {"error": str(error)}
 

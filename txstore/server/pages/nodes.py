@@ -27,9 +27,9 @@ from txstore.server.operations.members import GONE, LEAVING, MEMBER, WAITING, Cl
 from txstore.server.operations.tasks import run_in_worker
 
 
-def _context(reported: ClusterStatus) -> dict[str, Any]:
+def _context(status: ClusterStatus) -> dict[str, Any]:
     """Returns the page's context for a wide status."""
-    found, groups = members(reported), len(reported["groups"])
+    found, groups = members(status), len(status["groups"])
     current = [each for each in found if each.state in (MEMBER, LEAVING)]
     return {
         "members": current,
@@ -80,10 +80,10 @@ def leave(request: HttpRequest, node: int) -> HttpResponse:
         return _leave(request, node, _number(request.POST.get("successor", "")))
     successor = _number(request.GET.get("successor", ""))
     try:
-        known = {each.node: each for each in members(_status())}
+        by_id = {each.node: each for each in members(_status())}
     except StoreError as error:
         return render_page(request, "txstore/node_leave", node_name(node), {"error": str(error)}, 503)
-    selected = {each: known.get(each) for each in (node, *([successor] if successor else []))}
+    selected = {each: by_id.get(each) for each in (node, *([successor] if successor else []))}
     if not all(_is_member(each) for each in selected.values()):
         raise Http404("there is no such node")
     context = {"member": selected[node], "successor": selected.get(successor)}
@@ -91,12 +91,12 @@ def leave(request: HttpRequest, node: int) -> HttpResponse:
 
 
 def _leave(request: HttpRequest, node: int, successor: int) -> HttpResponse:
-    by, is_fewer = request.user.get_username(), request.POST.get("fewer") == "on"
+    by, fewer_replicas = request.user.get_username(), request.POST.get("fewer") == "on"
 
     def command() -> NodeRemovals:
         if successor:
             return run_in_worker(audit.replace_node, [node, successor], by, "admin")
-        return run_in_worker(audit.remove_node, [node, is_fewer], by, "admin")
+        return run_in_worker(audit.remove_node, [node, fewer_replicas], by, "admin")
 
     return _run_command(request, command, lambda nodes: f"{node_name(node)} {audit.describe_removal(nodes, node)}.")
 

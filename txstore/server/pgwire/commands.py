@@ -21,7 +21,7 @@ TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
 
 _ADVISORY = ("advisory_lock", "try_advisory_lock", "advisory_xact_lock", "try_advisory_xact_lock", "advisory_unlock")
-ADVISORY = frozenset(f"pg_{verb}{mode}" for verb in _ADVISORY for mode in ("", "_shared"))
+ADVISORY = frozenset(f"pg_{function}{mode}" for function in _ADVISORY for mode in ("", "_shared"))
 
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
@@ -55,7 +55,7 @@ class SqlCommand(NamedTuple):
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
     reads_settings: bool = False
-    destroys: str = ""  # names the part of a schema change that removes or replaces something
+    destructive_ddl: str = ""  # names the part of a schema change that removes or replaces something
     is_concurrent: bool = False  # it creates or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
 
@@ -126,22 +126,24 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     start, keywords = tokens[0].start, [token.text for token in tokens]
     sql, (kind, tag) = text[start : tokens[-1].end], classify(keywords)
     kind = READ if kind == UTILITY and keywords[0] == "(" else kind  # the store reports the syntax error
-    calls = (
+    calls_session = (
         keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
     )
-    keeps = kind == UTILITY or calls
-    wanted = tokens if keeps else [each for each in tokens if each.text[0] == "$"]
-    if len(wanted) > MAX_TOKENS:
-        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if keeps else 'parameter marks'}")
-    own = tuple([Token(word, first - start, end - start) for word, first, end in wanted])
-    placeholders = tuple([each for each in own if _PARAMETER.fullmatch(each.text) and keywords[0] != "prepare"])
+    is_local = kind == UTILITY or calls_session
+    selected = tokens if is_local else [each for each in tokens if each.text[0] == "$"]
+    if len(selected) > MAX_TOKENS:
+        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if is_local else 'parameter marks'}")
+    rebased = tuple([Token(word, first - start, end - start) for word, first, end in selected])
+    placeholders = tuple([each for each in rebased if _PARAMETER.fullmatch(each.text) and keywords[0] != "prepare"])
     reads_catalogs, returns_rows = bool(_CATALOG.search(sql)), tag == "SELECT" or "returning" in keywords
-    found = SqlCommand(sql, offset + start, kind, tag, placeholders, own if keeps else (), reads_catalogs, returns_rows)
+    found = SqlCommand(
+        sql, offset + start, kind, tag, placeholders, rebased if is_local else (), reads_catalogs, returns_rows
+    )
     if found.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${found.count}")
     if kind == DDL:
         is_concurrent = ("index", "concurrently") in pairwise(keywords[:4])
-        found = found._replace(destroys=destructive_action(keywords, tag), is_concurrent=is_concurrent)
+        found = found._replace(destructive_ddl=destructive_action(keywords, tag), is_concurrent=is_concurrent)
     elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
         found = found._replace(locks_rows=True)
     return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found

@@ -189,15 +189,15 @@ class ProtocolHandler:
         """Returns whether the client's encoding can make the command fail after it has run."""
         return command.returns_rows and not self._session.settings.encoding.is_unicode
 
-    async def _send_rows(self, rows: ResultSet, given: Sequence[int] | None = None, max_rows: int = 0) -> int:
-        """Sends up to `max_rows` rows, or all, and returns their number. `given` are the formats of the extended
+    async def _send_rows(self, rows: ResultSet, codes: Sequence[int] | None = None, max_rows: int = 0) -> int:
+        """Sends up to `max_rows` rows, or all, and returns their number. `codes` are the formats of the extended
         protocol, in which the client asks for the columns itself."""
         count = 0
         if rows.columns is not None:
-            formats = formats_for(given or (), len(rows.columns))
+            formats = formats_for(codes or (), len(rows.columns))
             oids = [types.oid_of(each) for each, format in zip(rows.columns, formats, strict=True) if format]
             encode = portals.encoder(rows.columns, formats, await self._session.codecs(oids))
-            if given is None:
+            if codes is None:
                 self._send_columns(rows.columns, ())
             async for batch in rows.batches(max_rows):
                 size = size_of(batch) if BINARY in formats else 0
@@ -205,8 +205,8 @@ class ProtocolHandler:
                 count += len(batch)
         return count
 
-    def _send_columns(self, columns: Sequence[Column] | None, given: Sequence[int]) -> None:
-        formats = formats_for(given, len(columns)) if columns else ()
+    def _send_columns(self, columns: Sequence[Column] | None, codes: Sequence[int]) -> None:
+        formats = formats_for(codes, len(columns)) if columns else ()
         self._channel.send(messages.row_description(columns, formats, self._session.settings.encoding))
 
     def _complete(self, rows: ResultSet, count: int) -> None:
@@ -244,7 +244,7 @@ class ProtocolHandler:
     async def _on_bind(self, fields: MessageReader) -> None:
         session, name = self._session, fields.string()
         statement = session.statement(fields.string())
-        given, count = fields.numbers("H"), fields.count()
+        codes, count = fields.numbers("H"), fields.count()
         cells = await session.user.offload(4 * count, lambda: [fields.cell() for _ in range(count)])
         portal = Portal(statement, formats=fields.numbers("H"))
         fields.end()
@@ -253,7 +253,7 @@ class ProtocolHandler:
             raise sql_error("08P01", message)
         if name and session.portals.get(name) is not None:
             raise sql_error("42P03", f'portal "{name:.80}" already exists')
-        formats = formats_for(given, len(cells))
+        formats = formats_for(codes, len(cells))
         if any(format == BINARY and not oid for format, oid in zip(formats, statement.oids, strict=True)):
             await utility.describe(session, statement)
         oids = [oid if format else types.TEXT for format, oid in zip(formats, statement.oids, strict=True)]

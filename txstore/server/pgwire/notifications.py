@@ -78,10 +78,10 @@ class Subscriber(Protocol):
 
 def notify_statements(sender: int, notifications: list[Notification]) -> list[Statement]:
     """Returns the statements that send notifications when their transaction commits."""
-    slot, sent = sender % SLOTS, msgspec.json.encode(notifications)
+    slot, payloads = sender % SLOTS, msgspec.json.encode(notifications)
     return [
         Statement(f"DELETE FROM {TABLE} WHERE slot = $1", [slot], is_internal=True),
-        Statement(f"INSERT INTO {TABLE} VALUES ($1, $2, $3)", [slot, sender, sent], is_internal=True),
+        Statement(f"INSERT INTO {TABLE} VALUES ($1, $2, $3)", [slot, sender, payloads], is_internal=True),
     ]
 
 
@@ -152,7 +152,7 @@ class NotificationHub:
         self._client = client
         self._by_user: dict[UserState, _UserSubscribers] = {}
         self._has_table = False
-        self._following: asyncio.Task[None] | None = None
+        self._feed_task: asyncio.Task[None] | None = None
 
     async def create_table(self) -> None:
         if not self._has_table:
@@ -171,8 +171,8 @@ class NotificationHub:
         if subscriber.user not in self._by_user:
             self._by_user[subscriber.user] = _UserSubscribers(subscriber.user)
         self._by_user[subscriber.user].subscribers.setdefault(channel, set()).add(subscriber)
-        if self._following is None:
-            self._following = asyncio.create_task(self._follow(str(since)))
+        if self._feed_task is None:
+            self._feed_task = asyncio.create_task(self._follow(str(since)))
 
     def remove(self, channel: str, subscriber: Subscriber) -> None:
         subscribers = self._by_user[subscriber.user].subscribers
@@ -181,9 +181,9 @@ class NotificationHub:
             del subscribers[channel]
         if not subscribers:
             self._by_user.pop(subscriber.user).close()
-        if not self._by_user and self._following is not None:
-            self._following.cancel()
-            self._following = None
+        if not self._by_user and self._feed_task is not None:
+            self._feed_task.cancel()
+            self._feed_task = None
 
     async def _follow(self, position: str) -> None:
         try:
@@ -246,27 +246,27 @@ class SessionNotifications:
 
     # -- commands
 
-    async def queue_action(self, verb: str, channel: str, payload: str = "") -> None:
+    async def queue_action(self, command: str, channel: str, payload: str = "") -> None:
         """Adds a command to the transaction. UNLISTEN takes "" for all channels."""
-        if verb != UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
+        if command != UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
             raise sql_error("22023", "channel name too long" if channel else "channel name cannot be empty")
         if len(payload.encode()) > PAYLOAD_BYTES:
             raise sql_error("22023", "payload string too long")
-        if verb == NOTIFY:
+        if command == NOTIFY:
             self._transactions.require_writer()
-        if verb == NOTIFY and self._settings[guc.IDEMPOTENCY_KEY]:
+        if command == NOTIFY and self._settings[guc.IDEMPOTENCY_KEY]:
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to a transaction that notifies")
-        if verb != UNLISTEN:
+        if command != UNLISTEN:
             await self._hub.create_table()
         actions = self._transactions.current_block().notify_actions
         size = (actions[-1].size if actions else 0) + ENTRY_BYTES + len(channel) + len(msgspec.json.encode(payload))
         if size > MAX_ACTION_BYTES:
             message = f"the notifications of a transaction have at most {MAX_ACTION_BYTES >> 10} KiB"
             raise TooLarge(f"{message}, of which each takes {ENTRY_BYTES} bytes besides its text: use a change feed")
-        if verb != UNLISTEN:
+        if command != UNLISTEN:
             self.user.reserve(size - self._action_bytes)
             self._action_bytes = size
-        actions.append(NotifyAction(verb, channel, payload, size))
+        actions.append(NotifyAction(command, channel, payload, size))
 
     async def run(self, call: NotifyCall, params: Params) -> ResultSet:
         self._transactions.require_writer()
@@ -288,21 +288,21 @@ class SessionNotifications:
         if block.is_failed or not block.notify_actions:
             return await transactions.commit()
         before = self._since
-        sent = list(
-            dict.fromkeys([(each.channel, each.payload) for each in block.notify_actions if each.verb == NOTIFY])
+        payloads = list(
+            dict.fromkeys([(each.channel, each.payload) for each in block.notify_actions if each.command == NOTIFY])
         )
         try:
             after = await self._channels_after(block.notify_actions)
             self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
             is_large = block.notify_actions[-1].size > MAX_INLINE_BYTES  # it delays the feed, which all users share
-            async with self.user.notifying[block.txn is not None] if is_large else nullcontext():
-                await transactions.commit(notify_statements(self._pid, sent) if sent else [])
+            async with self.user.notify_locks[block.txn is not None] if is_large else nullcontext():
+                await transactions.commit(notify_statements(self._pid, payloads) if payloads else [])
         except StoreError:
             self._listen(before)
             await transactions.roll_back()
             raise
         self._listen(after)
-        if any(channel in after for channel, _ in sent):
+        if any(channel in after for channel, _ in payloads):
             await self._wait_for_own(block.commit_ts)
         return True
 
@@ -320,13 +320,13 @@ class SessionNotifications:
 
     async def _channels_after(self, actions: list[NotifyAction]) -> dict[str, int]:
         found, now = dict(self._since), 0
-        for verb, channel, _, _ in actions:
-            if verb == LISTEN:
+        for command, channel, _, _ in actions:
+            if command == LISTEN:
                 now = now or await self._hub.now()
                 found[channel] = self._since.get(channel, now)
-            elif verb == UNLISTEN and channel:
+            elif command == UNLISTEN and channel:
                 found.pop(channel, 0)
-            elif verb == UNLISTEN:
+            elif command == UNLISTEN:
                 found.clear()
         if len(found) > MAX_CHANNELS:
             raise TooLarge(f"a session listens on at most {MAX_CHANNELS} channels")
@@ -358,10 +358,10 @@ class SessionNotifications:
 
     def deliver(self, batch: list[EncodedNotification]) -> None:
         since = self._since
-        wanted = [each for each in batch if each.commit_ts > since.get(each.channel, each.commit_ts)]
-        size, self._delivered_ts = size_of(wanted), batch[-1].commit_ts
+        matching = [each for each in batch if each.commit_ts > since.get(each.channel, each.commit_ts)]
+        size, self._delivered_ts = size_of(matching), batch[-1].commit_ts
         self._delivered.set()
-        self._queue += wanted
+        self._queue += matching
         self._queued_bytes += size
         self.user.hold(size)
         self._send_queued()
@@ -371,9 +371,9 @@ class SessionNotifications:
 
     def _send_queued(self) -> None:
         if self._queue and self._is_idle and self._channel.is_writable:
-            wanted = [each.data for each in self._take_queued() if each.channel in self._since]
+            matching = [each.data for each in self._take_queued() if each.channel in self._since]
             encoding = self._settings.encoding
-            self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in wanted]))
+            self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in matching]))
 
     def _take_queued(self) -> list[EncodedNotification]:
         queue, self._queue = self._queue, []

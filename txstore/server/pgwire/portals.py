@@ -31,7 +31,7 @@ class PreparedStatement:
     def infer(self, inferred: list[int]) -> None:
         """Completes the description with the types that the store has found for the parameters."""
         oids = [*inferred, *[types.TEXT] * len(self.oids)]
-        self.oids = [given or found for given, found in zip(self.oids, oids, strict=False)]
+        self.oids = [oid or found for oid, found in zip(self.oids, oids, strict=False)]
         self.is_described = True
 
     @property
@@ -57,8 +57,8 @@ class Portal:
 
     @property
     def size(self) -> int:
-        given = sum([CELL_BYTES + len(each or "") for each in self.params]) + 40 * len(self.formats)
-        return self.statement.size + given + (0 if self.rows is None else self.rows.size)
+        bound = sum([CELL_BYTES + len(each or "") for each in self.params]) + 40 * len(self.formats)
+        return self.statement.size + bound + (0 if self.rows is None else self.rows.size)
 
     @property
     def may_fail_after_running(self) -> bool:
@@ -66,13 +66,13 @@ class Portal:
         return self.statement.is_described or len(self.formats) > 1 or any(self.formats)
 
 
-def formats_for(given: Sequence[int], count: int) -> Sequence[int]:
+def formats_for(codes: Sequence[int], count: int) -> Sequence[int]:
     """Bind gives no format for text, one for all values, or one for each."""
-    if len(given) not in (0, 1, count):
-        raise sql_error("08P01", f"bind message has {len(given)} formats for {count} values")
-    if not {TEXT, BINARY}.issuperset(given):
-        raise sql_error("22023", f"unsupported format code: {max(given)}")
-    return given if len(given) == count else [given[0] if given else TEXT] * count
+    if len(codes) not in (0, 1, count):
+        raise sql_error("08P01", f"bind message has {len(codes)} formats for {count} values")
+    if not {TEXT, BINARY}.issuperset(codes):
+        raise sql_error("22023", f"unsupported format code: {max(codes)}")
+    return codes if len(codes) == count else [codes[0] if codes else TEXT] * count
 
 
 def encoder(columns: Sequence[Column], formats: Sequence[int], codecs: BinaryCodecs) -> Callable[[Row], messages.Cells]:

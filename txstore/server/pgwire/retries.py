@@ -106,7 +106,7 @@ class AutoRetry:
         try:
             if saved_bytes:
                 self._update_memory_usage()
-            while not await self._succeeds(attempt):
+            while not await self._try_attempt(attempt):
                 deadline = deadline or time.monotonic() + self._settings.request_timeout_ms / 1000
                 if time.monotonic() > deadline:
                     raise cancelled(STATEMENT_TIMEOUT)
@@ -118,16 +118,16 @@ class AutoRetry:
             if self._bytes or self._spool is not None:
                 await self._release()
 
-    async def _succeeds(self, attempt: Callable[[], Awaitable[None]]) -> bool:
+    async def _try_attempt(self, attempt: Callable[[], Awaitable[None]]) -> bool:
         """Takes back the answers of an attempt that may run again, and raises the error of any other."""
-        begun = self._transactions.begun_count
+        txn_count = self._transactions.begun_count
         try:
             await attempt()
         except StoreError as error:
-            may_help = (
-                self._transactions.begun_count > begun and error_fields(error, False)["C"] == SERIALIZATION_FAILURE
+            is_retryable = (
+                self._transactions.begun_count > txn_count and error_fields(error, False)["C"] == SERIALIZATION_FAILURE
             )
-            if may_help and self._rewind():
+            if is_retryable and self._rewind():
                 return False
             raise
         return True

@@ -59,8 +59,8 @@ class PgwireServer:
         loop, stopping = asyncio.get_running_loop(), asyncio.Event()
         sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-        for pid in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(pid, stopping.set)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signum, stopping.set)
         listener = await loop.create_server(lambda: FrontendChannel(self._on_opened), address, port, backlog=1_024)
         while not stopping.is_set():
             self._find_nodes()
@@ -144,13 +144,13 @@ class PgwireServer:
             raise FatalError(f"the server already has {MAX_CONNECTIONS} connections", "53300")
         return user
 
-    async def _run_session(self, channel: FrontendChannel, user: UserState, given: dict[str, str]) -> None:
+    async def _run_session(self, channel: FrontendChannel, user: UserState, options: dict[str, str]) -> None:
         pid = 0
         while not pid or pid in user.sessions:
             pid = secrets.randbelow(2**31)
         key = pid.to_bytes(4, "big") + secrets.token_bytes(4)
         session = SqlSession(user, pid, channel, lambda: self._client(user.account.id), self._hub)
-        for name, value in given.items():
+        for name, value in options.items():
             session.settings.set_initial(name, value)
         channel.send(messages.framed(b"K", key))
         loop, abandon = asyncio.get_running_loop(), session.transactions.interrupts.abandon

@@ -71,8 +71,8 @@ class SqlSession:
         self.portals.clear()
         self.user_types.clear()
         await self.transactions.roll_back()
-        for of_transaction in (True, False):
-            await self.transactions.locks.release(of_transaction)
+        for is_xact in (True, False):
+            await self.transactions.locks.release(is_xact)
 
     def _warn(self, severity: str, sqlstate: str, message: str) -> None:
         if self.settings.wants(severity):
@@ -126,10 +126,10 @@ class SqlSession:
             rows = await _call_functions(self, calls)
         elif (call := advisory_locks.parse_call(command)) is not None:
             rows = await self._advisory(call, params)
-        elif (sent := notifications.parse_call(command)) is not None:
-            rows = await self.notifications.run(sent, params)
+        elif (notify := notifications.parse_call(command)) is not None:
+            rows = await self.notifications.run(notify, params)
         else:
-            if session_views.are_read_by(command):
+            if session_views.is_queried(command):
                 fill = partial(session_views.rewrite, command, params, self.portals, self.statements)
                 command, params = await self.user.offload(self.user.memory_bytes + len(command.sql), fill)
             rows = await self.transactions.run(command, params, portal.is_autocommit)
@@ -167,9 +167,9 @@ class SqlSession:
         elif (call := advisory_locks.parse_call(command)) is not None:
             statement.columns = [call.column]
             inferred = types.of_parameters(await self.transactions.describe(call.key))
-        elif (sent := notifications.parse_call(command)) is not None:
-            statement.columns = [sent.column]
-            inferred = types.of_parameters(await self.transactions.describe(sent.query))
+        elif (notify := notifications.parse_call(command)) is not None:
+            statement.columns = [notify.column]
+            inferred = types.of_parameters(await self.transactions.describe(notify.query))
         else:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
@@ -203,7 +203,7 @@ class SqlSession:
                 if not portal.is_holdable or (portal.is_new and not is_committed):
                     self.portals.drop(name)
                 portal.is_new = False
-            await self.transactions.locks.release(of_transaction=True)
+            await self.transactions.locks.release(is_xact=True)
         return is_committed
 
     async def roll_back_to(self, name: str) -> None:
@@ -323,7 +323,7 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
         case "pg_cancel_backend" | "pg_terminate_backend", [pid]:
             return _signal_backend(session, pid or "", terminates=function == "pg_terminate_backend")
         case "pg_advisory_unlock_all", []:
-            await session.transactions.locks.release(of_transaction=False)
+            await session.transactions.locks.release(is_xact=False)
             return ""
     name = session.user.account.name
     server_values = {"current_user": name, "session_user": name, "current_database": DATABASE}

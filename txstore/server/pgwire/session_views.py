@@ -19,7 +19,7 @@ from txstore.server.pgwire.store.transactions import Params
 from txstore.server.pgwire.users import MeteredDict
 from txstore.server.pgwire.wire import types
 
-MAX_CHARACTERS, SHOWN_CHARACTERS = 400_000, 1_000  # of all rows, and of one statement
+MAX_CHARACTERS, MAX_QUERY_LENGTH = 400_000, 1_000  # of all rows, and of one statement
 ROW_CHARACTERS = 100  # a row counts this much besides its statement
 
 _VIEWS = ("pg_cursors", "pg_prepared_statements")
@@ -31,7 +31,7 @@ pg_prepared_statements AS (SELECT * FROM json_to_recordset({0} -> 1) AS (name te
     custom_plans int8)) """
 
 
-def are_read_by(command: SqlCommand) -> bool:
+def is_queried(command: SqlCommand) -> bool:
     return command.may_read_catalogs and command.kind == READ and _READS.match(command.sql) is not None
 
 
@@ -39,8 +39,8 @@ def rewrite(
     command: SqlCommand, params: Params, portals: MeteredDict[Portal], statements: MeteredDict[PreparedStatement]
 ) -> tuple[SqlCommand, Params]:
     """Returns the command and its parameters as the store must run them. Raises TooLarge."""
-    listed = [each.statement for _, each in portals] + [each for _, each in statements]
-    sizes = [ROW_CHARACTERS + len(_text(each)) + len(each.oids) + len(each.columns or ()) for each in listed]
+    all_statements = [each.statement for _, each in portals] + [each for _, each in statements]
+    sizes = [ROW_CHARACTERS + len(_text(each)) + len(each.oids) + len(each.columns or ()) for each in all_statements]
     if sum(sizes) > MAX_CHARACTERS:
         raise TooLarge("this session has too many cursors and prepared statements to list them: close some")
     cursors = [
@@ -74,7 +74,7 @@ def _row(name: str, statement: PreparedStatement) -> dict[str, object]:
 
 
 def _text(statement: PreparedStatement) -> str:
-    return "" if statement.command is None else (statement.source or statement.command.sql)[:SHOWN_CHARACTERS]
+    return "" if statement.command is None else (statement.source or statement.command.sql)[:MAX_QUERY_LENGTH]
 
 
 def _time_of(monotonic_ns: int) -> datetime:

@@ -118,16 +118,16 @@ _FIXED = {
     "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
 }  # fmt: skip
 _SERIALIZABLE = _fixed_value("serializable", "serializable|repeatable read|read (un)?committed")
-_SPEED_HINTS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
+_TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
 # Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
 # and no read-only transaction that can fail.
-_EQUIVALENT = {
+_NO_OP_SETTINGS = {
     "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
     "default_transaction_deferrable": "off",
 }  # fmt: skip
 _SETTABLE: dict[str, tuple[str, Validator]] = {
-    **{name: (value, str) for name, value in _SPEED_HINTS.items()},
-    **{name: (value, _boolean) for name, value in _EQUIVALENT.items()},
+    **{name: (value, str) for name, value in _TUNING_SETTINGS.items()},
+    **{name: (value, _boolean) for name, value in _NO_OP_SETTINGS.items()},
     **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
     "client_min_messages": ("notice", _one_of(_LEVELS)),
     "default_table_access_method": _fixed_value("heap", "heap"),
@@ -175,16 +175,16 @@ class SessionSettings:
         self._on_change()
 
     def _on_change(self) -> None:
-        self._may_differ = True
+        self._is_dirty = True
         self.encoding = encodings.ENCODINGS[self["client_encoding"]]
-        given = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
-        self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in given])
+        styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
+        self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
         self.hides_public = "public" not in self["search_path"]
         self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         timeout_ms = _milliseconds(self["statement_timeout"])
-        is_chosen = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
-        self.statement_timeout_ms = timeout_ms if is_chosen else 0
+        is_explicit = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
+        self.statement_timeout_ms = timeout_ms if is_explicit else 0
         self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
         self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MAX_TIMEOUT_MS)
 
@@ -212,7 +212,7 @@ class SessionSettings:
         """None resets the value. Raises BadRequest."""
         value = _validate(name, self[name] if text is None and name in self else text or "", self)
         value = self._initial.get(name, _SETTABLE[name][0]) if text is None else value
-        others = {each: kept for each, kept in self._local.items() if each != name}
+        others = {each: setting for each, setting in self._local.items() if each != name}
         changed = self._changed | {name: value}
         if text is None:
             del changed[name]
@@ -231,11 +231,11 @@ class SessionSettings:
 
     def unreported_changes(self) -> list[tuple[str, str]]:
         """Returns the settings that clients follow, if they have changed since the last call."""
-        if not self._may_differ:
+        if not self._is_dirty:
             return []
         values = {name: self[name.lower()] for name in REPORTED}
         found = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
-        self._reported, self._may_differ = values, False
+        self._reported, self._is_dirty = values, False
         return found
 
     def wants(self, severity: str) -> bool:

@@ -32,7 +32,7 @@ T = TypeVar("T")
 # Unauthenticated clients can keep the first thread busy, so the checks of open sessions have their own.
 _LOGIN_THREAD, _RECHECK_THREAD = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
 _CONVERSION_THREADS = ThreadPoolExecutor(8, "converts")
-_logging_in = WeakValueDictionary[str, asyncio.Lock]()  # by address
+_login_locks = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
 
 class Account(NamedTuple):
@@ -53,7 +53,7 @@ class CancellableSession(Protocol):
 
 async def run_login_step(address: str, function: Callable[[], T]) -> T:
     """Runs a step of a log-in. The addresses take turns. Raises Unavailable."""
-    async with _logging_in.setdefault(address, asyncio.Lock()):
+    async with _login_locks.setdefault(address, asyncio.Lock()):
         return await _in_thread(_LOGIN_THREAD, function)
 
 
@@ -89,9 +89,9 @@ class UserState:
         self.time_slicer = TimeSlicer()
         # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
         # which may be waiting for its locks. So the key says whether the session has one.
-        self.notifying = {False: asyncio.Lock(), True: asyncio.Lock()}
+        self.notify_locks = {False: asyncio.Lock(), True: asyncio.Lock()}
         self._checked_at = time.monotonic()
-        self._checking, self._converting = asyncio.Lock(), asyncio.Lock()
+        self._check_lock, self._offload_lock = asyncio.Lock(), asyncio.Lock()
 
     def update(self, account: Account) -> None:
         self.account, self._checked_at = account, time.monotonic()
@@ -99,7 +99,7 @@ class UserState:
     async def check(self) -> None:
         """Raises FatalError if the user may not read any more."""
         if time.monotonic() > self._checked_at + RECHECK_INTERVAL_S:
-            async with self._checking:
+            async with self._check_lock:
                 if time.monotonic() > self._checked_at + RECHECK_INTERVAL_S:
                     found = await _in_thread(_RECHECK_THREAD, lambda: look_up(pk=self.account.id))
                     self.update(found or self.account._replace(may_read=False, may_write=False))
@@ -110,7 +110,7 @@ class UserState:
         """Runs a function that works on `size` bytes. Long work gets a thread, of which a user has one at a time."""
         if size <= MAX_INLINE_BYTES:
             return function()
-        async with self._converting:
+        async with self._offload_lock:
             return await asyncio.get_running_loop().run_in_executor(_CONVERSION_THREADS, function)
 
     def check_memory_limit(self, size: int = 0) -> None:

@@ -18,11 +18,11 @@ MAX_PER_USER = 1_000
 
 
 class InstanceHealth(NamedTuple):
-    """`why` says what is wrong with an instance, and is "" for a healthy one."""
+    """`failure` says what is wrong with an instance, and is "" for a healthy one."""
 
     name: str
     address: str
-    why: str
+    failure: str
 
 
 def register(user: AbstractUser, service: str, name: str, **fields: Any) -> InstanceHealth:

@@ -44,17 +44,17 @@ class RequestSpans:
             return self._get_response(request)
         arrived = request.META.get(ARRIVED_KEY) or time.monotonic()
         queued_s = time.monotonic() - arrived
-        began_ns, caller = time.time_ns() - int(queued_s * 1e9), callers_context(request.META)
-        span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=began_ns)
+        start_ns, caller = time.time_ns() - int(queued_s * 1e9), callers_context(request.META)
+        span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=start_ns)
         response, attempts = None, list[str]()
-        collecting = attempt_ids.set(attempts)
+        token = attempt_ids.set(attempts)
         try:
             with trace.use_span(span, **WITHOUT_MESSAGES):
                 response = self._get_response(request)
                 response["traceresponse"] = traceparent()
                 return response
         finally:
-            attempt_ids.reset(collecting)
+            attempt_ids.reset(token)
             if span.is_recording() and USER_KEY in request.META:
                 span.set_attribute("txstore.queued_ms", queued_s * 1000)
                 self._finish(span, request, response, attempts, is_slow=time.monotonic() - arrived > SLOW_S)

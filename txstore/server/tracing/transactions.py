@@ -27,40 +27,42 @@ SAFE_TEXTS = ("answer", "asks", "ballot", "behind", "cause", "group", "home", "w
 
 
 def is_open(steps: list[TraceStep]) -> bool:
-    return bool(_named(steps, "begun")) and not _named(steps, "answered")
+    return bool(_filter(steps, "begun")) and not _filter(steps, "answered")
 
 
 def is_complete(steps: list[TraceStep]) -> bool:
     """Returns whether the gateway has answered, and every shard that voted has reported its outcome."""
-    voted = {step.group or step.detail["group"] for step in _named(steps, "prepared", "voted", "finished")}
-    return bool(_named(steps, "answered")) and voted <= {step.group for step in _named(steps, "ended", "committed")}
+    voted = {step.group or step.detail["group"] for step in _filter(steps, "prepared", "voted", "finished")}
+    return bool(_filter(steps, "answered")) and voted <= {step.group for step in _filter(steps, "ended", "committed")}
 
 
 def export(tracer: Tracer, id: str, steps: list[TraceStep], parent: Span) -> None:
     """Exports the gateway's span below `parent`, and below it those of the shards and of the decision."""
     steps = sorted(steps, key=lambda step: step.at_us)
-    answer = next((step.detail["answer"] for step in _named(steps, "answered")), "unknown")
+    answer = next((step.detail["answer"] for step in _filter(steps, "answered")), "unknown")
     extra = {"txstore.transaction.id": id, "txstore.state": answer, "txstore.complete": is_complete(steps)}
-    own = [step for step in steps if not step.group]
-    gateway = _span(tracer, "transaction", own or steps, parent, extra=extra, has_failed=answer != COMMITTED)
-    applied = _named(steps, "decision applied")[:1]  # the followers apply it later, but nothing waits for them
-    if decision := _named(steps, "decision asked", "decided") + applied:
+    local = [step for step in steps if not step.group]
+    gateway = _span(tracer, "transaction", local or steps, parent, extra=extra, has_failed=answer != COMMITTED)
+    applied = _filter(steps, "decision applied")[:1]  # the followers apply it later, but nothing waits for them
+    if decision := _filter(steps, "decision asked", "decided") + applied:
         _span(tracer, f"decision {decision[-1].group or decision[-1].detail['group']}", decision, gateway)
     for shard in sorted({step.group for step in steps if step.group.startswith("s")}):
         _export_shard(tracer, shard, [step for step in steps if step.group == shard], applied, gateway)
 
 
 def _export_shard(tracer: Tracer, shard: str, steps: list[TraceStep], decision: list[TraceStep], gateway: Span) -> None:
-    ending = _named(steps, "in doubt", "ended")
+    ending = _filter(steps, "in doubt", "ended")
     if work := [step for step in steps if step not in ending]:
-        verb = "prepare" if _named(work, "prepared") else "execute"
-        span = _span(tracer, f"{verb} {shard}", work, gateway, has_failed=bool(_named(work, "turned down", "aborted")))
+        phase = "prepare" if _filter(work, "prepared") else "execute"
+        span = _span(
+            tracer, f"{phase} {shard}", work, gateway, has_failed=bool(_filter(work, "turned down", "aborted"))
+        )
         for step, following in pairwise(work):
             if step.step == "waits for a lock":
                 _span(tracer, f"lock wait {shard}", [step, following], span)
     if ending:
-        verb = {True: "commit", False: "abort", None: "in doubt"}[ending[-1].detail.get("commit")]
-        _span(tracer, f"{verb} {shard}", decision + ending, gateway)
+        phase = {True: "commit", False: "abort", None: "in doubt"}[ending[-1].detail.get("commit")]
+        _span(tracer, f"{phase} {shard}", decision + ending, gateway)
 
 
 def _span(
@@ -81,7 +83,7 @@ def _span(
     return span
 
 
-def _named(steps: list[TraceStep], *names: str) -> list[TraceStep]:
+def _filter(steps: list[TraceStep], *names: str) -> list[TraceStep]:
     return [step for step in steps if step.step in names]
 
 

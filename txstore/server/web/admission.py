@@ -41,7 +41,7 @@ class CallerCache:
     """
 
     def __init__(self) -> None:
-        self._known: dict[bytes, Caller] = {}
+        self._cache: dict[bytes, Caller] = {}
         self._session = re.compile(rb"(?:^|;)\s*%s=([^;\s]+)" % re.escape(settings.SESSION_COOKIE_NAME.encode()))
 
     def of(self, headers: dict[bytes, bytes], address: str) -> Caller:
@@ -53,17 +53,17 @@ class CallerCache:
         if not secret:
             return Caller(address, b"", False, False)
         credential = hashlib.sha256(secret).digest()
-        return self._known.get(credential) or Caller(address, credential, False, has_token)
+        return self._cache.get(credential) or Caller(address, credential, False, has_token)
 
-    def learn(self, caller: Caller, environ: dict[str, Any], status: int) -> Caller:
+    def update(self, caller: Caller, environ: dict[str, Any], status: int) -> Caller:
         """Updates and returns the caller's identity after Django has answered."""
         if status == 401:
-            self._known.pop(caller.credential, None)
+            self._cache.pop(caller.credential, None)
         elif USER_KEY in environ and caller.credential and not caller.is_authenticated:
             caller = caller._replace(name=f"user {environ[USER_KEY]}", is_authenticated=True, user=environ[USER_KEY])
-            self._known[caller.credential] = caller
-            if len(self._known) > MAX_CACHED_CALLERS:
-                del self._known[next(iter(self._known))]
+            self._cache[caller.credential] = caller
+            if len(self._cache) > MAX_CACHED_CALLERS:
+                del self._cache[next(iter(self._cache))]
         return caller
 
 
@@ -118,7 +118,7 @@ class ConnectionLimiter:
         self._count = {True: 0, False: 0}  # by `is_authenticated`
         self._max_bytes = max_bytes
         self._received: Counter[str] = Counter()  # bytes of this second, by owner
-        self._begun: Counter[str] = Counter()  # connections and requests of this second, by anonymous address
+        self._requests: Counter[str] = Counter()  # connections and requests of this second, by anonymous address
         self._paused: dict[str, list[LimitedConnection]] = {}  # by owner
         self._owners: dict[str, dict[LimitedConnection, None]] = {}  # the longest-idle connection comes first
 
@@ -142,7 +142,7 @@ class ConnectionLimiter:
             if not owned:
                 del self._owners[connection.owner]
 
-    def served(self, connection: LimitedConnection, owner: str, is_authenticated: bool) -> None:
+    def touch(self, connection: LimitedConnection, owner: str, is_authenticated: bool) -> None:
         """Marks the connection as recently used, and moves it to its owner, who is now known."""
         owned = self._owners.get(connection.owner, {})
         if connection not in owned:
@@ -168,8 +168,8 @@ class ConnectionLimiter:
             return
         if connection.is_authenticated:
             return
-        self._begun[connection.owner] += 1
-        if self._begun[connection.owner] > max(MIN_PER_ADDRESS, ANONYMOUS_PER_SECOND // len(self._begun)):
+        self._requests[connection.owner] += 1
+        if self._requests[connection.owner] > max(MIN_PER_ADDRESS, ANONYMOUS_PER_SECOND // len(self._requests)):
             self._pause(connection)
 
     def _pause(self, connection: LimitedConnection) -> None:
@@ -180,9 +180,9 @@ class ConnectionLimiter:
         """Resets the rates, and enforces the time and memory limits. Call it once a second for each of the PHASES.
         Each owner belongs to one phase, so that the paused connections do not all return in the same instant."""
         now = time.monotonic()
-        for owner in {*self._owners, *self._received, *self._begun, *self._paused}:
+        for owner in {*self._owners, *self._received, *self._requests, *self._paused}:
             if hash(owner) % PHASES == phase:
-                del self._received[owner], self._begun[owner]
+                del self._received[owner], self._requests[owner]
                 for connection in self._paused.pop(owner, []):
                     connection.resume()
                 for connection in list(self._owners.get(owner, {})):
@@ -202,13 +202,13 @@ class ConnectionLimiter:
         return None
 
     def _free_memory(self) -> None:
-        held = {
+        buffered = {
             owner: {connection: connection.bytes_held() for connection in owned}
             for owner, owned in self._owners.items()
         }
-        total = sum(sum(owned.values()) for owned in held.values())
+        total = sum(sum(owned.values()) for owned in buffered.values())
         while total > self._max_bytes:
-            owned = max(held.values(), key=lambda owned: sum(owned.values()))
+            owned = max(buffered.values(), key=lambda owned: sum(owned.values()))
             connection = max(owned, key=lambda connection: owned[connection])
             total -= owned.pop(connection)
             self._end(connection)
@@ -358,16 +358,16 @@ class CpuThrottle:
         self._clock = clock
         self._rate = MAX_RATE
         self._observed_at = clock()
-        self._allowed: dict[str, float] = {}  # the recent use of each caller's allowance
+        self._usage: dict[str, float] = {}  # the recent use of each caller's allowance
         self._ledger = UsageLedger(MAX_DEBT_S)
         self._admins = set[str]()  # the callers whose latest debt is for a page of the admin
         self.is_throttling = False  # there are several callers, and the event loop has lagged recently
 
     def charge(self, caller: str, cpu_s: float, allowance: float = ALLOWANCE, is_admin: bool = False) -> None:
         """Adds the CPU time of one request."""
-        allowed = self._allowed.get(caller, 0.0) + cpu_s
+        allowed = self._usage.get(caller, 0.0) + cpu_s
         if cpu_s <= CHEAP_S and allowed <= allowance * DECAY_S:
-            self._allowed[caller] = allowed
+            self._usage[caller] = allowed
         else:
             self._ledger.add(caller, cpu_s)
             if is_admin:
@@ -388,6 +388,6 @@ class CpuThrottle:
         now = self._clock()
         elapsed_s, self._observed_at = now - self._observed_at, now
         decay = math.exp(-elapsed_s / DECAY_S)
-        self._allowed = {caller: used * decay for caller, used in self._allowed.items() if used > CHEAP_S / 100}
+        self._usage = {caller: used * decay for caller, used in self._usage.items() if used > CHEAP_S / 100}
         self._ledger.repay(self._rate * elapsed_s, privileged=self._admins)
-        self.is_throttling = self._rate < MAX_RATE and len(self._allowed.keys() | self._ledger.debts.keys()) > 1
+        self.is_throttling = self._rate < MAX_RATE and len(self._usage.keys() | self._ledger.debts.keys()) > 1

@@ -124,7 +124,7 @@ class AsgiApplication:
 
     async def __call__(self, scope: Any, receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         connection: HttpConnection = scope["state"]["connection"]
-        began, headers = time.monotonic(), dict(scope["headers"])
+        start, headers = time.monotonic(), dict(scope["headers"])
         caller = self._callers.of(headers, connection.address)
         is_stream = sse.is_stream_request(scope, headers)
         scope = sse.resumed(scope, headers) if is_stream else scope
@@ -144,7 +144,7 @@ class AsgiApplication:
             return
         if is_stream and response.status == 200:
             response = self._streams.rejection(scope, caller.user) or response
-        metrics.count_response(response.status, time.monotonic() - began)
+        metrics.count_response(response.status, time.monotonic() - start)
         connection.on_response(len(response.body), caller.name, caller.is_authenticated)
         if is_stream and response.status == 200:
             streaming = self._streams.serve(scope, caller.user, response, partial(self._fetch_page, caller), send)
@@ -239,25 +239,25 @@ class AsgiApplication:
         """Runs the job in a thread."""
         environ: dict[str, Any] = {}
         response = None
-        begun = time.thread_time()
+        start = time.thread_time()
         try:
-            with job.work:
+            with job.cancel_scope:
                 response = job.handler(job, environ)
         except Cancelled as cancelled:
             traceback.clear_frames(cancelled.__traceback__)  # frees the parsed body without a garbage collection
         except Exception:  # this is a bug of the server, because Django handles the errors of its views
             logger.exception("%s %s failed", job.scope["method"], job.scope["path"])
             response = problem(internal_error_info(job.scope["method"]))
-        loop.call_soon_threadsafe(self._ended, job, response, environ, time.thread_time() - begun)
+        loop.call_soon_threadsafe(self._on_done, job, response, environ, time.thread_time() - start)
 
-    def _ended(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
+    def _on_done(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
         """Finishes the job on the event loop."""
         self._threads.done()
         name, allowance = job.caller.name, ALLOWANCE if job.caller.is_authenticated else ANONYMOUS_ALLOWANCE
-        charged_s = cpu_s + (CANCELLED_S if job.work.is_cancelled else 0.0)
+        charged_s = cpu_s + (CANCELLED_S if job.cancel_scope.is_cancelled else 0.0)
         self._throttle.charge(name, charged_s, allowance, is_admin=job.queue is self._pages)
         if response is not None:
-            job.caller = self._callers.learn(job.caller, environ, response.status)
+            job.caller = self._callers.update(job.caller, environ, response.status)
         job.finish(response)
         job.leave(name)
         self._gc_trigger.add(len(job.body) + (len(response.body) if response else 0))
@@ -278,6 +278,6 @@ async def _read(
         if message["type"] == "http.disconnect":
             return None
         pieces.append(message["body"])
-        connection.held += len(message["body"])
+        connection.body_bytes += len(message["body"])
         if not message["more_body"]:
             return b"".join(pieces)

@@ -45,14 +45,14 @@ class PendingRequest(Protocol):
 
 
 class HttpConnection(HttpToolsProtocol):
-    """`job` is the request that waits for its answer, and `held` counts the bytes of its body in memory."""
+    """`job` is the request that waits for its answer, and `body_bytes` counts the bytes of its body in memory."""
 
     def __init__(self, limiter: ConnectionLimiter, limits: WebLimits, **options: Any) -> None:
         super().__init__(**options)
         self.owner = self.address = ""
         self.is_authenticated = False
         self.job: PendingRequest | None = None
-        self.held = 0
+        self.body_bytes = 0
         self.is_paused = self.is_streaming = False
         self._early = b""  # bytes of the first request that arrived during a pause
         self._limiter, self._limits = limiter, limits
@@ -145,9 +145,9 @@ class HttpConnection(HttpToolsProtocol):
 
     def on_response(self, size: int, owner: str, is_authenticated: bool) -> None:
         """Records that a response of `size` bytes is about to be sent."""
-        self.job, self.held, self._has_responded = None, 0, True
+        self.job, self.body_bytes, self._has_responded = None, 0, True
         self._since, self._sent, self._transferred = time.monotonic(), size, 0
-        self._limiter.served(self, owner, is_authenticated)
+        self._limiter.touch(self, owner, is_authenticated)
 
     def mark_disconnected(self, scope: Any) -> None:
         """Marks a request as disconnected. uvicorn fails to do that if pipelined requests follow it."""
@@ -161,7 +161,7 @@ class HttpConnection(HttpToolsProtocol):
 
     def bytes_held(self) -> int:
         unread = len(self.cycle.body) if self.cycle else 0
-        return self.held + unread + len(self._early) + self.transport.get_write_buffer_size()
+        return self.body_bytes + unread + len(self._early) + self.transport.get_write_buffer_size()
 
     def check(self, now: float) -> None:
         if self.job is not None:

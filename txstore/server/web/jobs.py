@@ -31,10 +31,10 @@ class HttpJob:
         self, scope: Any, body: bytes, caller: Caller, queue: FairQueue[HttpJob], handler: Handler, limits: WebLimits
     ) -> None:
         self.scope, self.body, self.caller, self.handler = scope, body, caller, handler
-        self.work = CancelScope()
+        self.cancel_scope = CancelScope()
         self.response: asyncio.Future[RawResponse | None] = asyncio.get_running_loop().create_future()
         self.queue = queue
-        self._begun = False
+        self._started = False
         self.arrived = now = time.monotonic()
         self._deadline, self._request_deadline = now + limits.queue_s, now + limits.request_s
 
@@ -47,7 +47,7 @@ class HttpJob:
 
     def begin(self) -> None:
         """Records that the job has a thread."""
-        self._begun, self._deadline = True, self._request_deadline
+        self._started, self._deadline = True, self._request_deadline
 
     def leave(self, name: str) -> None:
         """Frees the job's thread. `name` is the name that the caller had when the job began."""
@@ -59,7 +59,9 @@ class HttpJob:
 
     def check(self, now: float) -> None:
         if now > self._deadline:
-            self._stop(self._timeout_response() if self._begun else self._rejection("has waited too long for a thread"))
+            self._stop(
+                self._timeout_response() if self._started else self._rejection("has waited too long for a thread")
+            )
 
     def abandon(self) -> None:
         self._stop(None)
@@ -68,16 +70,16 @@ class HttpJob:
         if self.response.done() and not self.response.cancelled():  # a shutdown cancels the future
             return
         self.finish(response)
-        if self._begun:
-            self.work.cancel()
+        if self._started:
+            self.cancel_scope.cancel()
         else:
             self.queue.leave(self, self.caller.name)
 
-    def _rejection(self, why: str) -> RawResponse:
+    def _rejection(self, reason: str) -> RawResponse:
         """Returns 429 if the caller's own requests cause the wait, or 503 if other callers do."""
         seconds, is_busy = self.queue.retry_after(self.caller.name), self.queue.is_served(self.caller.name)
         code = "too_many_requests" if is_busy else "unavailable"
-        message = f"The caller {why}. Nothing happened. Try again in {seconds} s."
+        message = f"The caller {reason}. Nothing happened. Try again in {seconds} s."
         return problem(ErrorInfo(code, message, retryable=True), seconds)
 
     def _timeout_response(self) -> RawResponse:

@@ -26,6 +26,6 @@ def problem(info: ErrorInfo, retry_after: float = 0) -> RawResponse:
 def as_problem(body: dict[str, Any], headers: Mapping[str, str]) -> RawResponse:
     """Returns an error response with the given body and headers."""
     text = msgspec.json.encode(body)
-    own = [(b"content-type", problems.PROBLEM_JSON.encode()), (b"content-length", b"%d" % len(text))]
-    more = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
-    return RawResponse(body["status"], own + more, text)
+    base = [(b"content-type", problems.PROBLEM_JSON.encode()), (b"content-length", b"%d" % len(text))]
+    extra = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+    return RawResponse(body["status"], base + extra, text)

@@ -70,21 +70,21 @@ class FeedTail:
         self.resolved = last.resolved
         self.streams = 0
         self.is_closed = False
-        self._bytes, self._moved = 0, asyncio.Event()
+        self._bytes, self._advanced = 0, asyncio.Event()
         arguments = (asyncio.get_running_loop(), table, user, last.position)
         threading.Thread(target=self._follow, args=arguments, name="follows a table", daemon=True).start()
 
     async def wait(self) -> None:
         """Returns after the next event, or when it is over."""
-        await self._moved.wait()
+        await self._advanced.wait()
 
     def end(self) -> None:
         self.is_closed = True
         self._wake()
 
     def _wake(self) -> None:
-        self._moved.set()
-        self._moved.clear()
+        self._advanced.set()
+        self._advanced.clear()
 
     def _add(self, position: str, event: ServerSentEvent) -> None:
         self.events[position], self.resolved = event, event.resolved
@@ -103,11 +103,11 @@ class FeedTail:
                 loop.call_soon_threadsafe(self.end)
 
     def _read(self, loop: asyncio.AbstractEventLoop, pages: Iterator[Changes], position: str) -> str:
-        begun = time.thread_time()
+        start = time.thread_time()
         page = next(pages)
         if page.position != position:
             loop.call_soon_threadsafe(self._add, position, ServerSentEvent.of(msgspec.json.encode(page_to_json(page))))
-        time.sleep(max(MIN_POLL_S, SLEEP_PER_STREAM_S * self.streams, SLEEP_FACTOR * (time.thread_time() - begun)))
+        time.sleep(max(MIN_POLL_S, SLEEP_PER_STREAM_S * self.streams, SLEEP_FACTOR * (time.thread_time() - start)))
         return page.position
 
 
@@ -161,11 +161,11 @@ class EventStreams:
         """Says why the stream cannot begin. If it can, call `serve` at once."""
         if "until" in _query(scope):
             return problem(BadRequest('A stream has no end, so it does not take "until".').info)
-        table, own = scope["path"].removeprefix(PATH), self._users.get(user, _UserStreams()).tables
+        table, tables = scope["path"].removeprefix(PATH), self._users.get(user, _UserStreams()).tables
         limit = self._limits.connections // 4
-        if own.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
+        if tables.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
             return problem(TooManyRequests(f"A user may have {limit} streams, and all users {2 * limit}.").info, 1)
-        if table not in own and len(own) >= MAX_TABLES_PER_USER:
+        if table not in tables and len(tables) >= MAX_TABLES_PER_USER:
             return problem(TooManyRequests(f"A user may stream {MAX_TABLES_PER_USER} tables at once.").info, 1)
         return None
 
@@ -285,12 +285,12 @@ class _Stream:
             await self._send({"type": "http.response.body", "body": data[at : at + CHUNK_BYTES], "more_body": True})
             await asyncio.sleep(0)
         self._sending_since = 0.0
-        self._connection.held = 0
+        self._connection.body_bytes = 0
 
     def check(self, now: float) -> None:
         """The event of a reader that hesitates counts against the server's memory."""
         if self._sending_since and now > self._sending_since + STALL_S:
-            self._connection.held = len(self._last.data)
+            self._connection.body_bytes = len(self._last.data)
         if self._sending_since and now > self._sending_since + self._limits.idle_s:
             self._connection.end()
 

@@ -41,16 +41,16 @@ class Channel(filesystem.Channel):
         folder = Path(self.data_folder_in)
         for name in sorted(os.listdir(folder)):
             if name.partition(".")[2] == f"{queue}.msg":
-                taken = folder / f"{name}.taken"
+                claimed = folder / f"{name}.taken"
                 try:
-                    (folder / name).rename(taken)
-                    payload = loads(_verified(taken.read_text()))
+                    (folder / name).rename(claimed)
+                    payload = loads(_verified(claimed.read_text()))
                 except FileNotFoundError:
                     continue  # another worker took it, or it was dropped to make room
                 except ValueError as error:
-                    _quarantine(taken, folder / f"{name}.damaged", error)
+                    _quarantine(claimed, folder / f"{name}.damaged", error)
                     continue
-                taken.unlink(missing_ok=True)
+                claimed.unlink(missing_ok=True)
                 return payload
         raise Empty
 
@@ -110,10 +110,10 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def _quarantine(file: Path, aside: Path, error: Exception) -> None:
+def _quarantine(file: Path, target: Path, error: Exception) -> None:
     with suppress(FileNotFoundError):  # another process has already moved it
-        file.replace(aside)
-    logger.error("%s is damaged, so it is ignored and set aside: %r", aside, error)
+        file.replace(target)
+    logger.error("%s is damaged, so it is ignored and set aside: %r", target, error)
 
 
 class Transport(filesystem.Transport):

@@ -56,13 +56,13 @@ def _credential() -> str:
 
 
 def _probe(server: str, secret: str) -> ProbeResult:
-    began, failure = time.monotonic(), ""
+    start, failure = time.monotonic(), ""
     try:
         (_probe_rest if server.startswith("http") else _probe_sql)(server, secret)
     except (OSError, psycopg.Error) as error:
-        is_late = time.monotonic() - began >= TIMEOUT_S
+        is_late = time.monotonic() - start >= TIMEOUT_S
         failure = f"no answer within {TIMEOUT_S} s" if is_late else str(error).partition("\n")[0]
-    return ProbeResult(server, round((time.monotonic() - began) * 1000), failure)
+    return ProbeResult(server, round((time.monotonic() - start) * 1000), failure)
 
 
 def _probe_rest(server: str, token: str) -> None:
@@ -74,5 +74,5 @@ def _probe_sql(server: str, password: str) -> None:
     connection = psycopg.connect(
         server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True
     )
-    with connection, socket.socket(fileno=os.dup(connection.fileno())) as own, shut_down_after(TIMEOUT_S, own):
+    with connection, socket.socket(fileno=os.dup(connection.fileno())) as sock, shut_down_after(TIMEOUT_S, sock):
         connection.execute(QUERY)

@@ -32,7 +32,7 @@ class Scheduler(DatabaseScheduler):
     """Waits for the migrations itself, because Celery reads the schedule before it sends any start-up signal."""
 
     Entry = Entry
-    _ahead_s: float | None = None
+    _offset_s: float | None = None
 
     def setup_schedule(self) -> None:
         wait_until_migrated()
@@ -44,10 +44,10 @@ class Scheduler(DatabaseScheduler):
         return not self._has_clock_jumped() and bool(super().schedules_equal(*args, **kwargs))
 
     def _has_clock_jumped(self) -> bool:
-        before, self._ahead_s = self._ahead_s, time.time() - time.monotonic()
-        if before is None or abs(self._ahead_s - before) < CLOCK_JUMP_S:
+        before, self._offset_s = self._offset_s, time.time() - time.monotonic()
+        if before is None or abs(self._offset_s - before) < CLOCK_JUMP_S:
             return False
-        logger.warning("the clock was set by %+.0f s: beat recomputes when tasks are due", self._ahead_s - before)
+        logger.warning("the clock was set by %+.0f s: beat recomputes when tasks are due", self._offset_s - before)
         self._initial_read = True  # rereads all rows, because the time of the last read may be in the future too
         return True
 

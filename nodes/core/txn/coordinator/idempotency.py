@@ -23,7 +23,7 @@ class IdempotencyKeys:
         self._state = state
         self._host = host
         self._fences: dict[bytes, list[KeyStatusRequest]] = {}  # the requests that wait for a FenceKey entry
-        self._being_bound: dict[bytes, bytes] = {}  # maps an id to its key while the id is being decided
+        self._pending_keys: dict[bytes, bytes] = {}  # maps an id to its key while the id is being decided
         self._has_stepped_down = False
 
     def end(self) -> None:
@@ -33,15 +33,15 @@ class IdempotencyKeys:
     # -- commits
 
     def on_decide(self, txn: bytes, key: bytes) -> None:
-        self._being_bound[txn] = key
+        self._pending_keys[txn] = key
 
     def owner_of_key(self, txn: bytes) -> KeyRecord | None:
         """Returns the record that already owns the key of the aborted `txn`."""
-        key = self._being_bound.get(txn)
+        key = self._pending_keys.get(txn)
         return self._state.key(key) if key is not None else None
 
     def on_answered(self, txn: bytes) -> None:
-        self._being_bound.pop(txn, None)
+        self._pending_keys.pop(txn, None)
 
     # -- requests
 
@@ -52,14 +52,14 @@ class IdempotencyKeys:
             elif message.fence and self._may_fence(message):
                 self._fence(message)
             else:
-                self._answer(message)
+                self._respond(message)
 
-        self._host.confirm(callback)
+        self._host.read_index(callback)
 
     def _may_fence(self, message: KeyStatusRequest) -> bool:
         """A key can be fenced unless it is bound, or a binding made after `message.since` may have been forgotten."""
-        known = self._state.key(message.key)
-        return (known is None or not known.txn) and not self._state.is_below_watermark(message.since)
+        existing = self._state.key(message.key)
+        return (existing is None or not existing.txn) and not self._state.is_below_watermark(message.since)
 
     def _fence(self, message: KeyStatusRequest) -> None:
         def propose(created_ts: int) -> None:
@@ -78,13 +78,17 @@ class IdempotencyKeys:
             if self._state.key(entry.key) is None and self._may_fence(message):
                 self._fence(message)
             else:
-                self._answer(message)
+                self._respond(message)
 
-    def _answer(self, message: KeyStatusRequest) -> None:
-        answer = KeyStatusResponse(message.number, self._state.key(message.key), self._state.watermarks.outcome_horizon)
-        self._host.send(message.gateway, GATEWAY, answer)
+    def _respond(self, message: KeyStatusRequest) -> None:
+        response = KeyStatusResponse(
+            message.request_id, self._state.key(message.key), self._state.watermarks.outcome_horizon
+        )
+        self._host.send(message.gateway, GATEWAY, response)
 
 
 def refuse_key(host: Host, message: KeyStatusRequest) -> None:
     """Answers that this replica does not lead the key's commit group."""
-    host.send(message.gateway, GATEWAY, KeyStatusResponse(message.number, None, 0, leads=False, leader=host.leader))
+    host.send(
+        message.gateway, GATEWAY, KeyStatusResponse(message.request_id, None, 0, is_leader=False, leader=host.leader)
+    )

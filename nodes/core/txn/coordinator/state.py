@@ -65,10 +65,10 @@ class CoordinatorState:
 
     def decision(self, txn: bytes) -> DecideTxn | None:
         """Returns the decision for `txn`, or None if there is none or it was forgotten."""
-        known = self._recent.get(txn) or self.unacknowledged.get(txn)
-        if known is None and txn in self._decided and (record := self.store.decision(txn)) is not None:
-            known = decode_decision(record)
-        return known
+        existing = self._recent.get(txn) or self.unacknowledged.get(txn)
+        if existing is None and txn in self._decided and (record := self.store.decision(txn)) is not None:
+            existing = decode_decision(record)
+        return existing
 
     def commits_before(self, cursor: bytes) -> tuple[dict[bytes, int], bytes]:
         """Returns the commit timestamps (0 for an abort) of one page of the ids below `cursor`, and the next cursor
@@ -81,10 +81,10 @@ class CoordinatorState:
 
     def key(self, key: bytes) -> KeyRecord | None:
         """Returns the record of an idempotency key, unless it has expired."""
-        known = self._keys.get(key)
-        if known is None and (record := self.store.key(key)) is not None:
-            known = decode_key_record(record)
-        return known if known is not None and known.created_ts > self.watermarks.outcome_horizon else None
+        existing = self._keys.get(key)
+        if existing is None and (record := self.store.key(key)) is not None:
+            existing = decode_key_record(record)
+        return existing if existing is not None and existing.created_ts > self.watermarks.outcome_horizon else None
 
     def is_expired(self, txn: bytes) -> bool:
         """Returns whether a decision for this id may have been forgotten."""
@@ -149,10 +149,12 @@ class CoordinatorState:
         return DecideTxn(txn, commit=True, commit_ts=ts, participants=decision.participants, reason="")
 
     def _on_fence(self, fence: FenceKey) -> None:
-        known = self.key(fence.key)
-        if self.is_below_watermark(fence.since) or (known is not None and known.txn):
+        existing = self.key(fence.key)
+        if self.is_below_watermark(fence.since) or (existing is not None and existing.txn):
             return
-        self._keys[fence.key] = KeyRecord(b"", 0, max(fence.created_ts, known.created_ts if known is not None else 0))
+        self._keys[fence.key] = KeyRecord(
+            b"", 0, max(fence.created_ts, existing.created_ts if existing is not None else 0)
+        )
 
     def _on_done(self, entry: DoneTxns) -> None:
         for txn in entry.txns:
@@ -177,9 +179,9 @@ class CoordinatorState:
             return
         try:
             store.begin()
-            begun = [txn for txn in self._recent if txn in self.unacknowledged]
+            unacked = [txn for txn in self._recent if txn in self.unacknowledged]
             decided = ((txn, encode(decision)) for txn, decision in self._recent.items())
-            store.put(decided, begun, self._done, self.watermarks)
+            store.put(decided, unacked, self._done, self.watermarks)
             store.put_keys((key, record.created_ts, encode(record)) for key, record in self._keys.items())
             if self._members is not None:
                 store.set_members(*self._members)

@@ -58,7 +58,7 @@ class CoordinatorLeadership:
 
     def __init__(self, state: CoordinatorState, host: Host) -> None:
         self.oracle = Oracle()
-        self.oracle.lead(state.reserved)
+        self.oracle.become_leader(state.reserved)
         self.gateways: dict[bytes, list[int]] = {}  # the gateways that wait for each decision
         self.proposed: set[bytes] = set()
         self.in_doubt: dict[bytes, dict[str, InDoubt]] = {}  # by id, then by shard
@@ -67,7 +67,7 @@ class CoordinatorLeadership:
         self.resend_at: dict[bytes, int] = dict.fromkeys(state.unacknowledged, host.now)
         self.done: list[bytes] = []
         self.keys = IdempotencyKeys(state, host)
-        self.held: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
+        self.deferred: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
 
 
 class Coordinator:
@@ -100,7 +100,7 @@ class Coordinator:
             if self.leadership is not None and decoded is not None:
                 self._on_applied(self.leadership, decoded)
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         self.leadership = CoordinatorLeadership(self.state, self.host)
         self._reserve(self.leadership)
 
@@ -128,7 +128,7 @@ class Coordinator:
         if isinstance(message, Decide):
             self.host.send(message.gateway, GATEWAY, LeaderRedirect(message.txn, self.host.group, leader))
         elif isinstance(message, TxnStatusRequest):
-            redirect = TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
+            redirect = TxnStatusResponse(message.request_id, message.txn, "", 0, "", leader=leader)
             self.host.send(message.gateway, GATEWAY, redirect)
         elif isinstance(message, KeyStatusRequest):
             refuse_key(self.host, message)
@@ -158,7 +158,7 @@ class Coordinator:
             leadership.keys.on_decide(message.txn, message.binding.key)
         decision = self.state.decision(message.txn)
         if decision is not None or self.state.is_expired(message.txn):
-            self._answer(leadership, message.gateway, message.txn, decision)
+            self._respond(leadership, message.gateway, message.txn, decision)
             leadership.keys.on_answered(message.txn)
             return
         waiting = leadership.gateways.setdefault(message.txn, [])
@@ -174,7 +174,7 @@ class Coordinator:
         if not self.has_oracle:
             self.host.timestamp(partial(self._propose_commit, leadership, message))
         elif not assign_locally():
-            self._hold(leadership, assign_locally)
+            self._defer(leadership, assign_locally)
 
     def _assign_locally(self, leadership: CoordinatorLeadership, message: Decide) -> bool:
         """Proposes the commit with a timestamp of the local oracle. Returns False if the reservation is used up."""
@@ -195,7 +195,7 @@ class Coordinator:
     def _on_applied(self, leadership: CoordinatorLeadership, entry: CoordinatorEntry) -> None:
         if isinstance(entry, ReserveTimestamps):
             leadership.oracle.on_reserved(entry.until)
-            leadership.held = [serve for serve in leadership.held if not serve()]
+            leadership.deferred = [serve for serve in leadership.deferred if not serve()]
         elif isinstance(entry, FenceKey):
             leadership.keys.on_fenced(entry)
         elif isinstance(entry, DoneTxns):
@@ -217,21 +217,21 @@ class Coordinator:
             leadership.unacknowledged[txn] = list(decision.participants)
             leadership.resend_at[txn] = self.host.now + RESEND_TICKS
         for gateway in leadership.gateways.pop(txn, ()):
-            self._answer(leadership, gateway, txn, decision)
+            self._respond(leadership, gateway, txn, decision)
         leadership.keys.on_answered(txn)
         for participant in leadership.in_doubt.pop(txn, {}).values():
             self._send_outcome(participant, decision)
         for request in leadership.status_requests.pop(txn, ()):
             self._report_status(request)
 
-    def _answer(self, leadership: CoordinatorLeadership, gateway: int, txn: bytes, decision: DecideTxn | None) -> None:
+    def _respond(self, leadership: CoordinatorLeadership, gateway: int, txn: bytes, decision: DecideTxn | None) -> None:
         if decision is None:
-            answer = Decided(txn, commit=False, commit_ts=0, reason="expired", expired=True)
+            response = Decided(txn, commit=False, commit_ts=0, reason="expired", expired=True)
         else:
-            answer = Decided(txn, decision.commit, decision.commit_ts, decision.reason)
+            response = Decided(txn, decision.commit, decision.commit_ts, decision.reason)
             if not decision.commit:
-                answer.bound = leadership.keys.owner_of_key(txn)
-        self.host.send(gateway, GATEWAY, answer)
+                response.key_record = leadership.keys.owner_of_key(txn)
+        self.host.send(gateway, GATEWAY, response)
 
     # -- participants
 
@@ -315,7 +315,7 @@ class Coordinator:
             else:
                 self._report_status(message)
 
-        self.host.confirm(callback)
+        self.host.read_index(callback)
 
     def _is_open(self, txn: bytes) -> bool:
         """Returns whether the transaction can still be decided."""
@@ -326,11 +326,11 @@ class Coordinator:
         if decision is None:
             state = EXPIRED if self.state.is_expired(message.txn) else UNDECIDED
             known_since = self.state.watermarks.outcome_horizon
-            answer = TxnStatusResponse(message.number, message.txn, state, 0, "", known_since=known_since)
+            response = TxnStatusResponse(message.request_id, message.txn, state, 0, "", known_since=known_since)
         else:
             state = COMMITTED if decision.commit else ABORTED
-            answer = TxnStatusResponse(message.number, message.txn, state, decision.commit_ts, decision.reason)
-        self.host.send(message.gateway, GATEWAY, answer)
+            response = TxnStatusResponse(message.request_id, message.txn, state, decision.commit_ts, decision.reason)
+        self.host.send(message.gateway, GATEWAY, response)
 
     # -- the oracle
 
@@ -342,24 +342,24 @@ class Coordinator:
         def callback(confirmed: bool) -> None:
             # The round began after the request arrived, so a deposed leader never answers.
             if confirmed and self.leadership is leadership and not serve():
-                self._hold(leadership, serve)
+                self._defer(leadership, serve)
 
-        self.host.confirm(callback, is_read=False)
+        self.host.read_index(callback, is_read=False)
 
     def _serve_timestamps(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> bool:
         """Sends the timestamps, or returns False if the reservation is used up."""
         first = leadership.oracle.allocate(message.count, self.host.clock_ms)
         if first:
-            self.host.send(message.node, GATEWAY, TimestampResponse(message.boot, message.number, first))
+            self.host.send(message.node, GATEWAY, TimestampResponse(message.boot, message.request_id, first))
         return first != 0
 
-    def _hold(self, leadership: CoordinatorLeadership, serve: Callable[[], bool]) -> None:
-        leadership.held.append(serve)
+    def _defer(self, leadership: CoordinatorLeadership, serve: Callable[[], bool]) -> None:
+        leadership.deferred.append(serve)
         self._reserve(leadership)
 
     def _reserve(self, leadership: CoordinatorLeadership) -> None:
         if not self.has_oracle:
             return
-        until = leadership.oracle.reserve(RESERVATION_MS, self.host.clock_ms, extra=len(leadership.held))
+        until = leadership.oracle.reserve(RESERVATION_MS, self.host.clock_ms, extra=len(leadership.deferred))
         if until:
             self.host.propose(encode(ReserveTimestamps(until)))

@@ -92,12 +92,12 @@ class Aborted:
 
 
 class KeyConflict:
-    """The attempt did not happen and never will, because its idempotency key already has the record `bound`."""
+    """The attempt did not happen and never will, because its idempotency key already has the record `key_record`."""
 
-    __slots__ = ("bound",)
+    __slots__ = ("key_record",)
 
-    def __init__(self, bound: KeyRecord) -> None:
-        self.bound = bound
+    def __init__(self, key_record: KeyRecord) -> None:
+        self.key_record = key_record
 
 
 class Unknown:
@@ -120,8 +120,8 @@ class Unreachable:
 class FinalStep(NamedTuple):
     """Describes the final step of an interactive transaction at a shard. `Execute` explains the fields."""
 
-    number: int = 0
-    keep: int = 0
+    step: int = 0
+    base_step: int = 0
     incarnation: int = 0
 
 
@@ -137,7 +137,7 @@ class _ShardRequest:
         self.rows: list[ShardRows] | None = None
         self.sent_to = 0
         self.sent_at = 0
-        self.was_sent = last.number > 0
+        self.was_sent = last.step > 0
 
 
 class Attempt:
@@ -184,10 +184,10 @@ class Attempt:
         assert len(last) == len(parts) or not read_only, "a shard can only confirm a transaction that it holds"
 
     def start(self) -> None:
-        for shard in self._awaited():
+        for shard in self._pending_shards():
             self._send_execute(shard)
 
-    def _awaited(self) -> list[str]:
+    def _pending_shards(self) -> list[str]:
         """Returns the shards whose answers are needed next."""
         unanswered = [shard for shard, part in self._parts.items() if part.rows is None]
         return [shard for shard in unanswered if shard != CATALOG] or unanswered
@@ -200,10 +200,10 @@ class Attempt:
             return
         part.rows = message.rows
         self._sender.trace_event(trace_events.VOTED, self.txn, message.shard)
-        left = self._awaited()
-        if not left:
+        pending = self._pending_shards()
+        if not pending:
             self._validate(self._rows(), self._on_validated)
-        elif left == [CATALOG]:
+        elif pending == [CATALOG]:
             self._send_execute(CATALOG)
 
     def on_finished(self, message: Finished) -> None:
@@ -253,8 +253,8 @@ class Attempt:
                 self._sender.to_leader(shard, UpdatePriority(self.txn, priority))
 
     def on_in_doubt(self, message: InDoubt) -> None:
-        known = self.state != DONE and self._sender.now < self.deadline
-        self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, known))
+        is_active = self.state != DONE and self._sender.now < self.deadline
+        self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
 
     @property
     def may_be_withdrawn(self) -> bool:
@@ -307,8 +307,8 @@ class Attempt:
         self._send_outcome(message.commit, message.commit_ts)
         if message.commit:
             self._end(Committed(message.commit_ts, self._rows(), message.commit_ts))
-        elif message.bound is not None:
-            self._end(KeyConflict(message.bound))
+        elif message.key_record is not None:
+            self._end(KeyConflict(message.key_record))
         else:
             error = ErrorInfo("aborted", message.reason, "40000")
             self._end(Aborted(Refused(self.txn, self.commit_group, ENDED, error=error)))
@@ -322,7 +322,7 @@ class Attempt:
         if self._sender.now >= self.deadline:
             self._on_deadline()
         elif self.state == EXECUTING:
-            for shard in self._awaited():
+            for shard in self._pending_shards():
                 if self._is_due(shard, self._parts[shard].sent_to, self._parts[shard].sent_at):
                     self._send_execute(shard)
         elif self.state == DECIDING and self._is_due(self.commit_group, self._decide_sent_to, self._decide_sent_at):
@@ -339,14 +339,16 @@ class Attempt:
             return
         if self._finish != COMMIT:
             self._send_outcome(False, 0)
-        self._end(Unreachable(self._awaited()))
+        self._end(Unreachable(self._pending_shards()))
 
     # -- sending and ending
 
     def _send_execute(self, shard: str) -> None:
         part = self._parts[shard]
-        left_ms = int((self.deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
-        message = Execute(self.txn, self.priority, self._sender.node, self._finish, part.fragments, left_ms, *part.last)
+        remaining_ms = int((self.deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
+        message = Execute(
+            self.txn, self.priority, self._sender.node, self._finish, part.fragments, remaining_ms, *part.last
+        )
         message.lock_timeout_ms = self._lock_timeout_ms
         part.sent_to = self._sender.to_leader(shard, message)
         part.sent_at = self._sender.now

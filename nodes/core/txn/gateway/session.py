@@ -5,7 +5,7 @@
      └── commit: an Attempt (attempt.py) goes on from `shards`, with PREPARE as the last step of each shard, or CONFIRM
 
 A step sends one message to each shard that its statements touch, and resends it until it is answered. Each message
-names the last step that the shard must `keep`, so a step that failed on any shard leaves no changes on the others.
+names the last step that the shard must keep, so a step that failed on any shard leaves no changes on the others.
 
 *Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
 After DONE, the session sends only the abort. A commit is sent by its Attempt.
@@ -39,15 +39,15 @@ StepCallback = Callable[[Rows, StepResponse | None], None]
 
 
 class ShardSteps:
-    """Tracks the `number` of the last step sent to a shard, and the step to `keep`. The shard's first answer sets
+    """Tracks the last `step` sent to a shard, and the `base_step` to build on. The shard's first answer sets
     `incarnation`, and `holder`, the node that holds the transaction."""
 
-    __slots__ = ("answer", "fragments", "holder", "keep", "number", "sent_at", "sent_to", "incarnation")
+    __slots__ = ("response", "fragments", "holder", "base_step", "step", "sent_at", "sent_to", "incarnation")
 
     def __init__(self) -> None:
-        self.number = self.keep = self.incarnation = self.holder = 0
+        self.step = self.base_step = self.incarnation = self.holder = 0
         self.fragments: list[Fragment] = []
-        self.answer: StepResponse | None = None
+        self.response: StepResponse | None = None
         self.sent_to = self.sent_at = 0
 
 
@@ -81,45 +81,47 @@ class TxnSession:
         for shard, fragments in parts.items():
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
             progress = self.shards.setdefault(shard, ShardSteps())
-            progress.number += 1
-            progress.fragments, progress.answer = fragments, None
+            progress.step += 1
+            progress.fragments, progress.response = fragments, None
             self._send(shard, progress)
 
     def keep(self) -> None:
         """Keeps the changes of the last step."""
         for shard in self._step_shards:
-            self.shards[shard].keep = self.shards[shard].number
+            self.shards[shard].base_step = self.shards[shard].step
 
     def savepoint(self, name: str) -> None:
         """Creates a savepoint, which replaces an older one of the same name."""
         self.savepoints.pop(name, None)
-        self.savepoints[name] = {shard: progress.keep for shard, progress in self.shards.items()}
+        self.savepoints[name] = {shard: progress.base_step for shard, progress in self.shards.items()}
 
     def rollback_to(self, name: str) -> None:
         """Rolls back to a savepoint, and drops all newer ones."""
         while next(reversed(self.savepoints)) != name:
             self.savepoints.popitem()
         for shard, progress in self.shards.items():
-            progress.keep = self.savepoints[name].get(shard, 0)
+            progress.base_step = self.savepoints[name].get(shard, 0)
 
     def on_step_response(self, sender: int, message: StepResponse) -> None:
         progress = self.shards.get(message.shard)
-        if self.state == DONE or progress is None or message.number != progress.number or progress.answer is not None:
+        if self.state == DONE or progress is None or message.step != progress.step or progress.response is not None:
             return
         if progress.incarnation not in (0, message.incarnation):
             return
-        progress.incarnation, progress.holder, progress.answer = message.incarnation, sender, message
-        self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.number)
-        answers = [self.shards[shard].answer for shard in self._step_shards]
-        if self.state == RUNNING and all(answer is not None for answer in answers):
-            self._answered([answer for answer in answers if answer is not None])
+        progress.incarnation, progress.holder, progress.response = message.incarnation, sender, message
+        self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.step)
+        responses = [self.shards[shard].response for shard in self._step_shards]
+        if self.state == RUNNING and all(response is not None for response in responses):
+            self._end_step([response for response in responses if response is not None])
 
-    def _answered(self, answers: list[StepResponse]) -> None:
+    def _end_step(self, responses: list[StepResponse]) -> None:
         self.state = OPEN
         callback, self._callback = self._callback, None
         assert callback is not None, "a running step must have a callback"
-        failed = [answer for answer in answers if answer.error is not None or answer.version >= 0]
-        callback({} if failed else {answer.shard: answer.rows for answer in answers}, failed[0] if failed else None)
+        failed = [response for response in responses if response.error is not None or response.version >= 0]
+        callback(
+            {} if failed else {response.shard: response.rows for response in responses}, failed[0] if failed else None
+        )
 
     def on_refused(self, sender: int, message: Refused) -> None:
         progress = self.shards.get(message.shard)
@@ -137,8 +139,8 @@ class TxnSession:
             progress.sent_to = 0
 
     def on_in_doubt(self, message: InDoubt) -> None:
-        known = self.state != DONE and message.shard in self.shards
-        self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, known))
+        is_active = self.state != DONE and message.shard in self.shards
+        self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
 
     # -- time
 
@@ -146,7 +148,7 @@ class TxnSession:
         if self.state != RUNNING:
             return
         if self._sender.now >= self._deadline:
-            unanswered = ", ".join(shard for shard in self._step_shards if self.shards[shard].answer is None)
+            unanswered = ", ".join(shard for shard in self._step_shards if self.shards[shard].response is None)
             error = ErrorInfo("aborted", f"{unanswered} did not answer by the deadline of a statement", "57014")
             self._abort(Refused(self.txn, "", ENDED, error=error))
             return
@@ -154,15 +156,23 @@ class TxnSession:
             progress = self.shards[shard]
             leader = self._sender.leader_of(shard)
             is_due = leader != progress.sent_to or self._sender.now - progress.sent_at >= RESEND_TICKS
-            if progress.answer is None and leader and is_due:
+            if progress.response is None and leader and is_due:
                 self._send(shard, progress)
 
     def _send(self, shard: str, progress: ShardSteps) -> None:
-        left_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
-        gateway, last = self._sender.node, (progress.number, progress.keep, progress.incarnation)
+        remaining_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
+        gateway, last = self._sender.node, (progress.step, progress.base_step, progress.incarnation)
         saved = tuple(sorted({each.get(shard, 0) for each in self.savepoints.values()} - {0}))
         message = Execute(
-            self.txn, self.priority, gateway, KEEP_OPEN, progress.fragments, left_ms, *last, saved, self.lock_timeout_ms
+            self.txn,
+            self.priority,
+            gateway,
+            KEEP_OPEN,
+            progress.fragments,
+            remaining_ms,
+            *last,
+            saved,
+            self.lock_timeout_ms,
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now

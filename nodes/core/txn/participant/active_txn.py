@@ -63,8 +63,8 @@ class ActiveTxn:
 
     __slots__ = (
         "ddl", "deadline", "deferred_wounders", "staged", "early_outcome", "finish", "fragments", "gateway",
-        "heard_at", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
-        "number", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
+        "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
+        "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
         "waits_since", "write_sets",
     )  # fmt: skip
 
@@ -74,7 +74,7 @@ class ActiveTxn:
         self.priority = message.priority + message.txn
         self.gateway = message.gateway
         self.state = LOCKING
-        self.number = 0  # the latest step of an interactive transaction
+        self.step = 0  # the latest step of an interactive transaction
         self.incarnation = incarnation  # identifies this incarnation of an interactive transaction
         self.last_response: StepResponse | None = None  # the answer to the latest step
         self.write_sets: dict[int, WriteSet] = (
@@ -96,17 +96,17 @@ class ActiveTxn:
         self.finish = message.finish
         self.fragments = message.fragments
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
-        self.heard_at = self.pinged_at = now  # the ticks when the gateway was last heard, and last asked
+        self.last_contact = self.pinged_at = now  # the ticks when the gateway was last heard, and last asked
         self.deferred_wounders: list[bytes] = []  # older transactions that could not wound it while it was CONFIRMING
         self.waits_since, self.waited_ticks = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
         self.lock_timeout_ms = message.lock_timeout_ms
-        if message.number:
-            self.number, self.last_response = message.number, None
+        if message.step:
+            self.step, self.last_response = message.step, None
             self.write_sets = {
-                n: each for n, each in self.write_sets.items() if n in message.saved or n == message.keep
+                n: each for n, each in self.write_sets.items() if n in message.savepoints or n == message.base_step
             }
-            self.staged = self.write_sets[message.keep].images if message.keep else ()
+            self.staged = self.write_sets[message.base_step].images if message.base_step else ()
 
     def start_waiting(self, now: int) -> None:
         self.waits_since = now

@@ -110,14 +110,14 @@ class Participant:
     # -- Execute
 
     def on_execute(self, message: Execute) -> None:
-        if message.number:
+        if message.step:
             self.interactive.on_step(message)
-        elif message.txn not in self.active and not self.answer_from_record(message):
+        elif message.txn not in self.active and not self.replay_response(message):
             self.open(message)
 
     def open(self, message: Execute) -> None:
         """Starts a transaction that this shard has not seen before."""
-        if self.state.is_late(message.txn):
+        if self.state.is_too_old(message.txn):
             # The oracle has reached at least this value.
             seen_ts = max(self.max_seen_ts, self.state.watermarks.txn_horizon + 1)
             expired = message.finish == COMMIT and self.state.is_expired(message.txn)
@@ -129,7 +129,7 @@ class Participant:
         if is_busy and message.finish != COMMIT:
             self.send(message.gateway, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
             return
-        incarnation = self.interactive.next_incarnation() if message.number else 0
+        incarnation = self.interactive.next_incarnation() if message.step else 0
         active = self.active[message.txn] = ActiveTxn(message, self.host.now, incarnation)
         if is_busy:  # a duplicate may arrive later, so at the commit group only an entry makes the refusal final
             self._log_abort(active, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
@@ -137,25 +137,25 @@ class Participant:
         self.begin(active)
 
     def begin(self, active: ActiveTxn) -> None:
-        behind = self.row_locker.wait_for_prepared(active, self.state.prepared, self.host.now)
-        if behind:
-            self.host.trace_event(trace_events.LOCK_WAIT, active.txn, (behind,))
+        blocker = self.row_locker.wait_for_prepared(active, self.state.prepared, self.host.now)
+        if blocker:
+            self.host.trace_event(trace_events.LOCK_WAIT, active.txn, (blocker,))
             self.end_batcher.propose()
         else:
             self._lock(active)
         self.run()
 
     def _lock(self, active: ActiveTxn) -> None:
-        if (error := self.row_locker.take_planned(active)) is not None:
-            self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+        if (error := self.row_locker.lock_nowait(active)) is not None:
+            self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
         elif lock_planning.is_superseded(self.state.engine, active.fragments):
             version = self.state.engine.catalog_version
-            self.refuse_evaluated(active, Refused(active.txn, self.host.group, STALE, version=version))
+            self.fail_statement(active, Refused(active.txn, self.host.group, STALE, version=version))
         else:
             planned = lock_planning.planned_locks(active.fragments)
             self.acquire(active, lock_planning.locks_to_acquire(self.locks.held_by(active.txn), planned))
 
-    def answer_from_record(self, message: Execute) -> bool:
+    def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
         txn = message.txn
         if (prepared := self.state.prepared.get(txn)) is not None:
@@ -165,10 +165,10 @@ class Participant:
         if outcome is not None:
             self._answer_outcome(message, outcome)
             return True
-        answer = self._responses.get(txn)
-        if answer is not None:
-            self.send(message.gateway, answer)
-        return answer is not None
+        response = self._responses.get(txn)
+        if response is not None:
+            self.send(message.gateway, response)
+        return response is not None
 
     def _answer_outcome(self, message: Execute, outcome: OutcomeRecord) -> None:
         if not outcome.commit:
@@ -181,8 +181,8 @@ class Participant:
 
     # -- locks
 
-    def acquire(self, active: ActiveTxn, need: LockList) -> None:
-        if self.locks.request(active.txn, active.priority, need):
+    def acquire(self, active: ActiveTxn, required: LockList) -> None:
+        if self.locks.request(active.txn, active.priority, required):
             self._granted.append(active.txn)
         else:
             self.wait(active)
@@ -220,8 +220,8 @@ class Participant:
 
     def release(self, txn: bytes) -> None:
         self.row_locker.on_release(txn)
-        kept = self.spiller.abandon(txn)
-        self._granted.extend(self.locks.keep_only(txn, kept) if kept else self.locks.release(txn))
+        retained = self.spiller.abandon(txn)
+        self._granted.extend(self.locks.keep_only(txn, retained) if retained else self.locks.release(txn))
 
     def _wound_for(self, txn: bytes) -> None:
         """Aborts the younger transactions that block `txn`. For a prepared one, asks its gateway to do so."""
@@ -276,26 +276,26 @@ class Participant:
 
     def _append(self, active: ActiveTxn, data: bytes) -> None:
         if error := limits.check_entry_size(data):
-            self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+            self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
             return
         active.transition(APPENDED)
         self.end_batcher.propose(data)  # if this fails, the leadership is over and `step_down` informs the gateways
 
-    def _confirm(self, active: ActiveTxn, answer: Finished | Refused) -> None:
+    def _confirm(self, active: ActiveTxn, response: Finished | Refused) -> None:
         """Sends the answer after a read index has confirmed this leadership, and holds the locks until then."""
         active.transition(CONFIRMING)
 
         def callback(confirmed: bool) -> None:
             if confirmed and self.active.get(active.txn) is active:
-                final = active.refusal or answer  # a fence may have been applied meanwhile
+                final = active.refusal or response  # a fence may have been applied meanwhile
                 if isinstance(final, Refused):
                     self.cache_response(final)
-                self.leave(active, final)
+                self.complete(active, final)
                 self.run()
 
-        self.host.confirm(callback)
+        self.host.read_index(callback)
 
-    def refuse_evaluated(self, active: ActiveTxn, refusal: Refused) -> None:
+    def fail_statement(self, active: ActiveTxn, refusal: Refused) -> None:
         if active.finish == COMMIT:
             self._log_abort(active, refusal)
         elif active.finish == KEEP_OPEN:
@@ -309,11 +309,11 @@ class Participant:
         error = refusal.error if refusal.cause == FAILED else None
         self.end_batcher.propose(encode(AbortTxn(active.txn, refusal.reason, error)))
 
-    def _end(self, active: ActiveTxn, cause: int, lost_to: tuple[bytes, Resource] | None) -> None:
-        """Aborts after a wound or timeout, and releases the locks at once. `lost_to` names the winner and the lock."""
+    def _end(self, active: ActiveTxn, cause: int, conflict: tuple[bytes, Resource] | None) -> None:
+        """Aborts after a wound or timeout, and releases the locks at once. `conflict` names the winner and the lock."""
         active.stop_waiting(self.host.now)
         waited_ms = active.waited_ticks * TICK_MS
-        winner, (table, key) = lost_to or (b"", (0, b""))
+        winner, (table, key) = conflict or (b"", (0, b""))
         refusal = Refused(active.txn, self.host.group, cause, winner=winner, table=table, key=key, waited_ms=waited_ms)
         if cause == TIMED_OUT and active.state == EVALUATING:
             refusal = Refused(active.txn, self.host.group, FAILED, error=limits.STATEMENT_TIMEOUT)
@@ -327,19 +327,19 @@ class Participant:
         """Aborts without an entry. The transaction must have its commit group elsewhere, and have appended nothing
         here."""
         self.cache_response(refusal)
-        self.leave(active, refusal)
+        self.complete(active, refusal)
 
-    def leave(self, active: ActiveTxn, answer: Finished | Refused | Voted) -> None:
+    def complete(self, active: ActiveTxn, response: Finished | Refused | Voted) -> None:
         active.transition(DONE)
         del self.active[active.txn]
         self.release(active.txn)
         self.end_batcher.propose_if_idle()
-        self.send(active.gateway, answer)
+        self.send(active.gateway, response)
 
-    def cache_response(self, answer: Refused | Finished) -> None:
-        if isinstance(answer, Refused):
-            self.host.trace_event(trace_events.REJECTED, answer.txn, (answer.cause, answer.winner))
-        self._responses[answer.txn] = answer
+    def cache_response(self, response: Refused | Finished) -> None:
+        if isinstance(response, Refused):
+            self.host.trace_event(trace_events.REJECTED, response.txn, (response.cause, response.winner))
+        self._responses[response.txn] = response
         if len(self._responses) > MAX_CACHED_RESPONSES:
             del self._responses[next(iter(self._responses))]
 
@@ -357,7 +357,7 @@ class Participant:
         if (active := self.active.get(entry.txn)) is None:
             return None
         if entry.txn not in self.state.prepared:
-            self.leave(active, self._ended(entry.txn))
+            self.complete(active, self._ended(entry.txn))
             return None
         active.transition(DONE)
         del self.active[entry.txn]
@@ -368,9 +368,9 @@ class Participant:
         if (active := self.active.get(entry.txn)) is None:
             return
         if (outcome := self.state.outcome(entry.txn)) is not None and outcome.commit:
-            self.leave(active, self._finished(entry.txn, outcome))
+            self.complete(active, self._finished(entry.txn, outcome))
         else:
-            self.leave(active, self._ended(entry.txn))
+            self.complete(active, self._ended(entry.txn))
 
     def on_aborted(self, entry: AbortTxn) -> None:
         active = self.active.get(entry.txn)
@@ -381,7 +381,7 @@ class Participant:
             if active.state == CONFIRMING:
                 return
         assert active.refusal is not None, "an ending transaction must have a refusal"
-        self.leave(active, active.refusal)
+        self.complete(active, active.refusal)
 
     def _ended(self, txn: bytes) -> Refused:
         outcome = self.state.outcome(txn)
@@ -397,7 +397,7 @@ class Participant:
         if not isinstance(self._responses.get(txn), Refused):  # an earlier refusal keeps its reason
             self.cache_response(refusal)
         if active is not None and active.state in (LOCKING, EVALUATING, IDLE, SPILLING):
-            self.leave(active, refusal)
+            self.complete(active, refusal)
         elif active is not None and (active.state == APPENDED or active.finish == KEEP_OPEN):
             active.early_outcome = False
 
@@ -423,7 +423,7 @@ class Participant:
         active.stop_waiting(self.host.now)
         self._granted.extend(self.locks.withdraw(active.txn))
         error = self.row_locker.timed_out(active, blocker)
-        self.refuse_evaluated(active, Refused(active.txn, self.host.group, FAILED, error=error))
+        self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
 
     def step_down(self) -> None:
         """Discards all running transactions. Their gateways ask the next leader under the same id."""
@@ -459,7 +459,7 @@ class StatementRunner:
         stale = lock_planning.stale_version(self._state.engine, active)
         if stale is not None:
             refusal = Refused(active.txn, self._host.group, STALE, table=stale[0], version=stale[1])
-            self._participant.refuse_evaluated(active, refusal)
+            self._participant.fail_statement(active, refusal)
             return
         run, callback = partial(self._run, active), partial(self._on_evaluated, active)
         self._participant.row_locker.evaluate(active, run, callback)
@@ -470,16 +470,16 @@ class StatementRunner:
             callback(inline)
             return
 
-        def answered(found: Evaluation | None, error: StoreError | None) -> None:
+        def on_result(evaluation: Evaluation | None, error: StoreError | None) -> None:
             active.stop = None
             active.transition(LOCKING)
-            callback(found or Evaluation([], [], error.info if error is not None else None))
+            callback(evaluation or Evaluation([], [], error.info if error is not None else None))
             self._participant.run()
 
         active.transition(EVALUATING)
-        left_ms = (active.deadline - self._host.now) * TICK_MS
+        remaining_ms = (active.deadline - self._host.now) * TICK_MS
         work = Evaluate(list(fragments), list(active.staged))
-        active.stop = self._host.work(work, ids.owner_of(active.txn), left_ms, answered)
+        active.stop = self._host.work(work, ids.owner_of(active.txn), remaining_ms, on_result)
 
     def _try_inline(self, active: ActiveTxn, fragments: Sequence[Fragment]) -> Evaluation | None:
         """Tries the event loop. If a worker is needed, flushes the store for it and returns None."""
@@ -492,28 +492,32 @@ class StatementRunner:
             return Evaluation([], [], error.info)
         return None
 
-    def _on_evaluated(self, active: ActiveTxn, found: Evaluation, rows_need: LockList) -> None:
+    def _on_evaluated(self, active: ActiveTxn, evaluation: Evaluation, row_locks: LockList) -> None:
         participant = self._participant
-        error = found.error or self._check_limits(active, found)
-        self._host.trace_event(trace_events.EVALUATED, active.txn, (len(found.images), error.message if error else ""))
+        error = evaluation.error or self._check_limits(active, evaluation)
+        self._host.trace_event(
+            trace_events.EVALUATED, active.txn, (len(evaluation.images), error.message if error else "")
+        )
         if error is not None:
-            participant.refuse_evaluated(active, Refused(active.txn, self._host.group, FAILED, error=error))
+            participant.fail_statement(active, Refused(active.txn, self._host.group, FAILED, error=error))
             return
-        active.rows, active.images = found.rows, found.images
+        active.rows, active.images = evaluation.rows, evaluation.images
         held = participant.locks.held_by(active.txn)
-        need = rows_need + lock_planning.image_locks(self._state.engine, held, active.images)
+        required = row_locks + lock_planning.image_locks(self._state.engine, held, active.images)
         if active.finish == KEEP_OPEN:
-            need += participant.spiller.table_locks(active.txn, active.images)
-        if need and not participant.locks.request(active.txn, active.priority, need):
+            required += participant.spiller.table_locks(active.txn, active.images)
+        if required and not participant.locks.request(active.txn, active.priority, required):
             participant.wait(active)  # it is evaluated again later, because the holder may change the rows
             return
         participant.finish(active)
 
-    def _check_limits(self, active: ActiveTxn, found: Evaluation) -> ErrorInfo | None:
+    def _check_limits(self, active: ActiveTxn, evaluation: Evaluation) -> ErrorInfo | None:
         """An interactive transaction has limits for each step, and none for their sum."""
         if active.finish != KEEP_OPEN:
-            return limits.check_limits(found.images, found.rows)
-        return limits.check_limits((), found.rows) or self._participant.spiller.check_limits(active, found.images)
+            return limits.check_limits(evaluation.images, evaluation.rows)
+        return limits.check_limits((), evaluation.rows) or self._participant.spiller.check_limits(
+            active, evaluation.images
+        )
 
 
 class StepRunner:
@@ -580,20 +584,22 @@ class StepRunner:
         active = participant.active.get(message.txn)
         if active is None:
             self._open(message)
-        elif message.number <= active.number:
-            if message.number == active.number and active.last_response is not None:
+        elif message.step <= active.step:
+            if message.step == active.step and active.last_response is not None:
                 participant.send(active.gateway, active.last_response)
-        elif message.incarnation != active.incarnation or (message.keep and message.keep not in active.write_sets):
+        elif message.incarnation != active.incarnation or (
+            message.base_step and message.base_step not in active.write_sets
+        ):
             participant.drop(active, self._state_lost(message.txn))
             participant.run()
         elif active.state == IDLE:
             self._run_step(active, message)
 
     def _open(self, message: Execute) -> None:
-        if self._participant.answer_from_record(message):
+        if self._participant.replay_response(message):
             return
         if (
-            message.number == 1
+            message.step == 1
             and message.finish == KEEP_OPEN
             and not self._participant.spiller.is_busy_with(message.txn)
         ):
@@ -606,7 +612,7 @@ class StepRunner:
 
     def _run_step(self, active: ActiveTxn, message: Execute) -> None:
         active.begin(message, self._host.now)
-        self._participant.spiller.prepare_step(active, message.keep, lambda: self._on_step_ready(active))
+        self._participant.spiller.prepare_step(active, message.base_step, lambda: self._on_step_ready(active))
 
     def _on_step_ready(self, active: ActiveTxn) -> None:
         if active.finish == KEEP_OPEN:
@@ -621,15 +627,15 @@ class StepRunner:
     # -- the end of a step
 
     def done(self, active: ActiveTxn) -> None:
-        active.write_sets[active.number] = WriteSet(self._participant.state.spills_of(active.txn), active.images)
-        self._hold(active, StepResponse(active.txn, self._host.group, active.number, active.incarnation, active.rows))
+        active.write_sets[active.step] = WriteSet(self._participant.state.spills_of(active.txn), active.images)
+        self._end_step(active, StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows))
 
     def failed(self, active: ActiveTxn, refusal: Refused) -> None:
         """Reports a failed step, which changed nothing, once a read index has confirmed this leadership."""
         active.transition(CONFIRMING)
         version = refusal.version if refusal.cause == STALE else -1
-        answer = StepResponse(
-            active.txn, self._host.group, active.number, active.incarnation, [], refusal.error, version
+        response = StepResponse(
+            active.txn, self._host.group, active.step, active.incarnation, [], refusal.error, version
         )
 
         def callback(confirmed: bool) -> None:
@@ -639,25 +645,25 @@ class StepRunner:
             if active.early_outcome is False or active.refusal is not None:
                 participant.drop(active, active.refusal or self._ended(active.txn, "aborted by its gateway"))
             else:
-                self._hold(active, answer)
+                self._end_step(active, response)
                 # Otherwise a series of failing steps would keep them waiting.
                 participant.wound_again(active.deferred_wounders)
             participant.run()
 
-        self._host.confirm(callback)
+        self._host.read_index(callback)
 
-    def _hold(self, active: ActiveTxn, answer: StepResponse) -> None:
+    def _end_step(self, active: ActiveTxn, response: StepResponse) -> None:
         active.transition(IDLE)
         self._participant.end_batcher.propose_if_idle()
-        active.last_response = answer
+        active.last_response = response
         active.seen_ts = self._participant.state.largest_ts
         active.pinged_at = self._host.now
-        self._renew(active)
-        self._participant.send(active.gateway, answer)
+        self._extend_deadline(active)
+        self._participant.send(active.gateway, response)
 
-    def _renew(self, active: ActiveTxn) -> None:
+    def _extend_deadline(self, active: ActiveTxn) -> None:
         """Extends the deadline, because the gateway is alive and enforces the client's idle limit itself."""
-        active.heard_at = self._host.now
+        active.last_contact = self._host.now
         active.deadline = self._host.now + self._host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
 
     # -- ending a read-only transaction
@@ -670,17 +676,17 @@ class StepRunner:
             self._participant.run()
             return
         active.transition(CONFIRMING)
-        answer = Finished(active.txn, self._host.group, commit_ts=0, rows=[], seen_ts=active.seen_ts)
+        response = Finished(active.txn, self._host.group, commit_ts=0, rows=[], seen_ts=active.seen_ts)
 
         def callback(confirmed: bool) -> None:
             participant = self._participant
             if confirmed and participant.active.get(active.txn) is active:
                 self._host.trace_event(trace_events.RELEASED, active.txn)
-                participant.cache_response(answer)
-                participant.leave(active, answer)
+                participant.cache_response(response)
+                participant.complete(active, response)
                 participant.run()
 
-        self._host.confirm(callback)
+        self._host.read_index(callback)
 
     # -- detecting abandoned transactions
 
@@ -688,8 +694,8 @@ class StepRunner:
         active = self._participant.active.get(message.txn)
         if active is None or active.state != IDLE:
             return
-        if message.known:
-            self._renew(active)
+        if message.is_active:
+            self._extend_deadline(active)
         else:
             self._participant.drop(active, self._ended(message.txn, "its gateway knows nothing of it"))
             self._participant.run()
@@ -697,9 +703,9 @@ class StepRunner:
     def tick(self) -> None:
         now = self._host.now
         for active in [each for each in self._participant.active.values() if each.state == IDLE]:
-            if now - active.heard_at >= GATEWAY_TIMEOUT_TICKS:
+            if now - active.last_contact >= GATEWAY_TIMEOUT_TICKS:
                 self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
-            elif now - max(active.pinged_at, active.heard_at) >= PING_TICKS:
+            elif now - max(active.pinged_at, active.last_contact) >= PING_TICKS:
                 active.pinged_at = now
                 self._participant.send(active.gateway, InDoubt(active.txn, self._host.group, self._host.node))
 

@@ -17,15 +17,15 @@ MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
 
 def planned_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
     """Returns the locks to take before the evaluation."""
-    need: dict[Resource, int] = {}
+    required: dict[Resource, int] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
         for lock in fragment.locks:
             resource = (lock.table, lock.key)
             mode = MODES[lock.mode]
-            need[resource] = mode if resource not in need else JOIN[need[resource]][mode]
-    return need
+            required[resource] = mode if resource not in required else JOIN[required[resource]][mode]
+    return required
 
 
 def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
@@ -34,9 +34,9 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
     active.ddl = None
     for fragment in active.fragments:
         for table, version in (*fragment.tables, *fragment.dependencies) if fragment.dependencies else fragment.tables:
-            known = engine.table(table)
-            if known is None or known.version != version:
-                return table, 0 if known is None else known.version
+            current = engine.table(table)
+            if current is None or current.version != version:
+                return table, 0 if current is None else current.version
         if _is_stale_ddl(engine, fragment):
             return CATALOG_TABLE, engine.catalog_version
         active.ddl = fragment.ddl or active.ddl
@@ -62,53 +62,55 @@ def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
 
 def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[Image]) -> LockList:
     """Returns the missing locks among X on each image's old and new key, and IX on the nodes above them."""
-    need: dict[Resource, int] = {}
+    required: dict[Resource, int] = {}
     for image in images:
         table = engine.table(image.table)
         assert table is not None, "an image names a table that this shard does not have"
         path_of = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))
         new_key = None if image.row is None else [image.row[i] for i in table.primary_key]
-        need[image.table, b""] = IX
+        required[image.table, b""] = IX
         for key in (image.old_key, new_key) if image.old_key != new_key else (new_key,):
             if key is not None:
                 path = path_of(key)
-                need[image.table, path.pop()] = X
+                required[image.table, path.pop()] = X
                 for prefix in path:
-                    need[image.table, prefix] = IX
-    return locks_to_acquire(held, need)
+                    required[image.table, prefix] = IX
+    return locks_to_acquire(held, required)
 
 
-def locks_to_acquire(held: Mapping[Resource, int], need: Mapping[Resource, int]) -> LockList:
-    """Returns the locks that `need` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the topmost
-    prefixes, and to the whole table if these are still too many."""
-    if len(held) + len(need) <= MAX_LOCKS:
-        return _added(held, need)
-    larger: dict[Resource, int] = {}
-    for table in dict.fromkeys(table for table, _ in need):
-        larger |= _escalated(held, {resource: mode for resource, mode in need.items() if resource[0] == table}, table)
-    return _added(held, larger)
+def locks_to_acquire(held: Mapping[Resource, int], required: Mapping[Resource, int]) -> LockList:
+    """Returns the locks that `required` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the
+    topmost prefixes, and to the whole table if these are still too many."""
+    if len(held) + len(required) <= MAX_LOCKS:
+        return _missing_locks(held, required)
+    escalated: dict[Resource, int] = {}
+    for table in dict.fromkeys(table for table, _ in required):
+        escalated |= _escalated(
+            held, {resource: mode for resource, mode in required.items() if resource[0] == table}, table
+        )
+    return _missing_locks(held, escalated)
 
 
-def _added(held: Mapping[Resource, int], need: Mapping[Resource, int]) -> LockList:
+def _missing_locks(held: Mapping[Resource, int], required: Mapping[Resource, int]) -> LockList:
     return [
         (resource, mode)
-        for resource, mode in need.items()
+        for resource, mode in required.items()
         if (current := held.get(resource)) is None or JOIN[current][mode] != current
     ]
 
 
-def _escalated(held: Mapping[Resource, int], need: dict[Resource, int], table: int) -> dict[Resource, int]:
+def _escalated(held: Mapping[Resource, int], required: dict[Resource, int], table: int) -> dict[Resource, int]:
     """Returns the locks needed in one table, escalated if they are too many."""
     count = sum(resource[0] == table for resource in held)
-    if count + sum(resource not in held for resource in need) <= MAX_LOCKS:
-        return need
+    if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
+        return required
     found, topmost = dict[Resource, int](), b""
-    for resource in sorted(need):
+    for resource in sorted(required):
         topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]
-        found[table, topmost] = JOIN[found.get((table, topmost), IS)][need[resource]]
+        found[table, topmost] = JOIN[found.get((table, topmost), IS)][required[resource]]
     if count + sum(resource not in held for resource in found) <= MAX_LOCKS:
         return found
-    return {(table, b""): reduce(lambda one, other: JOIN[one][other], need.values())}
+    return {(table, b""): reduce(lambda one, other: JOIN[one][other], required.values())}
 
 
 def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, int]]) -> PrepareTxn:

@@ -22,12 +22,12 @@ NEXT_REQUEST_TICKS = 20  # the pause before asking a deciding gateway again
 
 
 class _InDoubtTxn:
-    __slots__ = ("ask_at", "asks_commit_group", "since")
+    __slots__ = ("retry_at", "is_escalated", "since")
 
     def __init__(self, now: int, wait_ticks: int) -> None:
         self.since = now
-        self.ask_at = now + wait_ticks
-        self.asks_commit_group = False
+        self.retry_at = now + wait_ticks
+        self.is_escalated = False
 
 
 class InDoubtResolver:
@@ -48,15 +48,15 @@ class InDoubtResolver:
         waiter = self._in_doubt.get(message.txn)
         if waiter is None:
             return
-        waiter.asks_commit_group = not message.known
-        waiter.ask_at = self.host.now + NEXT_REQUEST_TICKS
-        if not message.known:
-            self._ask(message.txn, waiter)
+        waiter.is_escalated = not message.is_active
+        waiter.retry_at = self.host.now + NEXT_REQUEST_TICKS
+        if not message.is_active:
+            self._request_outcome(message.txn, waiter)
 
     def tick(self) -> None:
         for txn, waiter in self._in_doubt.items():
-            if waiter.ask_at <= self.host.now:
-                self._ask(txn, waiter)
+            if waiter.retry_at <= self.host.now:
+                self._request_outcome(txn, waiter)
 
     def waiting(self) -> dict[bytes, int]:
         """Returns how many ticks each transaction has been in doubt."""
@@ -68,12 +68,12 @@ class InDoubtResolver:
     def __len__(self) -> int:
         return len(self._in_doubt)
 
-    def _ask(self, txn: bytes, waiter: _InDoubtTxn) -> None:
-        self.host.trace_event(trace_events.IN_DOUBT, txn, "home" if waiter.asks_commit_group else "gateway")
+    def _request_outcome(self, txn: bytes, waiter: _InDoubtTxn) -> None:
+        self.host.trace_event(trace_events.IN_DOUBT, txn, "home" if waiter.is_escalated else "gateway")
         request = InDoubt(txn, self.host.group, self.host.node)
-        if waiter.asks_commit_group:
+        if waiter.is_escalated:
             self.host.to_leader(ids.commit_group_of(txn), request)
         else:
             self.host.send(self.state.prepared[txn].gateway, GATEWAY, request)
-            waiter.asks_commit_group = True  # unless the gateway answers that it is deciding
-        waiter.ask_at = self.host.now + UNANSWERED_TICKS
+            waiter.is_escalated = True  # unless the gateway answers that it is deciding
+        waiter.retry_at = self.host.now + UNANSWERED_TICKS

@@ -64,10 +64,10 @@ class RowLocker:
         found: dict[bytes, None] = {}
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait != WAIT:
-                need = _planned(fragment)
+                required = _planned(fragment)
                 if fragment.rows.keys:
-                    need = [(resource, MODES[fragment.rows.mode]) for resource, _ in need if not resource[1]]
-                found |= {txn: None for txn in self._locks.conflicting(need) if txn in prepared}
+                    required = [(resource, MODES[fragment.rows.mode]) for resource, _ in required if not resource[1]]
+                found |= {txn: None for txn in self._locks.conflicting(required) if txn in prepared}
         if not found:
             return b""
         self._prepared_waits[active.txn] = _PreparedWait(active, found, now + PREPARED_WAIT_TICKS)
@@ -99,13 +99,13 @@ class RowLocker:
 
     # -- evaluating
 
-    def take_planned(self, active: ActiveTxn) -> ErrorInfo | None:
+    def lock_nowait(self, active: ActiveTxn) -> ErrorInfo | None:
         """Takes the planned locks of NOWAIT statements. Returns the client's error if one is not free."""
         for fragment in active.fragments if active.locks_rows else ():
             if fragment.rows is not None and fragment.rows.wait == NOWAIT:
-                need = _planned(fragment)
-                if not self._take(active, need):
-                    return self._not_available(active, fragment, need)
+                required = _planned(fragment)
+                if not self._try_lock(active, required):
+                    return self._not_available(active, fragment, required)
         return None
 
     def evaluate(self, active: ActiveTxn, evaluate: RunFragments, callback: RowsCallback) -> None:
@@ -132,7 +132,7 @@ class RowLocker:
                 callback(found, [])
                 return
             free = {
-                index: self._free(active, active.fragments[index], found.rows[index].rows, changed)
+                index: self._unlocked_rows(active, active.fragments[index], found.rows[index].rows, changed)
                 for index in skipping
             }
             if any(_may_find_more(widened[index], found.rows[index], free[index]) for index in free):
@@ -148,7 +148,7 @@ class RowLocker:
         self, active: ActiveTxn, found: Evaluation, free: dict[int, list[list[object]]]
     ) -> tuple[Evaluation, LockList]:
         """Locks the rows, or returns their locks if the statement may wait, and removes the added key columns."""
-        waited: LockList = []
+        blocking: LockList = []
         for index, fragment in enumerate(active.fragments):
             rows = fragment.rows
             if rows is None or not rows.keys:
@@ -157,15 +157,15 @@ class RowLocker:
             if 0 <= fragment.expect_rows != len(returned):
                 error = ExpectationFailed.of_rows(fragment.expect_rows, len(returned), statement=fragment.statement)
                 return Evaluation([], [], error.info), []
-            need = [one for row in returned for one in self._need(fragment, rows, row)]
+            required = [one for row in returned for one in self._locks_for(fragment, rows, row)]
             if rows.wait == WAIT:
-                waited += need
-            elif not rows.peeks and not self._take(active, need):
-                return Evaluation([], [], self._not_available(active, fragment, need)), []
+                blocking += required
+            elif not rows.peeks and not self._try_lock(active, required):
+                return Evaluation([], [], self._not_available(active, fragment, required)), []
             found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
-        return found, waited
+        return found, blocking
 
-    def _free(
+    def _unlocked_rows(
         self, active: ActiveTxn, fragment: Fragment, rows: Sequence[list[object]], changed: set[Resource]
     ) -> list[list[object]]:
         """Returns the rows that can be locked at once and were not written meanwhile, up to the LIMIT."""
@@ -175,14 +175,14 @@ class RowLocker:
         for row in rows:
             if len(found) == limit:
                 break
-            need = self._need(fragment, fragment.rows, row)
-            if self._locks.is_free(active.txn, active.priority, need) and not any(
-                resource in changed for resource, _ in need
+            required = self._locks_for(fragment, fragment.rows, row)
+            if self._locks.is_free(active.txn, active.priority, required) and not any(
+                resource in changed for resource, _ in required
             ):
                 found.append(row)
         return found
 
-    def _need(self, fragment: Fragment, rows: RowLocks, row: Sequence[object]) -> LockList:
+    def _locks_for(self, fragment: Fragment, rows: RowLocks, row: Sequence[object]) -> LockList:
         """Returns the lock on a row, and the intention locks above it."""
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)
@@ -195,12 +195,12 @@ class RowLocker:
     # -- locks
 
     def _may_scan(self, active: ActiveTxn, fragment: Fragment) -> bool:
-        return self._take(active, _planned(fragment))
+        return self._try_lock(active, _planned(fragment))
 
-    def _take(self, active: ActiveTxn, need: LockList) -> bool:
+    def _try_lock(self, active: ActiveTxn, required: LockList) -> bool:
         """Takes all these locks if they are free, and otherwise none."""
-        return self._locks.is_free(active.txn, active.priority, need) and self._locks.request(
-            active.txn, active.priority, need
+        return self._locks.is_free(active.txn, active.priority, required) and self._locks.request(
+            active.txn, active.priority, required
         )
 
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
@@ -212,11 +212,11 @@ class RowLocker:
         conflict = ConflictInfo(winner, name, [], active.lock_timeout_ms, NOT_AVAILABLE, hint)
         return LockNotAvailable("canceling statement due to lock timeout", conflict=conflict, detail=detail).info
 
-    def _not_available(self, active: ActiveTxn, fragment: Fragment, need: LockList) -> ErrorInfo:
+    def _not_available(self, active: ActiveTxn, fragment: Fragment, required: LockList) -> ErrorInfo:
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)
         name = "" if table is None else table.name
-        holders = [txn for txn in self._locks.conflicting(need) if txn != active.txn]
+        holders = [txn for txn in self._locks.conflicting(required) if txn != active.txn]
         winner = ids.to_text(holders[0]) if holders else ""
         conflict = ConflictInfo(winner, name, [], 0, NOT_AVAILABLE, HELP)
         message = f'could not obtain lock on row in relation "{name}"'

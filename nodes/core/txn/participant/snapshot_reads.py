@@ -63,7 +63,7 @@ class WaitingRead:
 
 
 class LeaderReads:
-    """Holds the waiting reads of one leadership, by (gateway, number)."""
+    """Holds the waiting reads of one leadership, by (gateway, request_id)."""
 
     def __init__(self, participant: Participant, reader: LocalReader, host: Host) -> None:
         self.participant = participant
@@ -73,12 +73,12 @@ class LeaderReads:
 
     def on_read(self, message: SnapshotRead) -> None:
         deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
-        need = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
+        required = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
         self._enqueue(
-            (message.gateway, message.number),
+            (message.gateway, message.request_id),
             WaitingRead(
                 deadline,
-                self._in_flight_below(need, message.ts),
+                self._in_flight_below(required, message.ts),
                 lambda: self.reader.read(message),
                 lambda cause: self.reader.refuse(message, cause),
             ),
@@ -88,12 +88,12 @@ class LeaderReads:
         """Reports the catalog version. Like a snapshot, it waits for DDL in flight, which may already be committed."""
 
         def run() -> None:
-            answer = CatalogVersionResponse(message.number, self.participant.state.engine.catalog_version)
-            self.host.send(message.gateway, GATEWAY, answer)
+            response = CatalogVersionResponse(message.request_id, self.participant.state.engine.catalog_version)
+            self.host.send(message.gateway, GATEWAY, response)
 
         blockers = self._in_flight_below([((CATALOG_TABLE, b""), S)], NO_TIMESTAMP)
         deadline = self.host.now + CATALOG_WAIT_TICKS
-        self._enqueue((message.gateway, message.number), WaitingRead(deadline, blockers, run, lambda cause: None))
+        self._enqueue((message.gateway, message.request_id), WaitingRead(deadline, blockers, run, lambda cause: None))
 
     def on_closed_timestamp_request(self, message: ClosedTimestampRequest) -> None:
         def closed(ts: int, slot: int) -> None:
@@ -107,17 +107,17 @@ class LeaderReads:
         self.participant.end_batcher.propose()
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
         closed, slot = min([ts, *self.min_commit_timestamps()]), self.participant.state.applied
-        self.host.confirm(lambda confirmed: callback(closed, slot) if confirmed else None)
+        self.host.read_index(lambda confirmed: callback(closed, slot) if confirmed else None)
 
     def min_commit_timestamps(self) -> list[int]:
         """Returns the min_commit_ts of each transaction in flight. A transaction can only commit above its
         min_commit_ts."""
-        here = [
+        unprepared = [
             active.min_commit_ts
             for active in self.participant.active.values()
             if active.state in (TIMESTAMPING, APPENDED)
         ]
-        return here + [prepared.min_commit_ts for prepared in self.participant.state.prepared.values()]
+        return unprepared + [prepared.min_commit_ts for prepared in self.participant.state.prepared.values()]
 
     def _enqueue(self, key: tuple[int, int], read: WaitingRead) -> None:
         if key in self.waiting:
@@ -130,7 +130,7 @@ class LeaderReads:
             read.confirmed = confirmed
             self._run_if_ready(key)
 
-        self.host.confirm(callback)
+        self.host.read_index(callback)
 
     @property
     def is_any_waiting(self) -> bool:
@@ -152,8 +152,8 @@ class LeaderReads:
         for read in waiting.values():
             read.refuse(NOT_LEADER)
 
-    def _in_flight_below(self, need: LockList, ts: int) -> dict[bytes, None]:
-        blockers = self.participant.locks.conflicting(need)
+    def _in_flight_below(self, required: LockList, ts: int) -> dict[bytes, None]:
+        blockers = self.participant.locks.conflicting(required)
         return {txn: None for txn in blockers if self._may_commit_below(txn, ts)}
 
     def _may_commit_below(self, txn: bytes, ts: int) -> bool:
@@ -173,7 +173,7 @@ class LeaderReads:
 class LocalReader:
     """A replica reads its own store at a timestamp, and sends the rows to the gateway.
 
-    The leader reads when snapshots.py allows it. Any replica may read at a timestamp that is *closed* as of a slot that
+    The leader reads when `LeaderReads` allows it. A replica may read at a timestamp that is *closed* as of a slot that
     it has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by keys are
     tried at once on the event loop, so they do not queue behind a long read. A worker process runs all others.
 
@@ -187,7 +187,7 @@ class LocalReader:
     def __init__(self, state: ShardState, host: Host) -> None:
         self.state = state
         self.host = host
-        self._running: dict[tuple[int, int], tuple[ReadRows, Callable[[], None]]] = {}  # by (gateway, number)
+        self._running: dict[tuple[int, int], tuple[ReadRows, Callable[[], None]]] = {}  # by (gateway, request_id)
 
     def read_closed(self, message: SnapshotRead) -> None:
         """Reads at a timestamp that is closed as of `message.slot`."""
@@ -201,58 +201,58 @@ class LocalReader:
         try:
             self.state.flush_for(message.fragments) if is_inline else self.state.flush()
         except StoreBlocked as error:
-            self._answer(message, None, error)
+            self._respond(message, None, error)
             return
         engine = self.state.engine
         for fragment in message.fragments:
             for table, version in (*fragment.tables, *fragment.dependencies):
                 try:
-                    is_right = engine.check_version(table, version, message.ts)
+                    is_valid = engine.check_version(table, version, message.ts)
                 except SnapshotTooOld as error:
-                    self._answer(message, None, error)
+                    self._respond(message, None, error)
                     return
-                if not is_right:
-                    known = engine.table(table)
-                    self.refuse(message, STALE, version=0 if known is None else known.version)
+                if not is_valid:
+                    current = engine.table(table)
+                    self.refuse(message, STALE, version=0 if current is None else current.version)
                     return
 
         work = ReadRows(message.fragments, message.ts)
         if is_inline:
             try:
-                self._answer(message, work.run(engine, INLINE_BUDGET_MS), None)
+                self._respond(message, work.run(engine, INLINE_BUDGET_MS), None)
                 return
             except StoreError as error:
-                self._answer(message, None, error)
+                self._respond(message, None, error)
                 return
             except BudgetExceeded:
                 pass
-        key = (message.gateway, message.number)
+        key = (message.gateway, message.request_id)
         if key in self._running and self._running[key][0] == work:
             return  # the gateway repeats its message every second, so a longer read would never end if it began again
         self.cancel(*key)
 
         def callback(rows: msgspec.Raw, error: StoreError | None) -> None:
             del self._running[key]
-            self._answer(message, rows, error)
+            self._respond(message, rows, error)
 
         self._running[key] = work, self.host.work(work, message.user, message.timeout_ms, callback)
 
-    def cancel(self, gateway: int, number: int) -> None:
+    def cancel(self, gateway: int, request_id: int) -> None:
         """Cancels a read that nobody waits for."""
-        if (running := self._running.pop((gateway, number), None)) is not None:
+        if (running := self._running.pop((gateway, request_id), None)) is not None:
             running[1]()
 
-    def _answer(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
+    def _respond(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
         if rows is not None and message.slot and not self._is_file_current():
             self.refuse(message, BEHIND)
             return
-        answer: SnapshotRows | SnapshotRefused
+        response: SnapshotRows | SnapshotRefused
         if rows is not None:
-            answer = SnapshotRows(message.number, self.host.group, rows)
+            response = SnapshotRows(message.request_id, self.host.group, rows)
         else:
             assert error is not None, "an answer needs rows or an error"
-            answer = SnapshotRefused(message.number, self.host.group, FAILED, error=error.info)
-        self.host.send(message.gateway, GATEWAY, answer)
+            response = SnapshotRefused(message.request_id, self.host.group, FAILED, error=error.info)
+        self.host.send(message.gateway, GATEWAY, response)
 
     def _is_file_current(self) -> bool:
         """Raises ReplicaStopped if the file has fallen back to an older state, which a follower would otherwise notice
@@ -266,5 +266,5 @@ class LocalReader:
         return True
 
     def refuse(self, message: SnapshotRead, cause: int, version: int = 0) -> None:
-        refusal = SnapshotRefused(message.number, self.host.group, cause, leader=self.host.leader, version=version)
+        refusal = SnapshotRefused(message.request_id, self.host.group, cause, leader=self.host.leader, version=version)
         self.host.send(message.gateway, GATEWAY, refusal)

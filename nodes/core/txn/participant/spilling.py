@@ -33,14 +33,14 @@ ROW_BYTES = 1 << 10  # in both limits, wide rows count as one row for this many 
 
 
 class _SpillJob:
-    """Undoes the spills after the first `kept`, spills the `batches`, and calls `callback`, which is None if the
-    transaction has ended. The entry that is in flight is applied when the transaction has `awaited` spills."""
+    """Undoes the spills after the first `base_count`, spills the `batches`, and calls `callback`, which is None if the
+    transaction has ended. The entry that is in flight is applied when the transaction has `target_count` spills."""
 
-    __slots__ = ("awaited", "kept", "batches", "callback")
+    __slots__ = ("target_count", "base_count", "batches", "callback")
 
-    def __init__(self, kept: int, batches: Sequence[list[Image]], callback: Callable[[], None] | None) -> None:
-        self.kept, self.batches, self.callback = kept, deque(batches), callback
-        self.awaited = 0
+    def __init__(self, base_count: int, batches: Sequence[list[Image]], callback: Callable[[], None] | None) -> None:
+        self.base_count, self.batches, self.callback = base_count, deque(batches), callback
+        self.target_count = 0
 
 
 class Spiller:
@@ -74,18 +74,18 @@ class Spiller:
         if _weight(images) <= MAX_BUFFERED_ROWS:
             return []
         held = self._locks.held_by(txn)
-        tables = _by_table([image for image in images if not _owns(held, image.table)])
+        tables = _by_table([image for image in images if not _holds_exclusive(held, image.table)])
         weights = sorted([(_weight(rows), table) for table, rows in tables.items()])
-        need: LockList = []
+        required: LockList = []
         while sum([weight for weight, _ in weights]) > MAX_BUFFERED_ROWS:
-            need.append(((weights.pop()[1], b""), X))
-        return need
+            required.append(((weights.pop()[1], b""), X))
+        return required
 
     # -- the beginning of a step
 
-    def prepare_step(self, active: ActiveTxn, keep: int, callback: Callable[[], None]) -> None:
-        """Brings the store to the state of the step `keep`, spills what is due, and calls `callback`."""
-        spills = active.write_sets[keep].spills if keep else 0
+    def prepare_step(self, active: ActiveTxn, base_step: int, callback: Callable[[], None]) -> None:
+        """Brings the store to the state of the step `base_step`, spills what is due, and calls `callback`."""
+        spills = active.write_sets[base_step].spills if base_step else 0
         batches = self._take_batches(active)
         if not batches and spills == self._state.spills_of(active.txn):
             callback()
@@ -96,7 +96,7 @@ class Spiller:
             callback()
 
         if batches:
-            active.write_sets[keep] = WriteSet(spills + len(batches), active.staged)
+            active.write_sets[base_step] = WriteSet(spills + len(batches), active.staged)
         active.transition(SPILLING)
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
@@ -105,10 +105,10 @@ class Spiller:
         if _weight(active.staged) <= SPILL_ROWS:
             return []
         held = self._locks.held_by(active.txn)
-        due = [image for image in active.staged if _owns(held, image.table)]
+        due = [image for image in active.staged if _holds_exclusive(held, image.table)]
         if _weight(due) <= SPILL_ROWS:
             return []
-        active.staged = [image for image in active.staged if not _owns(held, image.table)]
+        active.staged = [image for image in active.staged if not _holds_exclusive(held, image.table)]
         return [batch for rows in _by_table(due).values() for batch in _batches(_in_order(self._state.engine, rows))]
 
     # -- the end of a transaction
@@ -117,7 +117,7 @@ class Spiller:
         """Starts to undo the spills of a transaction that has ended. Returns the locks that it keeps until then."""
         job = self._jobs.get(txn)
         if job is not None:
-            job.kept, job.batches, job.callback = 0, deque(), None
+            job.base_count, job.batches, job.callback = 0, deque(), None
         elif txn in self._state.spilled:
             self._start(txn, _SpillJob(0, [], None))
         else:
@@ -132,14 +132,14 @@ class Spiller:
     def resume(self) -> None:
         """Continues the jobs whose entries are applied. An ended transaction waits for `tick`, unless it is done."""
         for txn, job in list(self._jobs.items()):
-            if self._state.spills_of(txn) == job.awaited and (job.callback is not None or not job.awaited):
+            if self._state.spills_of(txn) == job.target_count and (job.callback is not None or not job.target_count):
                 self._advance(txn, job)
 
     def tick(self) -> None:
         """Undoes one spill of each transaction that has ended. Measured with three nodes on two cores: at full speed, a
         rollback takes half the time, but the p99 of other users' writes is 800 ms instead of 80."""
         for txn, job in self._jobs.items():
-            if job.callback is None and 0 < self._state.spills_of(txn) == job.awaited:
+            if job.callback is None and 0 < self._state.spills_of(txn) == job.target_count:
                 self._advance(txn, job)
 
     def _start(self, txn: bytes, job: _SpillJob) -> None:
@@ -148,11 +148,11 @@ class Spiller:
 
     def _advance(self, txn: bytes, job: _SpillJob) -> None:
         count = self._state.spills_of(txn)
-        if count > job.kept:
-            job.awaited = count - 1
+        if count > job.base_count:
+            job.target_count = count - 1
             self._host.propose(encode(UndoSpill(txn, count)))
         elif job.batches:
-            job.awaited = job.kept = count + 1
+            job.target_count = job.base_count = count + 1
             self._host.timestamp(partial(self._spill, txn, count + 1, job.batches.popleft()))
         else:
             del self._jobs[txn]
@@ -166,7 +166,7 @@ class Spiller:
             self._host.propose(encode(Spill(txn, number, ts, images)))
 
 
-def _owns(held: Mapping[Resource, int], table: int) -> bool:
+def _holds_exclusive(held: Mapping[Resource, int], table: int) -> bool:
     return held.get((table, b"")) == X
 
 

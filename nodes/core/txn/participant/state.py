@@ -138,7 +138,7 @@ class ShardState:
     def is_commit_group_of(self, txn: bytes) -> bool:
         return ids.commit_group_of(txn) == self.group
 
-    def is_late(self, txn: bytes) -> bool:
+    def is_too_old(self, txn: bytes) -> bool:
         """Returns whether this id is too old to be started here."""
         return ids.time_of(txn) <= self.watermarks.txn_horizon
 
@@ -190,7 +190,7 @@ class ShardState:
             self._on_advance_watermarks(entry)
 
     def _on_prepare(self, entry: PrepareTxn, data: bytes) -> None:
-        if entry.txn in self.prepared or self._is_ended(entry.txn) or self.is_late(entry.txn):
+        if entry.txn in self.prepared or self._is_ended(entry.txn) or self.is_too_old(entry.txn):
             return
         self.prepared[entry.txn] = entry
         self._write_buffer.prepared[entry.txn] = data
@@ -215,18 +215,18 @@ class ShardState:
             self._record_commit(prepared.images, entry.commit_ts)
 
     def _end_unprepared(self, entry: EndTxn) -> None:
-        known = self.outcome(entry.txn)
-        if known is None and self.is_expired(entry.txn):
+        outcome = self.outcome(entry.txn)
+        if outcome is None and self.is_expired(entry.txn):
             return
-        if known is None and entry.commit:
+        if outcome is None and entry.commit:
             raise ReplicaStopped(f"{self.group}: cannot commit {entry.txn.hex()}, which was never prepared here")
-        if known is None:
+        if outcome is None:
             self._record_outcome(entry.txn, OutcomeRecord(False, 0, "aborted"))
-        elif known.commit != entry.commit:
+        elif outcome.commit != entry.commit:
             raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} ended twice, with different outcomes")
 
     def _on_commit(self, entry: CommitTxn) -> None:
-        if self._is_ended(entry.txn) or self.is_late(entry.txn):
+        if self._is_ended(entry.txn) or self.is_too_old(entry.txn):
             return
         if entry.txn in self.prepared:
             raise ReplicaStopped(f"{self.group}: a one-shard commit names {entry.txn.hex()}, which is prepared")

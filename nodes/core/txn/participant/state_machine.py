@@ -1,7 +1,7 @@
 """A shard's state machine connects its replicated state with the parts that run on its leader.
 
-*Invariants*: a leader serves only after an entry of its own epoch is applied (`lead`). It reports a transaction's
-outcome only after the entry with that outcome is applied. See docs/architecture/5-shard-transactions.md.
+*Invariants*: a leader serves only after an entry of its own epoch is applied (`become_leader`). It reports a
+transaction's outcome only after the entry with that outcome is applied. See docs/architecture/5-shard-transactions.md.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Shard:
             leadership.participant.spiller.resume()
             leadership.participant.run()
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         self.leadership = ShardLeadership(self.state, self.reader, self.host)
         self.gc.participant = self.leadership.participant
 
@@ -120,7 +120,7 @@ class Shard:
         if type(message) is SnapshotRead and message.slot:
             self.reader.read_closed(message)
         elif type(message) is CancelRead:
-            self.reader.cancel(message.gateway, message.number)
+            self.reader.cancel(message.gateway, message.request_id)
         elif type(message) is WatchTable:
             self.state.watches.add(message, self.host.now)
             self._answer_watches()
@@ -147,8 +147,8 @@ class Shard:
 
     def _answer_watches(self) -> None:
         while self.state.watches.due:
-            gateway, number = self.state.watches.due.pop()
-            self.host.send(gateway, GATEWAY, TableChanged(number))
+            gateway, request_id = self.state.watches.due.pop()
+            self.host.send(gateway, GATEWAY, TableChanged(request_id))
 
     def _refuse(self, sender: int, message: Any) -> None:
         """Answers that this replica does not lead, and names the presumed leader."""
@@ -158,7 +158,7 @@ class Shard:
         elif isinstance(message, SnapshotRead):
             self.reader.refuse(message, NOT_LEADER)
         elif isinstance(message, TxnStatusRequest):
-            redirect = TxnStatusResponse(message.number, message.txn, "", 0, "", leader=leader)
+            redirect = TxnStatusResponse(message.request_id, message.txn, "", 0, "", leader=leader)
             self.host.send(message.gateway, GATEWAY, redirect)
         elif isinstance(message, Outcome | CatalogVersionRequest | ClosedTimestampRequest):
             self.host.send(sender, GATEWAY, LeaderRedirect(b"", group, leader))
@@ -264,7 +264,7 @@ class Shard:
             else:
                 self._report_status(leadership, message)
 
-        self.host.confirm(callback)
+        self.host.read_index(callback)
 
     def _answer_fences(self, leadership: ShardLeadership, txn: bytes) -> None:
         for message in leadership.fences.pop(txn, ()):
@@ -275,13 +275,13 @@ class Shard:
         if outcome is None:
             is_active = message.txn in leadership.participant.active
             state = ACTIVE if is_active else EXPIRED if self.state.is_expired(message.txn) else UNDECIDED
-            answer = TxnStatusResponse(
-                message.number, message.txn, state, 0, "", known_since=self.state.watermarks.outcome_horizon
+            response = TxnStatusResponse(
+                message.request_id, message.txn, state, 0, "", known_since=self.state.watermarks.outcome_horizon
             )
         else:
             state = COMMITTED if outcome.commit else ABORTED
-            answer = TxnStatusResponse(message.number, message.txn, state, outcome.commit_ts, outcome.reason)
-        self.host.send(message.gateway, GATEWAY, answer)
+            response = TxnStatusResponse(message.request_id, message.txn, state, outcome.commit_ts, outcome.reason)
+        self.host.send(message.gateway, GATEWAY, response)
 
 
 class GarbageCollector:

@@ -13,19 +13,19 @@ MAX_TABLES = 10_000
 
 class Watches:
     """`newest` is the largest commit timestamp that the replica has applied before. The caller answers and removes the
-    (gateway, number) pairs in `due`."""
+    (gateway, request_id) pairs in `due`."""
 
     def __init__(self, newest: int) -> None:
         self.due: list[tuple[int, int]] = []
-        self._unknown_at = newest  # any table may have changed up to this timestamp
+        self._low_water_ts = newest  # any table may have changed up to this timestamp
         self._changed_at: dict[int, int] = {}
         self._waiting: dict[int, dict[tuple[int, int], int]] = {}  # the last tick of each watch, by table
 
     def add(self, watch: WatchTable, now: int) -> None:
-        if max(self._unknown_at, self._changed_at.get(watch.table, 0)) > watch.ts:
-            self.due.append((watch.gateway, watch.number))
+        if max(self._low_water_ts, self._changed_at.get(watch.table, 0)) > watch.ts:
+            self.due.append((watch.gateway, watch.request_id))
         else:
-            self._waiting.setdefault(watch.table, {})[watch.gateway, watch.number] = now + WATCH_TTL_TICKS
+            self._waiting.setdefault(watch.table, {})[watch.gateway, watch.request_id] = now + WATCH_TTL_TICKS
 
     def record(self, table: int, commit_ts: int) -> None:
         if commit_ts > self._changed_at.get(table, 0):
@@ -41,4 +41,4 @@ class Watches:
             if not self._waiting[table]:
                 del self._waiting[table]
         if len(self._changed_at) > MAX_TABLES:
-            self._unknown_at, self._changed_at = max(self._unknown_at, *self._changed_at.values()), {}
+            self._low_water_ts, self._changed_at = max(self._low_water_ts, *self._changed_at.values()), {}

@@ -19,7 +19,7 @@ def long_list(start: int, values: int = 4_900) -> str:
     return f"SELECT label FROM goods WHERE id = {start} OR kind IN ({','.join(map(str, range(start, start + values)))})"
 
 
-def fresh(attacker: Attacker) -> int:
+def nonce(attacker: Attacker) -> int:
     """Returns a random number, with which a statement misses the plan cache."""
     return attacker.random.randrange(10**6, 10**8)
 
@@ -27,19 +27,19 @@ def fresh(attacker: Attacker) -> int:
 @attack(READER)
 def long_order_by(attacker: Attacker) -> None:
     """Sends 14 texts with 900 items in ORDER BY in one request."""
-    attacker.transact(*(many_sort_keys(fresh(attacker)) for _ in range(14)), timeout=SLOW_S)
+    attacker.transact(*(many_sort_keys(nonce(attacker)) for _ in range(14)), timeout=SLOW_S)
 
 
 @attack(READER)
 def long_lists(attacker: Attacker) -> None:
     """Sends different statements with 4,900 values in an IN list, whose plans the nodes cache."""
-    attacker.transact(long_list(fresh(attacker)))
+    attacker.transact(long_list(nonce(attacker)))
 
 
 @attack(READER)
 def nested_cases(attacker: Attacker) -> None:
     """Nests CASE, NULLIF and BETWEEN, whose operands are repeated in the translation."""
-    text = f"kind + {fresh(attacker)}"
+    text = f"kind + {nonce(attacker)}"
     for level in range(attacker.random.randrange(5, 40)):
         text = f"CASE WHEN ({text}) BETWEEN {level} AND kind THEN nullif({text[:2000]!s}, 1) ELSE {level} END"
         if len(text) > 20_000:
@@ -52,21 +52,21 @@ def deep_parentheses(attacker: Attacker) -> None:
     """Nests parentheses, NOT and minus signs thousands deep."""
     depth = attacker.random.randrange(50, 4_000)
     before, after = attacker.random.choice([("(", ")"), ("NOT ", ""), ("- ", ""), ("abs(", ")")])
-    attacker.transact(f"SELECT {before * depth}{fresh(attacker)}{after * depth}")
+    attacker.transact(f"SELECT {before * depth}{nonce(attacker)}{after * depth}")
 
 
 @attack(READER)
 def many_texts(attacker: Attacker) -> None:
     """Sends 200 different short texts in one request, which push other plans out."""
     attacker.transact(
-        *(f"SELECT balance + {fresh(attacker)} FROM accounts WHERE id = {number % 50}" for number in range(200))
+        *(f"SELECT balance + {nonce(attacker)} FROM accounts WHERE id = {number % 50}" for number in range(200))
     )
 
 
 @attack(READER)
 def long_chains(attacker: Attacker) -> None:
     """Chains 1,400 conditions with AND and OR over all rows."""
-    terms = " OR ".join(f"kind + {number} = {fresh(attacker)} AND id <> {number}" for number in range(700))
+    terms = " OR ".join(f"kind + {number} = {nonce(attacker)} AND id <> {number}" for number in range(700))
     attacker.transact(f"SELECT count(*) FROM goods WHERE {terms}", timeout=SLOW_S)
 
 

@@ -20,9 +20,9 @@ def wrong_tokens(attacker: Attacker) -> None:
 @attack(ANONYMOUS)
 def logins(attacker: Attacker) -> None:
     """Tries passwords of the user admin; checking each costs the server time."""
-    mark = "a" * 32
-    fields = {"csrfmiddlewaretoken": mark, "username": "admin", "password": str(attacker.random.random())}
-    attacker.request("POST", "/admin/login/", urlencode(fields).encode(), Content_Type=FORM, Cookie=f"csrftoken={mark}")
+    csrf = "a" * 32
+    fields = {"csrfmiddlewaretoken": csrf, "username": "admin", "password": str(attacker.random.random())}
+    attacker.request("POST", "/admin/login/", urlencode(fields).encode(), Content_Type=FORM, Cookie=f"csrftoken={csrf}")
 
 
 @attack(ANONYMOUS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 
 from tests.e2e.noisy_neighbor.attack import WRITER, attack
-from tests.e2e.noisy_neighbor.attacker import TRANSACTIONS, Attacker, listed
+from tests.e2e.noisy_neighbor.attacker import TRANSACTIONS, Attacker, to_json
 
 SLOW_S = 5.0
 
@@ -36,7 +36,7 @@ def long_values(attacker: Attacker) -> None:
 def keys_by_the_thousand(attacker: Attacker) -> None:
     """Writes with a new idempotency key each time, which the store keeps for an hour."""
     body = {
-        "statements": listed((f"UPDATE {attacker.table} SET v = v + 1 WHERE id = {attacker.random.randrange(1_000)}",))
+        "statements": to_json((f"UPDATE {attacker.table} SET v = v + 1 WHERE id = {attacker.random.randrange(1_000)}",))
     }
     attacker.request("POST", TRANSACTIONS, body, Idempotency_Key=str(uuid.uuid4()))
 

@@ -43,14 +43,14 @@ class Alert(Struct):
     evidence_url: str = ""
 
     @classmethod
-    def of(cls, row: models.Alert, muting: Muter) -> Self:
+    def of(cls, row: models.Alert, muter: Muter) -> Self:
         more = {
             "check": row.check_name,
             "words": row.message,
             "advice": row.advice,
             "source": "alertmanager" if row.fingerprint else "txstore",
         }
-        return msgspec.convert(vars(row) | alert_pages.describe(row, muting) | more, cls)
+        return msgspec.convert(vars(row) | alert_pages.describe(row, muter) | more, cls)
 
 
 class Alerts(Page[Alert]):
@@ -66,8 +66,8 @@ class AlertsView(StoreView):
     @endpoint("alerts", "List the alerts")
     def get(self, request: Request, query: AlertQuery) -> Alerts:
         rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
-        rows, muting = rows.filter(id__lt=query.after or fields.MAX_BIGINT), Muter(timezone.now())
-        found = [Alert.of(row, muting) for row in rows[: query.limit + 1]]
+        rows, muter = rows.filter(id__lt=query.after or fields.MAX_BIGINT), Muter(timezone.now())
+        found = [Alert.of(row, muter) for row in rows[: query.limit + 1]]
         return Alerts.of(request.path, query, found, lambda alert: alert.id)
 
 
@@ -76,8 +76,8 @@ class AlertsView(StoreView):
 def alertmanager_hook(request: HttpRequest) -> HttpResponse:
     """Stores the reported alerts. The hook has its own password, so that Alertmanager needs no access to the store."""
     expected = b"Basic " + b64encode(f"alertmanager:{settings.ALERTMANAGER_PASSWORD}".encode())
-    given = request.headers.get("Authorization", "").encode()
-    if not settings.ALERTMANAGER_PASSWORD or not hmac.compare_digest(given, expected):
+    header = request.headers.get("Authorization", "").encode()
+    if not settings.ALERTMANAGER_PASSWORD or not hmac.compare_digest(header, expected):
         message = "Log in as alertmanager, with the password in TXSTORE_ALERTMANAGER_PASSWORD.\n"
         return HttpResponse(message, "text/plain", 401, headers={"WWW-Authenticate": 'Basic realm="txstore"'})
     try:

@@ -60,7 +60,7 @@ class HealthForm(Struct):
 
     state: State
     since: Since
-    serves: Annotated[bool, doc("The store answers, and every group has a leader.")]
+    is_serving: Annotated[bool, doc("The store answers, and every group has a leader.")] = msgspec.field(name="serves")
     reasons: Annotated[list[ReasonForm], doc("The worst reason comes first. The list is empty while all is ok.")]
     checks: list[CheckForm]
 
@@ -116,12 +116,15 @@ def readyz(request: HttpRequest) -> HttpResponse:
     The page needs no token, so it leaves out names, addresses and errors."""
     try:
         found = verdict()
-        serves, state = found.serves, found.state
+        is_serving, state = found.is_serving, found.state
         checks = {name: each.state for name, each in found.checks.items() if each.is_enabled or any(each.reasons())}
     except (DatabaseError, InterfaceError):
-        serves, state, checks = False, FAIL, {"database": FAIL}
-    lines = [f"{state}\t{'ready' if serves else 'not ready'}", *(f"{each}\t{check}" for check, each in checks.items())]
+        is_serving, state, checks = False, FAIL, {"database": FAIL}
+    lines = [
+        f"{state}\t{'ready' if is_serving else 'not ready'}",
+        *(f"{each}\t{check}" for check, each in checks.items()),
+    ]
     text = "\n".join(lines) + "\n"
-    if serves:
+    if is_serving:
         return HttpResponse(text, content_type="text/plain")
     return HttpResponse(text, status=503, headers={"Retry-After": "1"}, content_type="text/plain")

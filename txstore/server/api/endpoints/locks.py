@@ -70,10 +70,10 @@ class LocksView(StoreView):
     @endpoint("locks", "List who holds named locks, and who waits for them")
     def get(self, request: Request, query: LockQuery) -> Claims:
         found = store.on_behalf_of(request.user).locks(query.name, query.limit + 1)
-        shown = [
+        claims = [
             fields.copy_fields(each, Claim, expires_at=time_to_json(each.expires_at)) for each in found[: query.limit]
         ]
-        return Claims(shown, len(found) > query.limit)
+        return Claims(claims, len(found) > query.limit)
 
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
     def post(self, request: Request, body: LockRequest) -> Lease:

@@ -29,7 +29,7 @@ class MembershipReply(Struct):
 
     @classmethod
     def of(cls, nodes: requests.NodeRemovals, node: int) -> Self:
-        state = members.GONE if node in nodes.gone else members.LEAVING if node in nodes.leaving else members.MEMBER
+        state = members.GONE if node in nodes.removed else members.LEAVING if node in nodes.leaving else members.MEMBER
         return cls(node, state, nodes.leaving.get(node) or None)
 
 

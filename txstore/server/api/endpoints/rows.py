@@ -114,8 +114,8 @@ class RowsView(StoreView):
             writer.add(page[:])
         headers = {"Snapshot": str(page.session_token)}
         if page.next:
-            following = urlencode({**request.query_params.dict(), "cursor": page.next})
-            headers["Link"] = f'<{request.get_full_path().partition("?")[0]}?{following}>; rel="next"'
+            next_query = urlencode({**request.query_params.dict(), "cursor": page.next})
+            headers["Link"] = f'<{request.get_full_path().partition("?")[0]}?{next_query}>; rel="next"'
         return Rows(TYPES[query.format], file.getvalue(), headers)
 
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))

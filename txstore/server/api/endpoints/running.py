@@ -52,4 +52,4 @@ class RunningView(StoreView):
     def get(self, request: Request) -> Running:
         trees, answer = running.wait_trees()
         results = [RunningWork.of(work) for tree in trees for work in tree]
-        return Running(results, answer.left_out, [node_name(node) for node in answer.silent])
+        return Running(results, answer.omitted, [node_name(node) for node in answer.unreachable])

@@ -34,7 +34,7 @@ class Instance(Struct):
 
     @classmethod
     def of(cls, health: registry.InstanceHealth) -> Self:
-        return cls(health.name, health.address, not health.why, health.why or None)
+        return cls(health.name, health.address, not health.failure, health.failure or None)
 
 
 class InstanceQuery(Input):
@@ -59,7 +59,7 @@ class ServiceView(StoreView):
     @endpoint("service", "List the healthy instances of a service")
     def get(self, request: Request, service: ServiceName, query: InstanceQuery) -> Instances:
         found = registry.instances(service)
-        return Instances([Instance.of(each) for each in found if query.show == "all" or not each.why])
+        return Instances([Instance.of(each) for each in found if query.show == "all" or not each.failure])
 
 
 class InstanceView(StoreView):

@@ -104,9 +104,11 @@ class RecentTransaction(Struct):
             ended_at=_time(txn.ended_us),
             duration_ms=txn.duration_us / 1_000 if txn.ended_us else None,
             statements=[StatementText(each.sql, each.params) for each in txn.statements],
-            statements_left_out=txn.left_out,
+            statements_left_out=txn.omitted,
             commit_ts=timestamp(txn.commit_ts),
-            in_doubt=[InDoubtShard.of(participant) for participant in sorted(txn.doubts, key=lambda each: each.shard)],
+            in_doubt=[
+                InDoubtShard.of(participant) for participant in sorted(txn.prepared, key=lambda each: each.shard)
+            ],
             decision=txn.decision and Decision.of(txn.decision),
         )
 
@@ -159,7 +161,7 @@ class TraceView(StoreView):
 
 
 def _coverage(answer: requests.Trace | requests.TxnSummaryPage) -> dict[str, Any]:
-    return {"known_since": _time(max(answer.since_us.values(), default=0)), "silent": _names(answer.silent)}
+    return {"known_since": _time(max(answer.since_us.values(), default=0)), "silent": _names(answer.unreachable)}
 
 
 def _names(nodes: list[int]) -> list[str]:

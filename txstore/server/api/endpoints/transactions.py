@@ -50,20 +50,20 @@ class Statement(Input):
     expect_rows: Annotated[Count, Meta(le=fields.MAX_BIGINT), doc("Any other row count aborts the request.")] = -1
     database: Annotated[str, matching(NAME_PATTERN.strip("^$"), "the name of a registered database")] = ""
 
-    def checked(self, number: int) -> requests.Statement:
+    def checked(self, index: int) -> requests.Statement:
         """Returns the statement for the store. Raises BadRequest for a value that cannot be sent there."""
         if not self.sql.strip():
-            raise BadRequest('"sql" is empty.', sqlstate="42601", statement=number)
-        check_text(self.sql, '"sql"', number)
+            raise BadRequest('"sql" is empty.', sqlstate="42601", statement=index)
+        check_text(self.sql, '"sql"', index)
         if isinstance(self.params, list):
-            for place, value in enumerate(self.params, 1):
-                _check_value(value, place, number)
+            for position, value in enumerate(self.params, 1):
+                _check_value(value, position, index)
         elif self.database:
-            raise BadRequest('"params" must be a list (for $1) in a statement with "database".', statement=number)
+            raise BadRequest('"params" must be a list (for $1) in a statement with "database".', statement=index)
         else:
             for name, value in self.params.items():
-                check_text(name, "The name of a parameter", number)
-                _check_value(value, name[:80], number)
+                check_text(name, "The name of a parameter", index)
+                _check_value(value, name[:80], index)
         return requests.Statement(self.sql, self.params, self.expect_rows, from_json=True)
 
 
@@ -74,7 +74,7 @@ class Statements(Input):
     timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
 
     def checked(self) -> list[requests.Statement]:
-        return [each.checked(number) for number, each in enumerate(self.statements)]
+        return [each.checked(index) for index, each in enumerate(self.statements)]
 
     def databases(self) -> list[str]:
         """Returns the database of each statement; "" stands for txstore's own tables."""
@@ -208,8 +208,8 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
     try:
         if any(databases):
             with in_callers_trace(request.META):
-                done = transact(request.user, store_request, databases)
-            return msgspec.structs.replace(Reply.of(done.reply), results=done.in_order())
+                branch = transact(request.user, store_request, databases)
+            return msgspec.structs.replace(Reply.of(branch.reply), results=branch.in_order())
         cluster, store_request.conditions = store.on_behalf_of(request.user), conditions_of(body.fence)
         return Reply.of(cluster.submit(store_request) if may_write else _read(cluster, store_request))
     except BadRequest as error:
@@ -234,9 +234,9 @@ def _begin(request: Request, body: Begin, key: str) -> Begun:
         raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")
     if not request.user.has_perm(WRITE):
         raise PermissionDenied(denial_message(request, WRITE))
-    begun = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
-    expires_at = datetime.now(UTC) + timedelta(milliseconds=min(begun.idle_ms, begun.lives_ms))
-    return Begun(begun.id, ACTIVE, time_to_json(expires_at), idle_ms=begun.idle_ms, lives_ms=begun.lives_ms)
+    info = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
+    expires_at = datetime.now(UTC) + timedelta(milliseconds=min(info.idle_ms, info.lifetime_ms))
+    return Begun(info.id, ACTIVE, time_to_json(expires_at), idle_ms=info.idle_ms, lives_ms=info.lifetime_ms)
 
 
 def _check_value(value: Any, which: int | str, statement: int) -> None:

@@ -22,14 +22,14 @@ class Command(BaseCommand):
         parser.add_argument("--keep", type=bulk.positive, default=0, help="then delete all but this many backups")
 
     def handle(self, *, folder: Path | None, jobs: int, keep: int, **_: Any) -> None:
-        begun = time.monotonic()
+        start = time.monotonic()
         try:
-            with bulk.jobs_with_progress(jobs) as shown:
-                backup, manifest = back_up(store.cluster(), bulk.folder_of(folder), shown, keep)
+            with bulk.jobs_with_progress(jobs) as runner:
+                backup, manifest = back_up(store.cluster(), bulk.folder_of(folder), runner, keep)
         except (BackupError, StoreError, OSError) as error:
             raise CommandError(f"The backup has failed: {error}") from error
         except KeyboardInterrupt:
             raise CommandError("Stopped; no backup was made.", returncode=bulk.INTERRUPTED) from None
         self.stdout.write(
-            bulk.summary("Saved", manifest.row_count, f"of {len(manifest.tables)} tables to {backup}", begun)
+            bulk.summary("Saved", manifest.row_count, f"of {len(manifest.tables)} tables to {backup}", start)
         )

@@ -26,12 +26,12 @@ class Command(BaseCommand):
         if len(minutes) < 3 * DAY:
             raise CommandError(f"This needs three days of history, and there are {len(minutes) / DAY:.1f}.")
         learning_days = 7 if len(minutes) >= 8 * DAY else 2
-        judged = range(min(minutes) + learning_days * DAY, max(minutes) + 1)
+        evaluated = range(min(minutes) + learning_days * DAY, max(minutes) + 1)
         scores = defaultdict[str, Score](Score)
         for name in series.names_in(minutes.values()):
             if (chart := series.chart_of(name)).min_change:
                 values = series.column(name, minutes)
-                trials = judged[::DOUBLED_MINUTES]
-                scores[chart.title] += backtest.score(values, judged, chart.min_change, trials=trials)
+                trials = evaluated[::DOUBLED_MINUTES]
+                scores[chart.title] += backtest.score(values, evaluated, chart.min_change, trials=trials)
         self.stdout.write(f"The first {learning_days} days are for learning. Real incidents count as alarms, too.")
         Console(file=self.stdout, width=110).print(backtest.table(scores))

@@ -104,15 +104,15 @@ def _connected(data_dir: DataDir, clients: int) -> Iterator[Cluster]:
         raise CommandError(f"{data_dir.path} is not the data directory of a cluster: {error}", returncode=2) from error
     with Cluster.connect(",".join(addresses), secret=secret, max_connections=clients + 8) as cluster:
         deadline = time.monotonic() + READY_S
-        while why := _why_not_ready(cluster):
-            if "no node answers" in why or time.monotonic() > deadline:
-                message = f"No cluster answers for {data_dir.path}: {why}. Start it with `{UP}`."
+        while reason := _not_ready_reason(cluster):
+            if "no node answers" in reason or time.monotonic() > deadline:
+                message = f"No cluster answers for {data_dir.path}: {reason}. Start it with `{UP}`."
                 raise CommandError(message, returncode=2)
             time.sleep(0.2)
         yield cluster
 
 
-def _why_not_ready(cluster: Cluster) -> str:
+def _not_ready_reason(cluster: Cluster) -> str:
     try:
         status = cluster.status(timeout=3.0)
     except StoreError as error:

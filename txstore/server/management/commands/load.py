@@ -30,7 +30,7 @@ class Command(BaseCommand):
         parser.add_argument("--batch-rows", type=int, default=BATCH_ROWS, help="0 makes all rows one transaction")
 
     def handle(self, *, table: str, file: str, skip: int, key: UUID | None, **options: Any) -> None:
-        self._committed, key, begun = skip, key or uuid4(), time.monotonic()
+        self._committed, key, start = skip, key or uuid4(), time.monotonic()
         try:
             with sys.stdin.buffer if file == "-" else open(file, "rb") as source:
                 self._load(table, source, key, options)
@@ -39,7 +39,7 @@ class Command(BaseCommand):
         except KeyboardInterrupt:
             message = f"Stopped; the first {self._committed} rows are committed, and the next batch may be."
             raise CommandError(f"{message} {self._advice(key)}", returncode=INTERRUPTED) from None
-        self.stdout.write(summary("Loaded", self._committed - skip, f"into {table}", begun))
+        self.stdout.write(summary("Loaded", self._committed - skip, f"into {table}", start))
 
     def _load(self, table: str, source: IO[bytes], key: UUID, options: dict[str, Any]) -> None:
         size = os.fstat(source.fileno()).st_size if source.seekable() else 0

@@ -18,7 +18,7 @@ from txstore.server.operations.members import GONE, WAITING
 from txstore.server.operations.subcommands import node_number
 
 STATUS_S = 3.0
-PORTS_TRIED = 100
+MAX_PORT_ATTEMPTS = 100
 
 
 class Command(BaseCommand):
@@ -41,7 +41,7 @@ class Command(BaseCommand):
         try:
             _require_local_cluster(data_dir)
             data_dir.check_can_join(node)
-            _refuse_running(data_dir, node)
+            _check_not_running(data_dir, node)
             address = _address(data_dir, node, port)
             message = _next_step(node, address)
             data_dir.create_joining(node, address)
@@ -56,10 +56,10 @@ class Command(BaseCommand):
 
 def _address(data_dir: DataDir, node: int, port: int | None) -> str:
     """Returns the node's address. Raises DataDirError if the port is taken."""
-    kept = data_dir.joined_addresses().get(node, "")
-    if not port and not kept:
+    previous = data_dir.joined_addresses().get(node, "")
+    if not port and not previous:
         port = _next_free(int(os.environ.get("TXSTORE_NODE_PORT") or FIRST_NODE_PORT) + node - 1)
-    address = f"127.0.0.1:{port}" if port else kept
+    address = f"127.0.0.1:{port}" if port else previous
     if not is_free(int(address.rpartition(":")[2])):
         raise DataDirError(f"{address} is taken by another program. Choose another port with --port.")
     return address
@@ -87,14 +87,14 @@ def _require_local_cluster(data_dir: DataDir) -> None:
             raise DataDirError(f"{name} is set, but a node joins the cluster of a data directory: unset it.")
 
 
-def _refuse_running(data_dir: DataDir, node: int) -> None:
+def _check_not_running(data_dir: DataDir, node: int) -> None:
     if is_locked(data_dir.node_lock_file(node)):
         raise DataDirError(f"n{node} runs already, as {describe_process(data_dir.node_pid_file(node))}.")
 
 
 def _next_free(first: int) -> int:
     """Returns the first free port, starting at `first`."""
-    for port in range(first, min(first + PORTS_TRIED, MAX_PORT + 1)):
+    for port in range(first, min(first + MAX_PORT_ATTEMPTS, MAX_PORT + 1)):
         if is_free(port):
             return port
     raise DataDirError(f"No port from {first} on is free: name one with --port.")

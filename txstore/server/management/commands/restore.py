@@ -23,15 +23,15 @@ class Command(BaseCommand):
         parser.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
 
     def handle(self, *, folder: Path | None, jobs: int, drill: bool, **_: Any) -> None:
-        begun = time.monotonic()
+        start = time.monotonic()
         try:
             backup = archive.find_backup(folder_of(folder), must_be_unambiguous=not drill)
-            with jobs_with_progress(jobs) as shown:
-                done = restore.drill(backup, shown) if drill else restore.restore(store.cluster(), backup, shown)
+            with jobs_with_progress(jobs) as runner:
+                done = restore.drill(backup, runner) if drill else restore.restore(store.cluster(), backup, runner)
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
             raise CommandError(f"The {'drill' if drill else 'restore'} has failed: {error}.") from error
         except KeyboardInterrupt:
             message = "Stopped." if drill else "Stopped; the cluster may have a part of the backup."
             raise CommandError(message, returncode=INTERRUPTED) from None
         where = f"of {len(done.tables)} tables from {backup}{' in a temporary cluster' if drill else ''}"
-        self.stdout.write(summary("Restored and compared", done.row_count, where, begun))
+        self.stdout.write(summary("Restored and compared", done.row_count, where, start))

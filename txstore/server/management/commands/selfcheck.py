@@ -44,7 +44,7 @@ class Command(BaseCommand):
         try:
             options = SelfCheckOptions(seconds, clients, workloads.split(","))
             store.cluster().status(wide=False, timeout=5.0)
-            kept = self._run(options, console)
+            saved = self._run(options, console)
         except ValueError as error:
             raise CommandError(f"{error}. Nothing was done.", returncode=2) from error
         except StoreError as error:
@@ -53,18 +53,18 @@ class Command(BaseCommand):
         except KeyboardInterrupt:
             raise CommandError("Stopped; nothing was judged.", returncode=INTERRUPTED) from None
         app.set_current()  # sends tasks to the worker's broker
-        if not notify_via_worker(kept.events):
+        if not notify_via_worker(saved.events):
             self.stderr.write("The broker does not answer: state changes will be reported when the next worker starts.")
-        self._print_results(kept.results, console)
+        self._print_results(saved.results, console)
 
     def _run(self, options: SelfCheckOptions, console: Console) -> SavedRun:
         columns = TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn()
         with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
             bar = progress.add_task("making tables", total=options.seconds)
 
-            def on_progress(done_s: float, begun: int) -> None:
+            def on_progress(done_s: float, txn_count: int) -> None:
                 is_over = done_s >= options.seconds
-                message = "reading and judging" if is_over else f"{begun:,} transactions"
+                message = "reading and judging" if is_over else f"{txn_count:,} transactions"
                 progress.update(bar, completed=min(done_s, options.seconds), description=message)
 
             return run_and_save(store.cluster, options, f"command {uuid4()}", on_progress)

@@ -26,7 +26,7 @@ class Command(BaseCommand):
         if len(pairs) % 2:
             raise CommandError("Name a file after each table. Nothing was written.", returncode=2)
         for table, file in zip(pairs[::2], pairs[1::2], strict=True):
-            target, begun = sys.stdout.buffer if file == "-" else file, time.monotonic()
+            target, start = sys.stdout.buffer if file == "-" else file, time.monotonic()
             try:
                 with progress_bar(table) as show:
                     rows, as_of = store.cluster().unload(table, target, format, show, TIMEOUT_S, as_of, shard)
@@ -34,5 +34,5 @@ class Command(BaseCommand):
                 raise CommandError(f"{table} was not unloaded: {error}") from error
             except KeyboardInterrupt:
                 raise CommandError(f"Stopped; {table} was not unloaded.", returncode=INTERRUPTED) from None
-            message = summary("Unloaded", rows, f"of {table} as of {as_of}", begun)
+            message = summary("Unloaded", rows, f"of {table} as of {as_of}", start)
             (self.stderr if "-" in pairs else self.stdout).write(message, style_func=str)

@@ -38,10 +38,10 @@ class Command(BaseCommand):
             options = up.options_from(os.environ, data_dir)
             up.check_ports(options)
             database.check_reachable()
-            held = up.lock(data_dir)
+            lock_file = up.lock(data_dir)
         except DataDirError as error:
             raise CommandError(str(error), returncode=2) from error
-        with held:
+        with lock_file:
             self.stdout.ending = ""
             steps = ProgressDisplay(self.stdout)
             steps.print_line(f"Starting txstore on {data_dir.path}")
@@ -60,12 +60,12 @@ class Command(BaseCommand):
         def not_ready_reason() -> str:
             return up.not_ready_reason(options.web_port, timeout_s=2.0) or up.sql_not_ready_reason(options.sql_port)
 
-        greeter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
+        reporter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
 
         def on_poll() -> float:
             with suppress(OSError):  # if the disk is full, the next turn tries again
                 data_dir.record_removals()  # a node's folder may be deleted as soon as the node has exited
-            return greeter.on_poll()
+            return reporter.on_poll()
 
         Supervisor(programs, environment, steps.print_line).run(on_poll)
         steps.print_line("txstore has ended.")

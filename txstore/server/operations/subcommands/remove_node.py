@@ -29,7 +29,7 @@ def run(console: Console, node: int, fewer_replicas: bool, no_wait: bool, timeou
 def report_leaving(console: Console, nodes: NodeRemovals, node: int, no_wait: bool, timeout: float) -> None:
     """Reports the progress of a leaving node, also for `replace-node`."""
     console.print(f"{node_name(node)} {audit.describe_removal(nodes, node)}.", soft_wrap=True)
-    if not no_wait and node not in nodes.gone:
+    if not no_wait and node not in nodes.removed:
         progress.wait(console, lambda status: members.leaving_progress(status, node), timeout)
         message = "is gone. Its process, if it runs, ends by itself; its data can be deleted."
         console.print(f"{node_name(node)} {message}", soft_wrap=True)

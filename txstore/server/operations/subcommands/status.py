@@ -20,18 +20,18 @@ def run(console: Console, timeout: float, **_: Any) -> None:
     console.print(_nodes(status), _groups(status))
     versions = [f"{node['name']} {node.get('version') or 'unknown'}" for node in status["nodes"]]
     console.print(f"Versions: {', '.join(versions)}")
-    doubt = status["in_doubt"]
-    oldest = f", the oldest for {doubt['oldest_ms']} ms" if doubt["count"] else ""
-    console.print(f"In doubt: {doubt['count']}{oldest}")
+    in_doubt = status["in_doubt"]
+    oldest = f", the oldest for {in_doubt['oldest_ms']} ms" if in_doubt["count"] else ""
+    console.print(f"In doubt: {in_doubt['count']}{oldest}")
 
 
 def _nodes(status: dict[str, Any]) -> Table:
     table = Table("node", "address", "state", "leads", "replicas", title="Nodes", title_justify="left")
     for node in status["nodes"]:
         leads = [group["group"] for group in status["groups"] if group["leader"] == node["node"]]
-        held = [group["group"] for group in status["groups"] if node["node"] in group["members"]]
+        replicas = [group["group"] for group in status["groups"] if node["node"] in group["members"]]
         state = "[green]up" if node["up"] else f"[red]down: {escape(node['error'])}"
-        table.add_row(node["name"], node["address"], state, " ".join(leads) or "-", str(len(held)))
+        table.add_row(node["name"], node["address"], state, " ".join(leads) or "-", str(len(replicas)))
     return table
 
 

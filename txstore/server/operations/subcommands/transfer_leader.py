@@ -17,5 +17,5 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(console: Console, group: str, node: int, timeout: float, **_: Any) -> None:
-    now = audit.transfer_leader(group, node, getpass.getuser(), "command", timeout)
-    console.print(f"n{now.leader} leads {now.group} in epoch {now.epoch}")
+    result = audit.transfer_leader(group, node, getpass.getuser(), "command", timeout)
+    console.print(f"n{result.leader} leads {result.group} in epoch {result.epoch}")

@@ -86,27 +86,27 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
         raise sql_error("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
     if direction == "from stdin":
         return await _copy_in(session, table, targets, options)
-    query = _parsed(f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
+    query = _parse(f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
     return await _copy_out(session, query, options, is_autocommit)
 
 
-def _parsed(sql: str) -> SqlCommand:
+def _parse(sql: str) -> SqlCommand:
     return commands.split(sql)[0]._replace(may_read_catalogs=False)
 
 
 def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
     """Reads the options in parentheses, or in the old form without them."""
-    escape, given = None, set[str]()
+    escape, seen = None, set[str]()
     tokens.take("with")
-    is_listed = tokens.take("(")
+    has_parens = tokens.take("(")
     while tokens.peek() not in ("", ")"):
-        if (name := tokens.name()) in given:
+        if (name := tokens.name()) in seen:
             raise sql_error("42601", "conflicting or redundant options")
         if name.startswith("force"):
             raise NotSupported(f"the option {name.upper()} of COPY")
-        given.add(name)
+        seen.add(name)
         tokens.take("as")
-        is_bare = tokens.peek() in (",", ")") if is_listed else name in ("csv", "binary", "header", "freeze")
+        is_bare = tokens.peek() in (",", ")") if has_parens else name in ("csv", "binary", "header", "freeze")
         value = "on" if is_bare else tokens.value() or ""
         if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
             options.format = value.lower() if name == "format" else name
@@ -129,11 +129,11 @@ def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
         else:
             raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
         tokens.take(",")
-    if is_listed:
+    if has_parens:
         tokens.expect(")")
     tokens.end()
     for name in _INVALID_OPTIONS.get(options.format, ()):
-        if name in given and (name != "header" or options.has_header):
+        if name in seen and (name != "header" or options.has_header):
             raise NotSupported(f"the option {name.upper()} of COPY in the {options.format} format")
     if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
         raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
@@ -148,14 +148,14 @@ async def _format(session: SqlSession, options: CopyOptions, oids: list[int]) ->
 
 async def _targets(transactions: TransactionManager, table: str, names: list[str]) -> list[CopyColumn]:
     rows = await transactions.run(commands.split(_COLUMNS)[0], [table], is_autocommit=True)
-    known = {row[0]: CopyColumn(*row) async for batch in rows.batches() for row in batch}
-    if unknown := [name for name in names if name not in known]:
+    columns = {row[0]: CopyColumn(*row) async for batch in rows.batches() for row in batch}
+    if unknown := [name for name in names if name not in columns]:
         raise sql_error("42703", f'column "{unknown[0]}" of relation "{table}" does not exist')
-    if generated := [name for name in names if known[name].generated]:
+    if generated := [name for name in names if columns[name].generated]:
         raise sql_error("42P10", f'column "{generated[0]}" is a generated column')
     if len(set(names)) < len(names):
         raise sql_error("42701", "a column is specified more than once")
-    return [known[name] for name in names or known if not known[name].generated]
+    return [columns[name] for name in names or columns if not columns[name].generated]
 
 
 async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions, is_autocommit: bool) -> int:
@@ -188,7 +188,7 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     names = f"({', '.join(each.sql for each in targets)})" if targets else ""
     values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
     source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
-    insert = _parsed(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
+    insert = _parse(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
     transactions.check_writable(insert)
     if options.freezes and not transactions.current_block().has_changed_schema:
         reason = "the table was not created or truncated in the current subtransaction"
@@ -224,20 +224,22 @@ def _with_context(error: StoreError, where: str) -> StoreError:
 
 async def _batches(session: SqlSession, format: CopyFormat) -> AsyncIterator[list[Row]]:
     """Reads the client's data a piece at a time. While it waits for more, it keeps only an unfinished batch."""
-    data, wanted, is_last = bytearray(), BATCH_BYTES, False
+    data, min_bytes, is_last = bytearray(), BATCH_BYTES, False
     while not is_last:
         with session.user.reserving(len(data)):
             pieces = await _read_chunks(session)
         while pieces:
             is_last = not pieces[-1]
             data += pieces.pop()
-            if len(data) >= wanted or is_last:
+            if len(data) >= min_bytes or is_last:
                 rows = await session.user.offload(len(data), partial(format.read, data, is_last))
                 if len(data) > MAX_MESSAGE_BYTES:
                     raise TooLarge(f"a row of COPY has at most {MAX_MESSAGE_BYTES} bytes")
-                if rows and wanted > 2 * BATCH_BYTES:  # the first row is long, and may fill a request by itself
+                if rows and min_bytes > 2 * BATCH_BYTES:  # the first row is long, and may fill a request by itself
                     yield [rows.pop(0)]
-                wanted = len(data) + max(BATCH_BYTES, len(data) // 16)  # an unfinished row is scanned again each time
+                min_bytes = len(data) + max(
+                    BATCH_BYTES, len(data) // 16
+                )  # an unfinished row is scanned again each time
                 while rows:
                     yield rows[:BATCH_ROWS]
                     del rows[:BATCH_ROWS]

@@ -36,7 +36,7 @@ class FetchDirection(NamedTuple):
     number: int
 
 
-_NAMED = {
+_DIRECTIONS = {
     "next": FetchDirection(STEPS, 1), "prior": FetchDirection(STEPS, -1), "first": FetchDirection(ABSOLUTE, 1),
     "last": FetchDirection(ABSOLUTE, -1),
 }  # fmt: skip
@@ -48,8 +48,8 @@ def parse_declare(tokens: TokenStream) -> CursorDeclaration:
         if tokens.peek() == "binary":
             raise NotSupported("a BINARY cursor: ask for the binary format with each FETCH")
         if not tokens.take("insensitive", "asensitive"):
-            earlier, can_scroll = can_scroll, tokens.expect("scroll", "no scroll") == "scroll"
-            if earlier not in (None, can_scroll):
+            previous, can_scroll = can_scroll, tokens.expect("scroll", "no scroll") == "scroll"
+            if previous not in (None, can_scroll):
                 raise sql_error("42P11", "cannot specify both SCROLL and NO SCROLL")
     is_holdable = tokens.take("with hold", "without hold") == "with hold"
     tokens.expect("for")
@@ -60,15 +60,15 @@ def parse_declare(tokens: TokenStream) -> CursorDeclaration:
     return CursorDeclaration(name, can_scroll, is_holdable, query)
 
 
-async def declare(session: SqlSession, tokens: TokenStream, declaring: Portal) -> ResultSet:
+async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
     name, can_scroll, is_holdable, query = parse_declare(tokens)
     if not is_holdable and not session.transactions.current_block().is_explicit:
         raise sql_error("25P01", "DECLARE CURSOR can only be used in transaction blocks")
     if session.portals.get(name) is not None:
         raise sql_error("42P03", f'cursor "{name}" already exists')
-    query = query.with_casts(await session.user_types.casts(declaring.statement.oids))
+    query = query.with_casts(await session.user_types.casts(portal.statement.oids))
     statement = PreparedStatement(query, [], source=tokens.command.sql)
-    cursor = Portal(statement, declaring.params, is_holdable=is_holdable, is_autocommit=declaring.is_autocommit)
+    cursor = Portal(statement, portal.params, is_holdable=is_holdable, is_autocommit=portal.is_autocommit)
     cursor.rows = await session.execute(cursor)
     cursor.rows.can_scroll = can_scroll
     await session.retain_portal(name, cursor)
@@ -129,8 +129,8 @@ def parse_fetch(session: SqlSession, tokens: TokenStream) -> tuple[Portal, Fetch
 
 
 def _parse_direction(tokens: TokenStream) -> FetchDirection:
-    if word := tokens.take(*_NAMED):
-        return _NAMED[word]
+    if word := tokens.take(*_DIRECTIONS):
+        return _DIRECTIONS[word]
     if kind := tokens.take(RELATIVE, ABSOLUTE):
         return FetchDirection(kind, _number(tokens))
     sign = -1 if tokens.take("forward", "backward") == "backward" else 1

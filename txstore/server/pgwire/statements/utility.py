@@ -19,7 +19,7 @@ from txstore.server.pgwire.wire import types
 
 _LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 (_FIND_TABLES,) = commands.split("SELECT count(pg_catalog.regclass(t)) FROM json_array_elements_text($1::text::json) t")
-_PHRASES = {
+_SETTING_ALIASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
     "session authorization": "session_authorization", "authorization": "session_authorization",
     "schema": "search_path", "xml option": "xmloption",
@@ -42,11 +42,11 @@ async def describe(session: SqlSession, statement: PreparedStatement) -> None:
     if statement.command is None or statement.command.kind != UTILITY:
         await session.describe(statement)
     else:
-        statement.columns, inferred = await _described(session, TokenStream(statement.command), statement)
+        statement.columns, inferred = await _describe_utility(session, TokenStream(statement.command), statement)
         statement.infer(inferred)
 
 
-async def _described(
+async def _describe_utility(
     session: SqlSession, tokens: TokenStream, statement: PreparedStatement
 ) -> tuple[list[Column] | None, list[int]]:
     """Returns the command's columns, and the types of its parameters."""
@@ -188,12 +188,12 @@ async def _discard(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
         session.settings.restore(({}, {}))
         session.statements.clear()
         session.portals.clear()
-        await session.transactions.locks.release(of_transaction=False)
+        await session.transactions.locks.release(is_xact=False)
         await session.notifications.queue_action(UNLISTEN, "")
     return ResultSet(f"DISCARD {what.upper()}")
 
 
-async def _maintain(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     """The store needs no maintenance, so this only checks the names."""
     if tokens.command.tag == "VACUUM" and session.transactions.has_begun:
         raise sql_error("25001", "VACUUM cannot run inside a transaction block")
@@ -218,17 +218,17 @@ async def _maintain(session: SqlSession, tokens: TokenStream, _: Portal) -> Resu
 
 
 async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    verb, payload = tokens.command.tag, ""
+    command, payload = tokens.command.tag, ""
     channel = (
-        "" if verb == UNLISTEN and tokens.take("*") else tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
+        "" if command == UNLISTEN and tokens.take("*") else tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
     )
-    if verb == NOTIFY and tokens.take(","):
+    if command == NOTIFY and tokens.take(","):
         if not tokens.peek().endswith("'"):
             raise tokens.syntax_error()
         payload = tokens.value() or ""
     tokens.end()
-    await session.notifications.queue_action(verb, channel, payload)
-    return ResultSet(verb)
+    await session.notifications.queue_action(command, channel, payload)
+    return ResultSet(command)
 
 
 # -- prepared statements
@@ -292,7 +292,7 @@ _COMMANDS: dict[str, Callable[[SqlSession, TokenStream, Portal], Awaitable[Resul
     **dict.fromkeys(("begin", "start"), _begin),
     **dict.fromkeys(TRANSACTION_ENDS, _end),
     **dict.fromkeys(("fetch", "move"), cursors.fetch),
-    **dict.fromkeys(("analyze", "vacuum"), _maintain),
+    **dict.fromkeys(("analyze", "vacuum"), _vacuum),
     **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
     "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
@@ -310,8 +310,8 @@ def _tables(tokens: TokenStream) -> list[str]:
 
 
 def _setting_name(tokens: TokenStream) -> str:
-    if phrase := tokens.take(*_PHRASES):
-        return _PHRASES[phrase]
+    if phrase := tokens.take(*_SETTING_ALIASES):
+        return _SETTING_ALIASES[phrase]
     name = tokens.name()
     return (f"{name}.{tokens.name()}" if tokens.take(".") else name).lower()
 

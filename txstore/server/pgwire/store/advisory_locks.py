@@ -38,7 +38,7 @@ class AdvisoryCall(NamedTuple):
 
 class LockUse(NamedTuple):
     is_shared: bool
-    of_transaction: bool
+    is_xact: bool
 
 
 @dataclass
@@ -91,13 +91,13 @@ class AdvisoryLocks:
     def keep_for_transaction(self) -> None:
         """A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before."""
         for held in self._held.values():
-            held.uses[LockUse(held.is_shared, of_transaction=True)] = 1
+            held.uses[LockUse(held.is_shared, is_xact=True)] = 1
 
-    async def release(self, of_transaction: bool) -> None:
+    async def release(self, is_xact: bool) -> None:
         """Ends all uses by the transaction, or all by the session. If no node answers, the leases just expire."""
         deadline = asyncio.get_running_loop().time() + TTL_S
         for name, held in list(self._held.items()):
-            held.uses = Counter({use: n for use, n in held.uses.items() if use.of_transaction != of_transaction})
+            held.uses = Counter({use: n for use, n in held.uses.items() if use.is_xact != is_xact})
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):  # a lock stops its renewal before it waits
                     await self._release_if_unused(name)

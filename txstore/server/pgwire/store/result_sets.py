@@ -37,10 +37,10 @@ class ResultSet:
         self.columns: list[Column] | None = None if result is None else result.columns
         self.tag, self.is_counted = tag, is_counted
         self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
-        self._passed, self._is_after_last = 0, False
+        self._fetched, self._is_after_last = 0, False
         self.on_page: Callable[[], None] = lambda: None
         self.between_batches: Callable[[], None] = lambda: None
-        self._hold([] if result is None else result.rows)
+        self._set_rows([] if result is None else result.rows)
         self._cursor, self._next_page = b"" if result is None else result.next, next_page
 
     @classmethod
@@ -54,18 +54,18 @@ class ResultSet:
     @property
     def position(self) -> int:
         """Returns the position of a cursor (cursors.py)."""
-        return self._passed + self._is_after_last
+        return self._fetched + self._is_after_last
 
     @property
     def is_on_a_row(self) -> bool:
-        return self._passed > 0 and not self._is_after_last
+        return self._fetched > 0 and not self._is_after_last
 
     @property
     def unfetched(self) -> list[Row]:
         """Returns the rest of the rows, after `load`."""
         return self._rows[self._at :]
 
-    def _hold(self, rows: list[Row]) -> None:
+    def _set_rows(self, rows: list[Row]) -> None:
         self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
 
     async def batches(self, max_rows: int = 0) -> AsyncIterator[list[Row]]:
@@ -73,16 +73,16 @@ class ResultSet:
         left = max_rows or float("inf")
         while left and not self.is_exhausted:
             if self._at >= len(self._rows):
-                self._hold(await self._page())
+                self._set_rows(await self._page())
                 self.on_page()
             batch = self._rows[self._at : self._at + min(left, BATCH_ROWS)]
             self._at, left = self._at + len(batch), left - len(batch)
-            self._passed += len(batch)
+            self._fetched += len(batch)
             yield batch
             if left and not self.is_exhausted:
                 self.between_batches()
         if self.is_exhausted and not self.can_scroll:
-            self._hold([])
+            self._set_rows([])
 
     def part(self, count: int) -> ResultSet:
         """Returns the next `count` rows as the result of FETCH."""
@@ -108,7 +108,7 @@ class ResultSet:
         return len(self._rows)
 
     def seek(self, position: int) -> None:
-        self._at = self._passed = min(position, self.total)
+        self._at = self._fetched = min(position, self.total)
         self._is_after_last = position > self.total
 
     def at_indexes(self, indexes: range) -> ResultSet:
@@ -116,8 +116,8 @@ class ResultSet:
 
         async def next_page(_: bytes) -> Result:
             nonlocal indexes
-            some, indexes = indexes[:BATCH_ROWS], indexes[BATCH_ROWS:]
-            return Result(rows=[self._rows[at] for at in some], next=b"more" if indexes else b"")
+            batch, indexes = indexes[:BATCH_ROWS], indexes[BATCH_ROWS:]
+            return Result(rows=[self._rows[at] for at in batch], next=b"more" if indexes else b"")
 
         return self._fetch(next_page)
 

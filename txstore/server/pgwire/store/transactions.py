@@ -53,7 +53,7 @@ def clock_us() -> int:
 class NotifyAction(NamedTuple):
     """A LISTEN, UNLISTEN or NOTIFY waits for the commit. `size` counts its bytes and those of all earlier ones."""
 
-    verb: str
+    command: str
     channel: str
     payload: str
     size: int
@@ -358,8 +358,8 @@ class TransactionManager:
     async def _destructive_part(self, commands: Sequence[SqlCommand]) -> str:
         """A column's first default replaces nothing, and a dump sets one for each serial column."""
         for command in commands:
-            if command.destroys:
-                return command.destroys
+            if command.destructive_ddl:
+                return command.destructive_ddl
             for column in new_defaults(command):
                 if await self.evaluate(_HAS_DEFAULT, column) == "t":
                     return f"{command.tag} ... SET DEFAULT of a column that has a default"
@@ -435,7 +435,7 @@ class TransactionManager:
             self.block.is_failed = True
             if not self.block.savepoints:
                 await self._end(self.block)
-                await self.locks.release(of_transaction=True)
+                await self.locks.release(is_xact=True)
 
     async def roll_back(self) -> None:
         block, self.block = self.block, None

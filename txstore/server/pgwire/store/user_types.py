@@ -30,10 +30,10 @@ class UserTypeCache:
     """Caches the type definitions of one session. The coroutines raise StoreError."""
 
     def __init__(self, user: UserState, transactions: TransactionManager) -> None:
-        self._transactions, self._known = transactions, MeteredDict[UserType](user)
+        self._transactions, self._cache = transactions, MeteredDict[UserType](user)
 
     def clear(self) -> None:
-        self._known.clear()
+        self._cache.clear()
 
     async def casts(self, oids: Sequence[int]) -> list[str]:
         """Returns the SQL for each type, or "" if it is unknown."""
@@ -53,9 +53,9 @@ class UserTypeCache:
         return found
 
     async def _definitions(self, oids: Iterable[int]) -> dict[int, UserType]:
-        wanted = {oid for oid in oids if oid >= FIRST_TYPE_ID}
-        if missing := [str(oid) for oid in wanted if (kept := self._known.get(str(oid))) is None or kept.may_change]:
+        user_oids = {oid for oid in oids if oid >= FIRST_TYPE_ID}
+        if missing := [str(oid) for oid in user_oids if (hit := self._cache.get(str(oid))) is None or hit.may_change]:
             answer = await self._transactions.evaluate(_DEFINITIONS, [f"{{{','.join(missing)}}}"])
             for key, each in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
-                self._known.put(key, each, len(each.sql) + 40 * len(each.parts))
-        return {oid: known for oid in wanted if (known := self._known.get(str(oid))) is not None}
+                self._cache.put(key, each, len(each.sql) + 40 * len(each.parts))
+        return {oid: hit for oid in user_oids if (hit := self._cache.get(str(oid))) is not None}

@@ -227,15 +227,15 @@ def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
     return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
 
 
-def _oid_mismatch(given: int, oid: int) -> bool:
+def _oid_mismatch(actual: int, oid: int) -> bool:
     """As in PostgreSQL, only built-in types must match. asyncpg sends a domain under the id of its base type."""
-    return given != oid and max(given, oid) < FIRST_TYPE_ID
+    return actual != oid and max(actual, oid) < FIRST_TYPE_ID
 
 
 def _unpack_array(oid: int, element: BinaryCodec, data: bytes) -> str:
     fields = MessageReader(data, MALFORMED)
-    dimensions, _, given = fields.integer(), fields.integer(), fields.integer()
-    if not 0 <= dimensions <= _MAX_DIMENSIONS or _oid_mismatch(given, oid):
+    dimensions, _, actual = fields.integer(), fields.integer(), fields.integer()
+    if not 0 <= dimensions <= _MAX_DIMENSIONS or _oid_mismatch(actual, oid):
         raise ValueError("the dimensions or the type of the elements are wrong")
     shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
 
@@ -261,18 +261,18 @@ def _pack_record(fields: Sequence[tuple[int, BinaryCodec]], text: str) -> bytes:
 
 
 def _unpack_record(fields: Sequence[tuple[int, BinaryCodec]], data: bytes) -> str:
-    given = MessageReader(data, MALFORMED)
-    if given.integer() != len(fields):
+    reader = MessageReader(data, MALFORMED)
+    if reader.integer() != len(fields):
         raise ValueError("the number of fields is wrong")
 
     def read(oid: int, codec: BinaryCodec) -> str:
-        if _oid_mismatch(given.integer(), oid):
+        if _oid_mismatch(reader.integer(), oid):
             raise ValueError("the type of a field is wrong")
-        cell = given.cell()
+        cell = reader.cell()
         return "" if cell is None else _quoted(codec.unpack(cell))
 
     text = _join_limited((read(*each) for each in fields), data)
-    given.end()
+    reader.end()
     return f"({text})"
 
 

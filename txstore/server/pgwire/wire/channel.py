@@ -39,7 +39,7 @@ class FrontendChannel(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent: list[bytes] = []
-        self._unsent_bytes = self._wanted = self._reads_since_termination = self._writes = 0
+        self._unsent_bytes = self._needed_bytes = self._reads_since_termination = self._writes = 0
         self._is_full = self._is_paused = False
         self._fatal_message = b""
         self._waiter: asyncio.Future[None] | None = None
@@ -88,7 +88,7 @@ class FrontendChannel(asyncio.Protocol):
         return body
 
     async def _fill(self, count: int) -> None:
-        self._wanted = count
+        self._needed_bytes = count
         while len(self._received) < count:
             if self._is_paused and not self.is_closed:
                 self._is_paused = False
@@ -189,7 +189,7 @@ class FrontendChannel(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if len(self._received) >= self._wanted + READ_AHEAD_BYTES and not self._is_paused:
+        if len(self._received) >= self._needed_bytes + READ_AHEAD_BYTES and not self._is_paused:
             self._is_paused = True
             self._transport.pause_reading()
         self._wake()

@@ -66,7 +66,7 @@ class _LineFormat(CopyFormat):
 
     def __init__(self, options: CopyOptions, delimiter: str, null: str, line: bytes) -> None:
         self._delimiter, self._null = options.delimiter or delimiter, null if options.null is None else options.null
-        self._line, self._skips = re.compile(line, re.S), options.has_header
+        self._line, self._skip_header = re.compile(line, re.S), options.has_header
         self._encoding = options.encoding
 
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
@@ -76,9 +76,9 @@ class _LineFormat(CopyFormat):
         while not self.is_finished and (found := self._line.match(text, at)):
             at, line = found.end(), found[1]
             self.is_finished = line == END
-            if not self._skips and not self.is_finished:
+            if not self._skip_header and not self.is_finished:
                 rows.append(self._fields(line if self._encoding.is_unicode else self._encoding.decode(line).encode()))
-            self._skips = False
+            self._skip_header = False
         self._consume(data, at)
         if is_last and data:
             raise sql_error(

@@ -99,12 +99,12 @@ def parameter_description(oids: Sequence[int]) -> bytes:
     return framed(b"t", struct.pack(f">H{len(oids)}I", len(oids), *oids))
 
 
-def row_description(described: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
+def row_description(columns: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
     """Returns RowDescription, or NoData for a statement that returns no rows."""
-    if described is None:
+    if columns is None:
         return NO_DATA
-    parts = [len(described).to_bytes(2, "big")]
-    for column, format in zip(described, formats, strict=True):
+    parts = [len(columns).to_bytes(2, "big")]
+    for column, format in zip(columns, formats, strict=True):
         oid = types.oid_of(column)
         details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
         parts += [strings(column.name, encoding=encoding), details]

@@ -6,7 +6,7 @@ The nodes tell the ids of users' own types, and of row types.
 from functools import lru_cache
 from typing import NamedTuple
 
-from psycopg.postgres import types as known
+from psycopg.postgres import types as pg_types
 
 from txstore.protocol.requests import Column, Result
 
@@ -17,8 +17,8 @@ SIZES = {
     16: 1, 18: 1, 19: 64, 20: 8, 21: 2, 23: 4, 26: 4, 700: 4, 701: 8, 1082: 4, 1083: 8, 1114: 8, 1184: 8, 1186: 16,
     1266: 12, 2950: 16,
 }  # fmt: skip
-ELEMENTS = {each.array_oid: each.oid for each in known if each.array_oid}
-NAMES = {each.oid: each.name.strip('"') for each in known}
+ELEMENTS = {each.array_oid: each.oid for each in pg_types if each.array_oid}
+NAMES = {each.oid: each.name.strip('"') for each in pg_types}
 
 _ALIASES = {"int": "int4"}
 _UNLISTED = {"VOID": VOID, "ANYARRAY": 2277}
@@ -34,19 +34,19 @@ class UserType(NamedTuple):
 
 
 def oid_of(column: Column) -> int:
-    return column.type_id or _named(column.type)
+    return column.type_id or _oid_by_name(column.type)
 
 
 def of_parameters(described: Result) -> list[int]:
     """Returns the ids of the types that the store has found for a statement's parameters."""
     found = described.description
-    return [found.type_ids.get(at) or _named(type) for at, type in enumerate(found.parameters)]
+    return [found.type_ids.get(at) or _oid_by_name(type) for at, type in enumerate(found.parameters)]
 
 
 @lru_cache(maxsize=1024)
-def _named(type: str) -> int:
+def _oid_by_name(type: str) -> int:
     name = type.removesuffix("[]").lower()
-    found = known.get(_ALIASES.get(name, name)) if type.isupper() else None  # only built-in types are in upper case
+    found = pg_types.get(_ALIASES.get(name, name)) if type.isupper() else None  # only built-in types are in upper case
     if type.endswith("[]"):
         return TEXTS if found is None else found.array_oid
     return _UNLISTED.get(type, TEXT) if found is None else found.oid
