@@ -141,7 +141,7 @@ def test_under_load_a_log_compacts_to_free_the_oldest_segment() -> None:
     compacted: list[int] = []
     driver.groups[BUSY].compact = compacted.append
     driver.groups[BUSY].synced_slot = 4_990
-    driver.read = lambda job, callback: None  # type: ignore[method-assign]  # a sync is under way
+    driver.in_thread = lambda job, callback: None  # type: ignore[method-assign]  # a sync is under way
     run_check(driver, [SegmentBoundary(segment, {BUSY: 1_000 + 100 * segment, IDLE: 9}) for segment in range(2, 12)])
     assert compacted == [4_990]
 

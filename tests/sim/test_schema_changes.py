@@ -41,7 +41,7 @@ class SchemaTestbed:
         operation = Operation(len(self.simulation.operations), steps, node, False, False, timeout_ms, as_of=as_of)
         return partial(wait_for_response, self.simulation, self.simulation.send(operation))
 
-    def send(self, *sqls: str, as_of: str = "") -> Any:
+    def query(self, *sqls: str, as_of: str = "") -> Any:
         """Returns the rows of the last statement, or the sqlstate."""
         answer = self.submit(*sqls, as_of=as_of)()
         return answer.info.sqlstate if isinstance(answer, StoreError) else answer.results[-1].rows

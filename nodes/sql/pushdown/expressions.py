@@ -50,7 +50,8 @@ class OidResolver(Protocol):
 @dataclass(frozen=True, slots=True)
 class TypedExpr:
     """Holds an expression's SQL, which needs no parentheses, and its type. `parameter` and `column` are positions, or
-    -1. Unless it `uses_row`, its value is known before any row is read."""
+    -1. Unless it `uses_row`, its value is known before any row is read. It `may_fold` if PostgreSQL's planner may
+    replace it by a constant, as it does with `x * NULL`."""
 
     type: str
     sql: str
@@ -59,6 +60,7 @@ class TypedExpr:
     column: int = -1
     uses_row: bool = False
     may_fail: bool = False
+    may_fold: bool = False
 
     @property
     def is_source(self) -> bool:
@@ -79,7 +81,7 @@ def constant(type: str, value: Value) -> TypedExpr:
     return TypedExpr(type, literal(value), constant=value)
 
 
-def derived(type: str, sql: str, *parts: TypedExpr, may_fail: bool = False) -> TypedExpr:
+def derived(type: str, sql: str, *parts: TypedExpr, may_fail: bool = False, may_fold: bool = False) -> TypedExpr:
     """Returns an expression over `parts`. It is evaluated at once if they are all constants."""
     if len(sql) > MAX_SQL_LENGTH:
         raise Untranslatable
@@ -89,13 +91,18 @@ def derived(type: str, sql: str, *parts: TypedExpr, may_fail: bool = False) -> T
         except StoreError:
             raise Untranslatable from None  # PostgreSQL knows whether the error counts
     uses_row = any(part.uses_row for part in parts)
-    return TypedExpr(type, sql, uses_row=uses_row, may_fail=may_fail or any(part.may_fail for part in parts))
+    may_fail = may_fail or any(part.may_fail for part in parts)
+    may_fold = may_fold or any(part.may_fold for part in parts)
+    return TypedExpr(type, sql, uses_row=uses_row, may_fail=may_fail, may_fold=may_fold)
 
 
-def _refuse_folding(items: Sequence[TypedExpr], deciding: Value = None) -> None:
-    """PostgreSQL never evaluates an operand that may fail if another one, which is constant, decides the result."""
-    if any(item.may_fail for item in items) and any(item.constant == deciding for item in items):
+def _may_fold(items: Sequence[TypedExpr], deciding: Value = None) -> bool:
+    """Returns whether a constant operand may decide the result. PostgreSQL then evaluates no other operand, so this
+    raises `Untranslatable` if one may fail."""
+    may_fold = any(item.may_fold or item.constant == deciding for item in items)
+    if may_fold and any(item.may_fail for item in items):
         raise Untranslatable
+    return may_fold
 
 
 def joined(keyword: str, items: Sequence[str]) -> str:
@@ -207,8 +214,8 @@ class Scope:
     def _compare(self, left: TypedExpr, operator: str, right: TypedExpr) -> TypedExpr:
         if types.family(left.type) != types.family(right.type):
             raise Untranslatable
-        _refuse_folding((left, right))
-        return derived(BOOLEAN, f"({left.compared} {operator} {right.compared})", left, right)
+        may_fold = _may_fold((left, right))
+        return derived(BOOLEAN, f"({left.compared} {operator} {right.compared})", left, right, may_fold=may_fold)
 
     def _function(self, node: Node) -> TypedExpr | None:
         name = self.names.function(node["funcid"])
@@ -223,12 +230,14 @@ class Scope:
         type = types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
         template = operators.template(name, [item.type for item in items], constants, type, self.times)
-        _refuse_folding(items)
+        may_fold = _may_fold(items)
         if template == "{0}":
             return replace(items[0], type=type)
         if template is None or not type:
             return None
-        return derived(type, template.format(*[item.sql for item in items]), *items, may_fail="pg_" in template)
+        return derived(
+            type, template.format(*[item.sql for item in items]), *items, may_fail="pg_" in template, may_fold=may_fold
+        )
 
     def _list(self, node: Node) -> list[TypedExpr]:
         """Returns the elements of an array. NULL, which matches nothing, may be left out of a constant."""
@@ -261,12 +270,12 @@ class Scope:
         if node["boolop"] == "not":
             return derived(BOOLEAN, f"(NOT {items[0].sql})", *items)
         decides = int(node["boolop"] == "or")
-        _refuse_folding(items, decides)
+        may_fold = _may_fold(items, decides)
         if any(item.may_fail for item in items[1:]):  # PostgreSQL stops at the first operand that decides
             firsts = "".join(f" WHEN {item.sql} = {decides} THEN {decides}" for item in items[:-1])
             rest = joined(node["boolop"].upper(), [item.sql for item in items])
             return derived(BOOLEAN, f"(CASE{firsts} ELSE {rest} END)", *items)
-        return derived(BOOLEAN, joined(node["boolop"].upper(), [item.sql for item in items]), *items)
+        return derived(BOOLEAN, joined(node["boolop"].upper(), [item.sql for item in items]), *items, may_fold=may_fold)
 
     def _test(self, node: Node) -> TypedExpr | None:
         item = self.translate(node["arg"])

@@ -226,7 +226,7 @@ class _SimStore(SqliteStore):
             self._stores.committed(self._group, self)
 
     def commit(self) -> None:
-        moves = self._slot != self._applied  # a commit that only forgets does not check the file's slot
+        moves = self._pending_slot != self._applied  # a commit that only forgets does not check the file's slot
         super().commit()
         if not moves:
             return
