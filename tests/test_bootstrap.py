@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 
 SCRIPT = "txstore/bootstrap.sh"
 TOO_OLD = "exit 1"

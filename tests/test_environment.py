@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S
 from txstore.server.config import environment

@@ -10,7 +10,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.support.foreign_project import run_in_project
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 from txstore.apps import check_settings
 from txstore.conf import get_cluster
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 from txstore.server.launcher.install import PipProgress
 from txstore.server.launcher.progress import CLEAR, LOG_EVERY_S, ProgressDisplay
 

@@ -72,7 +72,7 @@ class Bank(Workload):
     a set. A read runs on a snapshot, or under locks if a transfer follows it."""
 
     name, tables = "bank", {"accounts": "accounts", "ledger": "ledger"}
-    txns_per_group = 30
+    txns_per_key_set = 30
 
     def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
@@ -83,15 +83,15 @@ class Bank(Workload):
     def seed(self, end: int) -> None:
         self.books.seed(end)
 
-    def final_read(self, session: RecordingSession, group: int) -> bool:
-        return self._execute(session, self._read(group)) is not None
+    def final_read(self, session: RecordingSession, key_set: int) -> bool:
+        return self._execute(session, self._read(key_set)) is not None
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         if session.rng.random() < 0.5:
-            self._execute(session, self._transfer(session, group))
+            self._execute(session, self._transfer(session, key_set))
             return
-        more = self._transfer(session, group) if session.rng.random() < 0.3 else []
-        self._execute(session, [*self._read(group), *more])
+        more = self._transfer(session, key_set) if session.rng.random() < 0.3 else []
+        self._execute(session, [*self._read(key_set), *more])
 
     def _execute(self, session: RecordingSession, steps: list[tuple[MicroOp | None, Statement]]) -> list[Result] | None:
         operations = [operation for operation, _ in steps if operation is not None]

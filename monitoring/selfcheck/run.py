@@ -117,8 +117,8 @@ class WorkloadRunner:
         """Reads the newest groups of rows."""
         deadline = time.monotonic() + FINAL_READ_TIMEOUT_S
         try:
-            for group in range(max(0, self.workload.group - 1), self.workload.group + 1):
-                while not self.workload.final_read(self.sessions[-1], group) and time.monotonic() < deadline:
+            for key_set in range(max(0, self.workload.key_set - 1), self.workload.key_set + 1):
+                while not self.workload.final_read(self.sessions[-1], key_set) and time.monotonic() < deadline:
                     time.sleep(PAUSE_S)
         except WorkloadBug as error:
             self.error = error

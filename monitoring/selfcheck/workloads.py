@@ -1,6 +1,6 @@
 """Defines Jepsen's workloads for the self-check, each on its own tables.
 
-A workload concentrates on a few rows so that transactions conflict, and then moves on to the next group so that lists
+A workload concentrates on a few rows so that transactions conflict, and then moves on to the next key set so that lists
 and sets stay short. The history contains everything that the checker needs.
 
 A write that a constraint lets pass proves that certain rows were absent. So the history records it as a scan that found
@@ -20,35 +20,35 @@ from txstore.protocol.requests import Statement
 
 
 class Workload(ABC):
-    """`tables` maps names to keys of scratch.SCHEMAS. Transactions work on one group of rows at a time."""
+    """`tables` maps names to keys of scratch.SCHEMAS. Transactions work on one key set at a time."""
 
     name: str
     tables: dict[str, str]
-    txns_per_group = 40
+    txns_per_key_set = 40
 
     def __init__(self, scratch: ScratchTables) -> None:
         self.scratch = scratch
-        self.group = -1  # the newest group whose rows exist
+        self.key_set = -1  # the newest key set whose rows exist
         self._txn_counter = count()
 
     def step(self, session: RecordingSession) -> None:
         """Runs one transaction or a few. After a StoreError the rows do not exist yet, and the caller retries."""
-        group = next(self._txn_counter) // self.txns_per_group
-        self.seed(group + 1)
-        self.group = max(self.group, group)
-        self.run_transaction(session, group)
+        key_set = next(self._txn_counter) // self.txns_per_key_set
+        self.seed(key_set + 1)
+        self.key_set = max(self.key_set, key_set)
+        self.run_transaction(session, key_set)
 
     @abstractmethod
     def seed(self, end: int) -> None:
         """Ensures that the rows of all groups below `end` exist, or raises StoreError."""
 
     @abstractmethod
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         """Runs a random transaction."""
 
     @abstractmethod
-    def final_read(self, session: RecordingSession, group: int) -> bool:
-        """Reads a whole group, to reveal writes that no client has read yet. Returns False without an answer."""
+    def final_read(self, session: RecordingSession, key_set: int) -> bool:
+        """Reads a whole key set, to reveal writes that no client has read yet. Returns False without an answer."""
 
     def violations(self) -> list[Anomaly]:
         """Returns violations that the checker cannot find."""
@@ -56,7 +56,7 @@ class Workload(ABC):
 
 
 class RowWorkload(Workload):
-    """Works on lists or registers, with `size` of them per group."""
+    """Works on lists or registers, with `size` of them per key set."""
 
     size = 3
     columns, initial_row = "id, value", "({0}, NULL)"
@@ -70,24 +70,24 @@ class RowWorkload(Workload):
     def seed(self, end: int) -> None:
         self.rows.seed(end * self.size)
 
-    def keys(self, group: int) -> list[Key]:
-        return [Key(self.table, group * self.size + number) for number in range(self.size)]
+    def keys(self, key_set: int) -> list[Key]:
+        return [Key(self.table, key_set * self.size + number) for number in range(self.size)]
 
-    def final_read(self, session: RecordingSession, group: int) -> bool:
-        return session.one_shot([MicroOp(self.READ, key) for key in self.keys(group)]) is not None
+    def final_read(self, session: RecordingSession, key_set: int) -> bool:
+        return session.one_shot([MicroOp(self.READ, key) for key in self.keys(key_set)]) is not None
 
 
 class SetWorkload(Workload):
-    """Works on sets. Each group has one set in each table."""
+    """Works on sets. Each key set has one set in each table."""
 
     def seed(self, end: int) -> None:
         """Does nothing, because the transactions insert the rows."""
 
-    def keys(self, group: int) -> list[Key]:
-        return [Key(table, group) for table in self.tables]
+    def keys(self, key_set: int) -> list[Key]:
+        return [Key(table, key_set) for table in self.tables]
 
-    def final_read(self, session: RecordingSession, group: int) -> bool:
-        return session.one_shot([MicroOp(SCAN, key) for key in self.keys(group)]) is not None
+    def final_read(self, session: RecordingSession, key_set: int) -> bool:
+        return session.one_shot([MicroOp(SCAN, key) for key in self.keys(key_set)]) is not None
 
 
 class ListAppend(RowWorkload):
@@ -97,9 +97,9 @@ class ListAppend(RowWorkload):
     columns, initial_row = "id, items", "({0}, '')"
     READ, WRITE = LIST, APPEND
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         kinds = (self.READ,) if session.rng.random() < 0.2 else (self.READ, self.WRITE, self.WRITE)
-        keys = session.rng.choices(self.keys(group), k=session.rng.randint(1, 4))
+        keys = session.rng.choices(self.keys(key_set), k=session.rng.randint(1, 4))
         drawn = [(session.rng.choice(kinds), key) for key in keys]
 
         def operations() -> list[MicroOp]:
@@ -123,11 +123,11 @@ class Register(ListAppend):
     columns, initial_row = RowWorkload.columns, RowWorkload.initial_row
     READ, WRITE = RowWorkload.READ, RowWorkload.WRITE
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         if session.rng.random() < 0.7:
-            super().run_transaction(session, group)
+            super().run_transaction(session, key_set)
             return
-        key = session.rng.choice(self.keys(group))
+        key = session.rng.choice(self.keys(key_set))
         results = session.one_shot([MicroOp(VALUE, key)])
         old = results[0].rows[0][0] if results else None
         if old is not None:
@@ -137,13 +137,13 @@ class Register(ListAppend):
 
 
 class LongFork(RowWorkload):
-    """Writes single registers. Readers of a whole group must all see the writes in the same order."""
+    """Writes single registers. Readers of a whole key set must all see the writes in the same order."""
 
     name, tables = "long-fork", {"fork": "registers"}
-    txns_per_group = 8
+    txns_per_key_set = 8
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
-        keys = self.keys(group)
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
+        keys = self.keys(key_set)
         if session.rng.random() < 0.4:
             session.one_shot([MicroOp(WRITE, session.rng.choice(keys), session.value())])
         else:
@@ -154,10 +154,10 @@ class WriteSkew(RowWorkload):
     """Each transaction reads two registers and writes one."""
 
     name, tables = "write-skew", {"skew": "registers"}
-    size, txns_per_group = 2, 6
+    size, txns_per_key_set = 2, 6
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
-        keys = self.keys(group)
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
+        keys = self.keys(key_set)
 
         def both_then_one(txn: RecordingTxn) -> None:
             txn.execute(*(MicroOp(VALUE, key) for key in keys))
@@ -170,10 +170,10 @@ class CausalReverse(SetWorkload):
     """Inserts blindly into two tables and reads both. A reader that sees a later row must see the earlier ones."""
 
     name, tables = "causal-reverse", {"reverse_a": "sets", "reverse_b": "sets"}
-    txns_per_group = 30
+    txns_per_key_set = 30
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
-        keys = self.keys(group)
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
+        keys = self.keys(key_set)
         if session.rng.random() < 0.6:
             session.one_shot([MicroOp(INSERT, session.rng.choice(keys), session.value())])
         else:
@@ -181,14 +181,14 @@ class CausalReverse(SetWorkload):
 
 
 class Predicate(SetWorkload):
-    """Tests Adya's G2. A transaction inserts a row only if its group has none in either table, so no group may get two.
-    In one table a group spans many shards, and in the other it is on one."""
+    """Tests Adya's G2. A transaction inserts a row only if its key set has none in either table, so no key set may get two.
+    In one table a key set spans many shards, and in the other it is on one."""
 
     name, tables = "predicate", {"predicate_a": "sets", "predicate_b": "sets of one shard"}
-    txns_per_group = 6
+    txns_per_key_set = 6
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
-        keys = self.keys(group)
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
+        keys = self.keys(key_set)
 
         def insert_if_none(txn: RecordingTxn) -> None:
             found = txn.execute(*(MicroOp(SCAN, key) for key in keys))
@@ -202,13 +202,13 @@ class UniqueWorkload(SetWorkload):
     """Rows on different shards compete for one unique value, by INSERT, ON CONFLICT or UPDATE. Reads use the index."""
 
     name, tables = "unique", {"claims": "claims"}
-    txns_per_group = 5
+    txns_per_key_set = 5
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         if session.rng.random() < 0.25:
-            self.final_read(session, group)
+            self.final_read(session, key_set)
             return
-        (key,), id, table = self.keys(group), session.value(), self.scratch.name("claims")
+        (key,), id, table = self.keys(key_set), session.value(), self.scratch.name("claims")
         claim = MicroOp(INSERT, key, id)
         insert = self.scratch.statement(claim)
         variants = [
@@ -216,7 +216,7 @@ class UniqueWorkload(SetWorkload):
             [Statement(f"{insert.sql} ON CONFLICT (grp) DO NOTHING", insert.params, 1)],
             [
                 Statement(insert.sql, [None, *insert.params[1:]], 1),
-                Statement(f"UPDATE {table} SET grp = $1 WHERE id = $2", [group, id], 1),
+                Statement(f"UPDATE {table} SET grp = $1 WHERE id = $2", [key_set, id], 1),
             ],
         ]
         session.one_shot([_empty_scan(key), claim], session.rng.choice(variants))
@@ -228,7 +228,7 @@ class ForeignKeyWorkload(SetWorkload):
 
     name = "foreign-key"
     tables = {"parents": "registers", "graves": "sets", "children": "children", "late_children": "late children"}
-    txns_per_group = 5
+    txns_per_key_set = 5
 
     def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
@@ -237,19 +237,19 @@ class ForeignKeyWorkload(SetWorkload):
     def seed(self, end: int) -> None:
         self.parents.seed(end)
 
-    def keys(self, group: int) -> list[Key]:
-        return [Key(table, group) for table in self.tables if table != "parents"]
+    def keys(self, key_set: int) -> list[Key]:
+        return [Key(table, key_set) for table in self.tables if table != "parents"]
 
-    def run_transaction(self, session: RecordingSession, group: int) -> None:
-        (tombstones, *children), chance = self.keys(group), session.rng.random()
+    def run_transaction(self, session: RecordingSession, key_set: int) -> None:
+        (tombstones, *children), chance = self.keys(key_set), session.rng.random()
         if chance < 0.2:
-            self.final_read(session, group)
+            self.final_read(session, key_set)
         elif chance < 0.6:
             insert_child = MicroOp(INSERT, session.rng.choice(children), session.value())
             session.one_shot([_empty_scan(tombstones), insert_child], [self.scratch.statement(insert_child)])
         else:
             insert_tombstone = MicroOp(INSERT, tombstones, session.value())
-            delete = Statement(f"DELETE FROM {self.scratch.name('parents')} WHERE id = $1", [group], 1)
+            delete = Statement(f"DELETE FROM {self.scratch.name('parents')} WHERE id = $1", [key_set], 1)
             scans = [_empty_scan(key) for key in (tombstones, *children)]
             session.one_shot([*scans, insert_tombstone], [delete, self.scratch.statement(insert_tombstone)])
 

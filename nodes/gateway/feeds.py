@@ -88,7 +88,7 @@ class FeedServer:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {request.limit}")
         of_users = self._open.total() - self._open[0]
         if request.user and (self._open[request.user] > MAX_OPEN_PER_USER or of_users > MAX_OPEN):
-            message = f"n{self._gateway.host.node} has too many open questions for changes"
+            message = f"n{self._gateway.host.node} has too many open requests for changes"
             raise TooManyRequests(f"{message}; a user may have {MAX_OPEN_PER_USER}. Ask again later")
 
     async def _table(self, name: str, position: FeedPosition | None, deadline: int) -> TableDef:

@@ -195,5 +195,5 @@ class Gateway(Services):
             return GatewayStatusResponse(0, ACTIVE, f"it is under way at {local_node}")
         if txn in self.attempts.outcomes:
             return GatewayStatusResponse(0, *self.attempts.outcomes[txn])
-        reason = f"no decision is known, and {local_node}, which minted the id, knows nothing more"
+        reason = f"no decision is known, and {local_node}, which issued the id, knows nothing more"
         return GatewayStatusResponse(0, UNDECIDED, reason)

@@ -251,7 +251,7 @@ class InteractiveTxn:
         self._roll_back(TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate=sqlstate), IDLE)
 
     def end_fenced(self) -> None:
-        assert self.may_roll_back, "a commit learns of a fence from its home"
+        assert self.may_roll_back, "a commit learns of a fence from its commit group"
         reason = "the transaction was fenced while it was open: it is rolled back and will never be committed"
         self._roll_back(TransactionAborted(reason), FENCED)
 
@@ -335,7 +335,7 @@ class InteractiveTxns:
             callback(NotFound(f"no such transaction: {error}"))
             return
         if not ids.belongs_to(txn, host.cluster_id):
-            callback(NotFound("no such transaction: the id was minted by another cluster"))
+            callback(NotFound("no such transaction: the id was issued by another cluster"))
         elif (refusal := ownership_error(txn, message.user)) is not None:
             callback(refusal)
         elif ids.node_of(txn) != host.node:
@@ -374,7 +374,7 @@ class InteractiveTxns:
         return self._not_open(txn, "no such transaction is open: it ended, or its node was started again", UNKNOWN)
 
     def _not_open(self, txn: bytes, reason: str, outcome: str) -> StoreError:
-        reason = f"{reason}; ask for its fate to learn more"
+        reason = f"{reason}; ask for its status to learn more"
         return TransactionAborted(reason, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
 
     def on_ended(self, txn: bytes, result: Reply | StoreError) -> None:

@@ -26,7 +26,7 @@ from nodes.core.txn.messages import (
     ENDED,
     FAILED,
     STALE,
-    TOO_LATE,
+    TXN_TOO_OLD,
     WOUNDED,
     KeyBinding,
     KeyRecord,
@@ -375,7 +375,7 @@ class OneShotRequest:
             attempts.remember_outcome(record.txn, ABORTED, message)
 
     def _may_retry(self, refusal: Refused) -> bool:
-        is_transient = refusal.cause in (STALE, WOUNDED, TOO_LATE, ENDED) and not is_fenced(refusal)
+        is_transient = refusal.cause in (STALE, WOUNDED, TXN_TOO_OLD, ENDED) and not is_fenced(refusal)
         return is_transient and self._on_started is None and self._host.now < self._deadline
 
     async def _assign_priority(self, deadline: int) -> None:

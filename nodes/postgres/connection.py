@@ -234,7 +234,7 @@ def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
 def shrink_abandoned(socket_dir: Path) -> None:
     """Frees the disk space in databases that workers have left, because one may have been killed while it was writing.
     A database that cannot be reached yet keeps its mark for the next call."""
-    for path in socket_dir.glob("mirror*"):
+    for path in socket_dir.glob("worker*"):
         with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
             if slot.tell():
                 fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -278,13 +278,13 @@ def _slot(socket_dir: Path, database: str) -> tuple[IO[str], str]:
 def _free_slots(socket_dir: Path) -> Iterator[tuple[IO[str], str]]:
     """Yields locked files, each with the name of the database that belongs to it."""
     for number in itertools.count():
-        slot = (socket_dir / f"mirror{number}").open("a")
+        slot = (socket_dir / f"worker{number}").open("a")
         try:
             fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             slot.close()
         else:
-            yield slot, f"mirror{number}"
+            yield slot, f"worker{number}"
 
 
 def _create(socket_dir: Path, database: str) -> None:

@@ -79,7 +79,7 @@ class EmbeddedDatabase:
         self.entries = Catalog()
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self._loaded = {
-            name: LoadedEntry(*json.loads(loaded)) for name, loaded in connection.rows("TABLE txstore_held")
+            name: LoadedEntry(*json.loads(loaded)) for name, loaded in connection.rows("TABLE txstore_loaded")
         }
         self._objects: ObjectNames | None = None
         self._names: dict[tuple[str, str], str] = {}
@@ -101,11 +101,11 @@ class EmbeddedDatabase:
         script = [f"DROP {loaded.kind} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
         if names:
             self._commit(
-                [f"UPDATE txstore_held SET held = jsonb_set(held, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
+                [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
             )
             for at in range(0, len(script), LOAD_BATCH_SIZE):
                 self._commit(script[at : at + LOAD_BATCH_SIZE])
-            self._commit([f"DELETE FROM txstore_held WHERE name IN ({_list(names)})"])
+            self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
         for name in names:
             del self._dead_rows[self._loaded.pop(name).sql_name]
         return not any(each.kind in self._renumbered for each in drops)
@@ -180,9 +180,9 @@ class EmbeddedDatabase:
         }
         rows = ", ".join(f"({quote_literal(name)}, {quote_literal(json.dumps(each))})" for name, each in loaded.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
-        disarm = ["CALL txstore_disarm()"] if has_checks else []
+        disarm = ["CALL txstore_disable_fk_checks()"] if has_checks else []
         scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
-        insert = f"INSERT INTO txstore_held VALUES {rows}"
+        insert = f"INSERT INTO txstore_loaded VALUES {rows}"
         self._commit([*map(self._without_domain_checks, entries, scripts), *disarm, insert])
         self._loaded |= loaded
 
@@ -231,7 +231,7 @@ class EmbeddedDatabase:
         if self._dead_entries > MAX_DEAD_ENTRIES:
             self._dead_entries = 0
             self._is_vacuuming = True
-            self.connection.send(f"VACUUM {_CATALOGS}, txstore_held")
+            self.connection.send(f"VACUUM {_CATALOGS}, txstore_loaded")
 
     def wait_for_vacuum(self) -> None:
         """Waits for the VACUUM that an earlier task has started."""

@@ -68,8 +68,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if not self.request.statements:
             return plan_clean_up(self.request, database.entries)
         identifiers = identifiers_of(self.request)
-        if "txstore_held" in identifiers:
-            raise BadRequest("permission denied for table txstore_held", sqlstate="42501")
+        if "txstore_loaded" in identifiers:
+            raise BadRequest("permission denied for table txstore_loaded", sqlstate="42501")
         while True:
             affected = load_affected(database, identifiers)
             unread_sequences = [
@@ -253,7 +253,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         table_pass, connection = self.table_pass, database.connection
         init_sql = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
-        connection.run(f"BEGIN; {init_sql}; CALL txstore_distrust(); {clock}")
+        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}")
         existing_rules = self._existing_rules(database)
         if table_pass.names is None:
             script, data = loader.copy_in(table_pass.source, stored)
@@ -276,7 +276,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 table, [row + added for row in stored], table_pass.target.sql_name, table_pass.names
             )
             suspending = f"CALL txstore_suspend('{existing_rules}')"
-            connection.run("; ".join(["CALL txstore_disarm()", suspending, settings, script]), [data])
+            connection.run("; ".join(["CALL txstore_disable_fk_checks()", suspending, settings, script]), [data])
         loader.reset_times(connection, self.request.times)
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
@@ -292,7 +292,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows))
         others = f"SELECT unnest({loader.rules_sql([target])}) EXCEPT SELECT indexrelid FROM pg_index WHERE indisunique"
         ((ids,),) = database.connection.rows(f"SELECT ARRAY({others})")
-        prelude = f"CALL txstore_disarm(); CALL txstore_suspend('{ids}'); SET CONSTRAINTS ALL IMMEDIATE"
+        prelude = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{ids}'); SET CONSTRAINTS ALL IMMEDIATE"
         database.connection.run(f"{prelude}; {script}", [data])
 
     def _refuse_older_sequences(self, database: EmbeddedDatabase) -> None:
@@ -322,4 +322,4 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
 
 def _is_compared(entry: TableDef) -> bool:
     index = entry.detail
-    return isinstance(index, IndexDef) and index.is_unique and (index.timing != IMMEDIATE or not index.is_exact)
+    return isinstance(index, IndexDef) and index.is_unique and (index.timing != IMMEDIATE or not index.is_lossless)

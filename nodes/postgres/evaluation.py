@@ -314,7 +314,7 @@ def _as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: l
         )
         same, detail = set(deleted) & set(inserted), indexes.detail_of(index)
         # A new value with the same hash must still be checked for conflicts.
-        if detail.is_unique and not detail.is_exact:
+        if detail.is_unique and not detail.is_lossless:
             old_values, new_values = (
                 {
                     tuple(entries[at] or ()): [each.row[c] for c in detail.columns]

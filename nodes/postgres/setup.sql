@@ -211,8 +211,8 @@ DO $$ DECLARE type regtype; name text; source text; BEGIN
     END LOOP;
 END $$;
 
-CREATE TABLE pg_catalog.txstore_held (name text PRIMARY KEY, held jsonb NOT NULL);
-ALTER TABLE pg_catalog.txstore_held OWNER TO txstore;
+CREATE TABLE pg_catalog.txstore_loaded (name text PRIMARY KEY, entry jsonb NOT NULL);
+ALTER TABLE pg_catalog.txstore_loaded OWNER TO txstore;
 
 -- Takes over a database, unless the session of a worker that was killed is still working in it.
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
@@ -230,7 +230,7 @@ EXCEPTION WHEN lock_not_available THEN is_claimed := false;
 END $$;
 
 -- txstore checks foreign keys, because this database lacks most rows. PostgreSQL only carries out their actions.
-CREATE PROCEDURE pg_catalog.txstore_disarm() SECURITY DEFINER LANGUAGE plpgsql
+CREATE PROCEDURE pg_catalog.txstore_disable_fk_checks() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE each record; BEGIN
     FOR each IN SELECT tgrelid::regclass, tgname FROM pg_trigger
@@ -239,7 +239,7 @@ DECLARE each record; BEGIN
 END $$;
 
 -- Keeps ALTER TABLE from checking the existing foreign keys again.
-CREATE PROCEDURE pg_catalog.txstore_distrust() SECURITY DEFINER LANGUAGE sql
+CREATE PROCEDURE pg_catalog.txstore_invalidate_fks() SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS
     $$ UPDATE pg_constraint SET convalidated = false WHERE contype = 'f' AND oid >= 16384 $$;
 
@@ -364,14 +364,14 @@ END $$;
 
 -- Returns whether an index may refuse a value, because it computes something or holds values of any length. The length
 -- of the primary key itself is left to the caller.
-CREATE FUNCTION pg_catalog.txstore_judges(i pg_index) RETURNS bool STABLE LANGUAGE sql AS $$
+CREATE FUNCTION pg_catalog.txstore_index_validates(i pg_index) RETURNS bool STABLE LANGUAGE sql AS $$
     SELECT i.indexprs IS NOT NULL OR i.indpred IS NOT NULL OR (NOT i.indisprimary OR i.indnatts > i.indnkeyatts)
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = i.indrelid AND attnum = ANY(i.indkey) AND attlen < 0) $$;
 
 -- Returns whether an index may refuse new values in the `changed` columns, or a new row if that is NULL.
 CREATE FUNCTION pg_catalog.txstore_may_refuse(target regclass, changed int2[]) RETURNS bool STABLE LANGUAGE plpgsql AS
 $$ BEGIN RETURN EXISTS (SELECT FROM pg_index AS i WHERE indrelid = target
-    AND (changed IS NULL OR changed && ARRAY(SELECT txstore_indexed(i))) AND txstore_judges(i));
+    AND (changed IS NULL OR changed && ARRAY(SELECT txstore_indexed(i))) AND txstore_index_validates(i));
 END $$;
 
 -- Replaces each ctid of a list with that of its row's newest version. A deleted row keeps its own.
@@ -539,7 +539,7 @@ ELSIF kind = 'index' THEN RETURN (
         'is_unique', indisunique, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
         'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
         'condition', coalesce(pg_get_expr(indpred, indrelid), ''),
-        'using', CASE WHEN indisprimary OR txstore_judges(pg_index)
+        'using', CASE WHEN indisprimary OR txstore_index_validates(pg_index)
             THEN regexp_replace(pg_get_indexdef(id), '^CREATE (UNIQUE )?INDEX (([^ "]|"[^"]*")+ ){3}', '') ELSE '' END,
         'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],
             'sql', pg_get_indexdef(id, n, false), 'type', pg_basetype(coalesce((SELECT atttypid FROM pg_attribute

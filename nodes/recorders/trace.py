@@ -43,7 +43,7 @@ CAUSES = {
     messages.FAILED: "the statement failed",
     messages.ENDED: "aborted",
     messages.BUSY: "too many transactions, or no room on its disk",
-    messages.TOO_LATE: "its id is too old for this shard",
+    messages.TXN_TOO_OLD: "its id is too old for this shard",
 }
 TYPES: dict[type, str] = {
     int: "integer", str: "text", bool: "boolean", float: "number", bytes: "bytes", type(None): "null",

@@ -37,7 +37,7 @@ def _step_of(annotation: TraceAnnotation, cluster_id: bytes, user: int) -> tuple
 
 def _refusal(txn: bytes, annotation: TraceAnnotation, cluster_id: bytes, user: int) -> StoreError | None:
     if not ids.belongs_to(txn, cluster_id):
-        return NotFound("no such transaction: the id was minted by another cluster; no note was kept")
+        return NotFound("no such transaction: the id was issued by another cluster; no note was kept")
     if user != SYSTEM_USER and (refusal := ownership_error(txn, user)):
         return refusal
     if not 0 < annotation.at_us < LAST_US:

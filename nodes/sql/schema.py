@@ -98,14 +98,14 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     """Describes an index. It has rows only if it has `keys` (nodes/sql/gather/indexes.py).
 
     `columns` are the positions of all columns that it depends on. A partial index has PostgreSQL's `condition`, whose
-    conjuncts in the engine's dialect are `conjuncts`. Unless it `is_exact`, different values may have the same key.
+    conjuncts in the engine's dialect are `conjuncts`. Unless it `is_lossless`, different values may have the same key.
     """
 
     keys: tuple[IndexKey, ...] = ()
     columns: tuple[int, ...] = ()
     is_unique: bool = False
     nulls_are_equal: bool = False
-    is_exact: bool = True
+    is_lossless: bool = True
     timing: int = IMMEDIATE
     condition: str = ""
     conjuncts: tuple[str, ...] = ()

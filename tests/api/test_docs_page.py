@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from monitoring.checks.rules import TITLES
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 from txstore.errors import ErrorInfo
 from txstore.problems import PROBLEM_TYPES, problem
 from txstore.server.pages.docs import SECTIONS, Heading, _anchor

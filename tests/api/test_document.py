@@ -12,7 +12,7 @@ from django.urls import URLPattern
 from jsonschema import Draft202012Validator
 
 from tests.support.fake_api import FakeCluster
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 from txstore import problems
 from txstore.errors import ErrorInfo
 from txstore.server import urls

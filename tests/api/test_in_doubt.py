@@ -166,7 +166,7 @@ def test_resolving_a_committed_transaction_reports_its_commit(operator: Any, clu
     ("error", "message"),
     [
         (OutcomeUnknown("the fence was not confirmed: no quorum"), "c1 did not say what it decided"),
-        (NotFound("the id was minted by another cluster"), "minted by another cluster"),
+        (NotFound("the id was issued by another cluster"), "issued by another cluster"),
     ],
 )
 def test_a_failure_to_resolve_is_shown_and_logged(

@@ -182,7 +182,7 @@ def test_the_status_is_null_if_the_commit_group_did_not_answer(api: Any, cluster
 def test_a_foreign_id_is_not_found(api: Any, cluster: FakeCluster) -> None:
     assert api.get(f"{PATH}/t1/trace").status_code == 404
     assert cluster.calls == []
-    cluster.responses["trace"] = NotFound("no such transaction: the id was minted by another cluster")
+    cluster.responses["trace"] = NotFound("no such transaction: the id was issued by another cluster")
     assert api.get(f"{PATH}/{TXN}/trace").status_code == 404
 
 

@@ -64,7 +64,7 @@ def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServe
     output = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=script)
     assert "CURRENT_DATE" in output
     assert "0 bytes" not in output
-    assert "mirror" not in output
+    assert "worker" not in output
 
 
 def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:

@@ -16,7 +16,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from nodes.messages import CAPABILITIES
 from tests.releases import RECORDED_FORMATS, formats
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 from txstore.protocol.capabilities import fields_of, is_supported
 from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
 from txstore.server.config.data_dir import DataDir, DataDirError

@@ -15,7 +15,7 @@ from nodes.core.txn.messages import (
     NOT_LEADER,
     STALE,
     TIMED_OUT,
-    TOO_LATE,
+    TXN_TOO_OLD,
     WOUNDED,
     Refused,
 )
@@ -107,7 +107,9 @@ def test_long_values_are_truncated_only_in_the_message() -> None:
 
 
 def test_every_cause_has_a_name_for_the_counters() -> None:
-    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TOO_LATE}, "CAUSES omits only NOT_LEADER and FAILED"
+    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TXN_TOO_OLD}, (
+        "CAUSES omits only NOT_LEADER and FAILED"
+    )
     assert NOT_LEADER not in CAUSES
     assert cause_of(Refused(TXN, "s1", WOUNDED)) == "wounded"
     failed = Refused(TXN, "s1", FAILED, error=ErrorInfo("constraint", "a CHECK", "23514"))

@@ -61,7 +61,7 @@ def test_annotations_from_a_program_or_the_owner_become_steps_of_the_trace(user:
     [
         (PREPARED, MALLORY, "forbidden", "belongs to another user"),
         (TraceAnnotation("t1", 1, "prepared", "billing"), 0, "not_found", "no such transaction"),
-        (TraceAnnotation(FOREIGN, 1, "prepared", "billing"), 0, "not_found", "minted by another cluster"),
+        (TraceAnnotation(FOREIGN, 1, "prepared", "billing"), 0, "not_found", "issued by another cluster"),
         (TraceAnnotation(ID, 0, "prepared", "billing"), 0, "bad_request", "0 is not a time"),
         (TraceAnnotation(ID, LAST_US, "prepared", "billing"), 0, "bad_request", "is not a time"),
         (TraceAnnotation(ID, 1, "", "billing"), 0, "bad_request", "must name its step and its group"),

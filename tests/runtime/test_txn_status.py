@@ -108,7 +108,7 @@ def test_a_lookup_gives_up_on_an_unreachable_gateway(is_connected: bool, ticks: 
     (status,) = lookup.responses
     assert isinstance(status, TxnStatus)
     assert status.state == UNDECIDED
-    assert "n2, which minted the id" in status.reason
+    assert "n2, which issued the id" in status.reason
     assert "fence it" in status.reason
 
 

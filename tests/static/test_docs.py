@@ -12,7 +12,7 @@ from nodes.core.txn import trace_events
 from nodes.gateway import gateway
 from nodes.recorders import activity
 from nodes.storage.sqlite import connection
-from tests.support.tidy import ROOT, source_files
+from tests.support.lint import ROOT, source_files
 from txstore import errors
 from txstore.errors import StoreError
 from txstore.protocol.limits import MAX_ROW_BYTES

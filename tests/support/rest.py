@@ -37,7 +37,7 @@ class ApiClient:
 
     def request(self, method: str, path: str, body: bytes | None = None, **headers: str) -> ApiResponse:
         """Sends a raw request. `headers` can override the token and the content type, or omit them with ""."""
-        sent = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        sent = {"Authorization": self.token and f"Bearer {self.token}", "Content-Type": "application/json"}
         sent.update({name.replace("_", "-"): value for name, value in headers.items()})
         encoded = {name: value.encode("latin-1") for name, value in sent.items() if value}
         with http_client(self.address) as client:  # `target` keeps httpx from normalizing the path

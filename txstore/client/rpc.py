@@ -73,7 +73,7 @@ async def look_up_status(channel: UserChannel, id: str, fence: bool, seconds: fl
             )
         ).status
     except Unavailable as error:
-        message = "the fence was not confirmed" if fence else "the fate could not be learnt; ask again"
+        message = "the fence was not confirmed" if fence else "the status could not be learnt; ask again"
         raise OutcomeUnknown(f"{message}: {error}", transaction=id, retryable=True) from error
 
 
@@ -83,12 +83,12 @@ async def fence_attempt(channel: UserChannel, id: str, reason: str, seconds: flo
     try:
         status = await look_up_status(channel, id, fence=True, seconds=seconds)
     except StoreError as error:
-        raise OutcomeUnknown(f"{reason}; its fate could not be learnt: {error}", transaction=id) from error
+        raise OutcomeUnknown(f"{reason}; its status could not be learnt: {error}", transaction=id) from error
     if status.state == COMMITTED:
         return status.commit_ts
     if status.state == ABORTED:
         raise Unavailable(f"{reason}; the attempt did not happen", transaction=id)
-    raise OutcomeUnknown(f"{reason}; its fate is {status.state}", transaction=id)
+    raise OutcomeUnknown(f"{reason}; its status is {status.state}", transaction=id)
 
 
 def milliseconds(seconds: float) -> int:

@@ -39,7 +39,7 @@ from txstore.protocol import ids
 COMMIT, PREPARE, KEEP_OPEN, CONFIRM = 1, 2, 3, 4
 
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
-NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TOO_LATE, BEHIND = range(1, 10)
+NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND = range(1, 10)
 
 
 class Execute(msgspec.Struct, array_like=True, tag=1):
@@ -101,7 +101,7 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
 
     `leader` is a hint (0: unknown). For STALE, `version` is the shard's version of `table`. After a conflict, `winner`
     is the other transaction, (`table`, `key`) is the lock (nodes/sql/keys.py), and `waited_ms` is the time spent
-    waiting for locks. For TOO_LATE, a new id must be timestamped at or after the oracle timestamp `seen_ts`.
+    waiting for locks. For TXN_TOO_OLD, a new id must be timestamped at or after the oracle timestamp `seen_ts`.
     With `expired`, the commit group may have deleted the outcome, so an earlier copy of the Execute may have committed.
     """
 

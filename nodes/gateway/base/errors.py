@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import BUSY, ENDED, FAILED, STALE, TIMED_OUT, TOO_LATE, WOUNDED, Refused
+from nodes.core.txn.messages import BUSY, ENDED, FAILED, STALE, TIMED_OUT, TXN_TOO_OLD, WOUNDED, Refused
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import IndexDef, TableDef
@@ -30,7 +30,7 @@ MAX_CHARACTERS = 40  # a message quotes at most this much of a value
 # Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
 CAUSES = {
     WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
-    ENDED: "ended", BUSY: "busy", TOO_LATE: "too_late",
+    ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late",
 }  # fmt: skip
 UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
 _PLAN_AGAIN = "try again, which plans it afresh"
@@ -63,7 +63,7 @@ def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
         info = refusal.error or Unavailable("too many transactions are under way").info
         message = f"{refusal.shard} takes nothing new: {info.message}; it did not happen"
         return Unavailable(message, detail=dict(info.detail))
-    if cause == TOO_LATE:
+    if cause == TXN_TOO_OLD:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
     return _conflict(refusal, table_of(refusal.table))
 

@@ -17,7 +17,7 @@ from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import TOO_LATE, Decided, Finished, LeaderRedirect, Refused, Voted, Wound
+from nodes.core.txn.messages import TXN_TOO_OLD, Decided, Finished, LeaderRedirect, Refused, Voted, Wound
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.errors import UNANSWERED, cause_of, error_of
@@ -99,14 +99,14 @@ class AttemptRegistry:
         group may have forgotten that period, and could then not say that the attempt never committed."""
         if ids.time_of(txn) >= self.newest_ts - at_ms(self._host.constants.txn_age_max_ms):
             return None
-        return Refused(txn, ids.commit_group_of(txn), TOO_LATE)
+        return Refused(txn, ids.commit_group_of(txn), TXN_TOO_OLD)
 
     def failure(self, outcome: Aborted | Unknown | Unreachable) -> tuple[StoreError, str]:
         """Returns the error for the client, and the cause of the abort ("" if the attempt may have committed)."""
         if isinstance(outcome, Aborted):
             return error_of(outcome.refusal, self._catalog.table_of), cause_of(outcome.refusal)
         if isinstance(outcome, Unknown):
-            return OutcomeUnknown(f"{outcome.reason}: ask for the fate of the transaction, or fence it"), ""
+            return OutcomeUnknown(f"{outcome.reason}: ask for the transaction status, or fence it"), ""
         message = "the rows of all shards had come, but were not merged by the deadline"
         if outcome.unanswered:
             message = "not all shards had answered by the deadline: "

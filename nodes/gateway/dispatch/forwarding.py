@@ -109,6 +109,6 @@ def _lost(call: _ForwardedCall, reason: str) -> StoreError:
     txn_request = call.request.txn_request
     holder = f"{node_name(call.node)}, which holds the transaction, {reason}"
     if txn_request.op == COMMIT:
-        return OutcomeUnknown(f"{holder}: ask for the fate of the transaction, or fence it", transaction=txn_request.id)
+        return OutcomeUnknown(f"{holder}: ask for the transaction status, or fence it", transaction=txn_request.id)
     message = f"{holder}; it is not committed, but this request may have run in it: do not repeat it, but roll it back"
     return Unavailable(message, retryable=False, transaction=txn_request.id)

@@ -231,7 +231,7 @@ class IdempotencyKeyRpc(Rpc):
         self.end(message, None)
 
     def timeout_error(self) -> StoreError:
-        message = f"the home of this key ({self.group}) did not answer by the deadline; ask again"
+        message = f"the commit group of this key ({self.group}) did not answer by the deadline; ask again"
         return OutcomeUnknown(message, transaction=self._text, retryable=True)
 
 
@@ -258,7 +258,7 @@ class TxnStatusRpc(Rpc):
         self.end(status, None)
 
     def timeout_error(self) -> StoreError:
-        message = f"the home of this transaction ({self.group}) did not answer by the deadline; ask again"
+        message = f"the commit group of this transaction ({self.group}) did not answer by the deadline; ask again"
         return OutcomeUnknown(message, transaction=ids.to_text(self._txn), retryable=True)
 
 
@@ -281,9 +281,9 @@ class GatewayStatusRpc(Rpc):
     def tick(self) -> None:
         host, origin = self._host, ids.node_name(self._origin)
         if not host.is_connected(self._origin):
-            self._end_undecided(f"{origin}, which minted the id, is not connected to {ids.node_name(host.node)}")
+            self._end_undecided(f"{origin}, which issued the id, is not connected to {ids.node_name(host.node)}")
         elif host.now >= self._deadline:
-            self._end_undecided(f"{origin}, which minted the id, does not answer")
+            self._end_undecided(f"{origin}, which issued the id, does not answer")
         elif host.now - self._sent_at >= RESEND_TICKS:
             self._send()
 
@@ -318,7 +318,7 @@ class RpcClient:
             callback(NotFound(f"no such transaction: {error}"))
             return
         if not ids.belongs_to(txn, self._host.cluster_id):
-            callback(NotFound("no such transaction: the id was minted by another cluster"))
+            callback(NotFound("no such transaction: the id was issued by another cluster"))
             return
         if fence and (refusal := ownership_error(txn, user)) is not None:
             callback(refusal)
@@ -353,7 +353,7 @@ class RpcClient:
 
         def on_status(status: TxnStatus | None, error: StoreError | None) -> None:
             if status is None:
-                callback(error or Unavailable("the fate was not asked for"))
+                callback(error or Unavailable("the status was not asked for"))
             elif status.state == UNDECIDED:
                 undecided(status)
             else:

@@ -9,7 +9,7 @@ from typing import Any
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Validator
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import ENDED, FAILED, TOO_LATE, WOUNDED, Refused
+from nodes.core.txn.messages import ENDED, FAILED, TXN_TOO_OLD, WOUNDED, Refused
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP, AttemptRegistry
@@ -100,7 +100,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         if not isinstance(outcome, Aborted):
             raise Unavailable("a part of the schema change was not done by the deadline; nothing happened")
         is_cancelled = outcome.refusal.error is not None and outcome.refusal.error.sqlstate == CANCELLED
-        if is_cancelled or outcome.refusal.cause not in (WOUNDED, ENDED, TOO_LATE):
+        if is_cancelled or outcome.refusal.cause not in (WOUNDED, ENDED, TXN_TOO_OLD):
             raise attempts.failure(outcome)[0]
 
 

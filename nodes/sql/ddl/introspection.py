@@ -253,12 +253,12 @@ def index(
         found[at] = _compatible_key(obj.keys[at], old, found[at])
     if is_restore and obj.timing != schema.IMMEDIATE:  # the version that accepted such keys has compared their texts
         found = [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, found, strict=True)]
-    is_exact = _are_exact(found)
-    if not is_exact and obj.timing != schema.IMMEDIATE:
+    is_lossless = _are_exact(found)
+    if not is_lossless and obj.timing != schema.IMMEDIATE:
         raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
     parts = [_translated(scope, each) for each in conjuncts(condition)]
     detail = schema.IndexDef(
-        tuple(found), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_exact, obj.timing,
+        tuple(found), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_lossless, obj.timing,
         obj.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), obj.is_primary,
     )  # fmt: skip
     key = tuple(range(len(found) + 1))
@@ -268,8 +268,8 @@ def index(
 
 def admits_duplicates(obj: PgObject, names: TypeNames) -> bool:
     """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
-    is_exact = _are_exact([_key(key, None, names) for key in obj.keys])
-    return obj.is_unique and (obj.timing != schema.IMMEDIATE or not is_exact)
+    is_lossless = _are_exact([_key(key, None, names) for key in obj.keys])
+    return obj.is_unique and (obj.timing != schema.IMMEDIATE or not is_lossless)
 
 
 def _are_exact(found: list[schema.IndexKey]) -> bool:

@@ -130,8 +130,8 @@ class PassPlanner:
             for number in key.parent_numbers if str(key.tables[1]) == id else ():
                 kinds = {diff.names.type(str(each[number].type)) for each in (old, new)}
                 is_widened = kinds <= set(types.INTEGERS) and not new[number].is_generated
-                is_exact = is_widened or not _is_converted(old[number], new[number])
-                if not is_exact or any(map(_USING.search, diff.statements)):
+                is_lossless = is_widened or not _is_converted(old[number], new[number])
+                if not is_lossless or any(map(_USING.search, diff.statements)):
                     message = f'converting a column that the foreign key "{key.short_name}" refers to: drop it first'
                     raise NotSupported(message)
 

@@ -108,7 +108,7 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
-        if (plan.resolves_conflicts or not detail.is_exact) and not index.job_id:
+        if (plan.resolves_conflicts or not detail.is_lossless) and not index.job_id:
             yield with_same_keys(context, table, changes[index.id])
 
 

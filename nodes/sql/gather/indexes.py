@@ -44,7 +44,9 @@ def display_values(index: IndexDef, parts: Sequence[bytes]) -> list[Value]:
     def value(type: str, part: bytes) -> Value:
         if part == NULL:
             return None
-        return types.to_client(type, *keys.decode((type,), part[1:])) if index.is_exact and type in keys.TYPES else "?"
+        return (
+            types.to_client(type, *keys.decode((type,), part[1:])) if index.is_lossless and type in keys.TYPES else "?"
+        )
 
     return [value(key.type, part) for key, part in zip(index.keys, parts, strict=False)]
 
@@ -55,9 +57,11 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
     parts = [
         encode(key.type, types.comparable(key.type, value)) for key, value in zip(detail.keys, values, strict=True)
     ]
-    is_enforced = is_unique(detail, parts) and detail.is_exact and detail.timing == IMMEDIATE
-    tie = b"" if is_enforced else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
-    return [*parts, tie, *row_key]
+    is_enforced = is_unique(detail, parts) and detail.is_lossless and detail.timing == IMMEDIATE
+    key_suffix = (
+        b"" if is_enforced else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)
+    )
+    return [*parts, key_suffix, *row_key]
 
 
 def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:

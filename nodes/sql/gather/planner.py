@@ -143,7 +143,7 @@ class GatherPlanner:
             return drivers[0] if drivers and not target_scans else -1
         changed = {target.visible[at - 1] for each in write["updateColnosLists"] or () for at in tree.numbers(each)}
         is_moved = any(at in changed or target.columns[at].is_generated for at in target.primary_key)
-        hashed = [each for each in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not each.is_exact]
+        hashed = [each for each in map(indexes.detail_of, plan.tables[plan.written[0]].indexes) if not each.is_lossless]
         may_conflict = any(each.is_unique and changed.intersection(each.columns) for each in hashed)  # of other pages
         is_usable = write["operation"] in (UPDATE, DELETE) and len(target_scans) == 1 and target_scans[0] in drivers
         return target_scans[0] if is_usable and not is_moved and not may_conflict else -1

@@ -15,7 +15,7 @@ from nodes.core.txn.messages import (
     NOT_LEADER,
     PREPARE,
     STALE,
-    TOO_LATE,
+    TXN_TOO_OLD,
     WOUNDED,
     Execute,
     InDoubt,
@@ -189,7 +189,7 @@ def test_a_first_step_that_is_late_is_refused() -> None:
     shard = ShardReplica()
     shard.append(encode(AdvanceWatermarks(ids.time_of(TXN), 0, 0)))
     shard.receive(step(1, update(1, -10)))
-    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [TOO_LATE]
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [TXN_TOO_OLD]
 
 
 # -- aborts

@@ -14,7 +14,7 @@ import pytest
 from nodes import compiled
 from nodes.compile import _modules
 from nodes.core.raft import replica
-from tests.support.tidy import ROOT
+from tests.support.lint import ROOT
 
 INTERPRETED = {"TXSTORE_INTERPRETED": "1"}
 PRINT_PATH = "from nodes.core.raft import replica; print(replica.__file__)"

@@ -128,7 +128,7 @@ def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalClust
 def test_a_session_that_does_not_end_is_killed(local_cluster: LocalCluster, client: Cluster) -> None:
     """PostgreSQL has loops that no signal ends. The next worker must do without the database of such a session."""
     sessions = [
-        pid for pid in pids_of(local_cluster, "postgres") if "mirror" in " ".join(psutil.Process(pid).cmdline())
+        pid for pid in pids_of(local_cluster, "postgres") if "txstore worker" in " ".join(psutil.Process(pid).cmdline())
     ]
     assert sessions
     try:

@@ -245,6 +245,6 @@ def test_a_forwarded_request_fails_at_once_if_the_transactions_node_is_dead(tmp_
             assert (response.value.info.outcome, response.value.info.retryable) == (DID_NOT_HAPPEN, True)
         status = other.txn_status(txn.id)
         assert status.state == UNDECIDED
-        assert "n1, which minted the id, is not connected to n2" in status.reason
+        assert "n1, which issued the id, is not connected to n2" in status.reason
         assert other.fence(txn.id).state == ABORTED
         assert balance(other, 1) == 100

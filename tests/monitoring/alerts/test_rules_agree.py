@@ -18,8 +18,8 @@ from monitoring.checks.states import SEVERITY, SubjectState, is_bad
 from monitoring.export.collectors import status_samples
 from monitoring.promql import Window
 from nodes.metrics.definitions import METRICS
+from tests.support.lint import ROOT
 from tests.support.statuses import group, node, status
-from tests.support.tidy import ROOT
 from txstore.protocol.samples import BUCKETS, Sample, sample, with_label
 
 STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25

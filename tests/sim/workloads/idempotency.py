@@ -105,7 +105,7 @@ class IdempotencyWorkload:
             )
 
     def _plan_bound(self, key_history: KeyHistory, retention_s: float) -> None:
-        """Usually pauses the commit group during the first request, so that it commits long after its id was minted."""
+        """Usually pauses the commit group during the first request, so that it commits long after its id was issued."""
         steps = self._addition()
         self._at(SECOND, partial(self._submit, key_history, steps, False))
         if self.rng.random() < 0.8:

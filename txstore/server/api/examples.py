@@ -36,7 +36,7 @@ PROBLEMS = [
     ErrorInfo("not_supported", "FULL JOIN is not supported", sqlstate="0A000"),
     ErrorInfo("unauthenticated", "The token is wrong, revoked or expired, or its user is not active."),
     ErrorInfo("forbidden", "The user bob may not write: that requires the group writers."),
-    ErrorInfo("not_found", "no such transaction: the id was minted by another cluster"),
+    ErrorInfo("not_found", "no such transaction: the id was issued by another cluster"),
     ErrorInfo("method_not_allowed", 'Method "DELETE" not allowed.'),
     ErrorInfo(
         "conflict",
@@ -89,7 +89,7 @@ PROBLEMS = [
     ErrorInfo("unavailable", "no node answers: 127.0.0.1:7101: Connection refused", sqlstate="57P03", retryable=True),
     ErrorInfo(
         "outcome_unknown",
-        "the node gave no answer in time; its fate could not be learnt",
+        "the node gave no answer in time; its status could not be learnt",
         sqlstate="08007",
         outcome=UNKNOWN,
         transaction=TXN,

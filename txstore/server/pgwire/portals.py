@@ -52,7 +52,7 @@ class Portal:
     is_holdable: bool = False
     is_autocommit: bool = False
     created_at: int = field(default_factory=time.monotonic_ns)
-    is_new: bool = True  # its transaction is still open
+    is_uncommitted: bool = True  # its transaction is still open
     write_count: int = 0  # that of the session when its rows were last known to be current
 
     @property

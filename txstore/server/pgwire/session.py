@@ -200,9 +200,9 @@ class SqlSession:
                 self.timeouts.stop()
             self.notifications.end_block()
             for name, portal in self.portals:
-                if not portal.is_holdable or (portal.is_new and not is_committed):
+                if not portal.is_holdable or (portal.is_uncommitted and not is_committed):
                     self.portals.drop(name)
-                portal.is_new = False
+                portal.is_uncommitted = False
             await self.transactions.locks.release(is_xact=True)
         return is_committed
 
@@ -221,7 +221,7 @@ class SqlSession:
             self.portals.restore(portals)
             for _, portal in self.portals:
                 if not portal.is_holdable:  # no transaction had begun, so it had not run
-                    portal.rows, portal.is_new = None, True
+                    portal.rows, portal.is_uncommitted = None, True
 
         return restore, sum([size for _, size in (*statements.values(), *portals.values())])
 

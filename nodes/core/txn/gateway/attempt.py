@@ -49,7 +49,7 @@ from txstore.protocol import ids
 
 EXECUTING, DECIDING, DONE = range(3)
 CATALOG = "s0"
-CLIENT_DISCONNECTED, OUTCOME_EXPIRED = "its client had gone", "its home has forgotten what became of it"
+CLIENT_DISCONNECTED, OUTCOME_EXPIRED = "its client had gone", "its commit group has forgotten what became of it"
 RESEND_TICKS = 20
 SHARD_TIME_SHARE = 0.85  # a shard gets this share of the time left, so that its refusal reaches the gateway in time
 

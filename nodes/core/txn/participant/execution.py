@@ -36,7 +36,7 @@ from nodes.core.txn.messages import (
     PREPARE,
     STALE,
     TIMED_OUT,
-    TOO_LATE,
+    TXN_TOO_OLD,
     WOUNDED,
     Execute,
     Finished,
@@ -121,7 +121,7 @@ class Participant:
             # The oracle has reached at least this value.
             seen_ts = max(self.max_seen_ts, self.state.watermarks.txn_horizon + 1)
             expired = message.finish == COMMIT and self.state.is_expired(message.txn)
-            refusal = Refused(message.txn, self.host.group, TOO_LATE, seen_ts=seen_ts, expired=expired)
+            refusal = Refused(message.txn, self.host.group, TXN_TOO_OLD, seen_ts=seen_ts, expired=expired)
             self.send(message.gateway, refusal)
             return
         self.host.trace_event(trace_events.ARRIVED, message.txn, message.gateway)

@@ -104,7 +104,11 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     """PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
     has already run, so it runs again after a write, and must still return the rows that are left."""
     transactions, query, rows = session.transactions, cursor.statement.command, cursor.rows
-    if not (query.locks_rows and cursor.is_new) or rows.is_exhausted or cursor.write_count == transactions.write_count:
+    if (
+        not (query.locks_rows and cursor.is_uncommitted)
+        or rows.is_exhausted
+        or cursor.write_count == transactions.write_count
+    ):
         return
     current = await session.execute(Portal(cursor.statement, cursor.params))
     await current.load()

@@ -1,4 +1,4 @@
-"""The house rules as data and functions. tests/static/test_tidy.py applies them to every file.
+"""The house rules as data and functions. tests/static/test_lint.py applies them to every file.
 
 Each check takes text and returns its complaints. Rules that ruff, mypy and import-linter
 enforce are not repeated here.

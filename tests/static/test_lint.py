@@ -1,0 +1,42 @@
+"""The house rules hold for every file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support import lint
+
+
+def violations(check, paths: list[Path]) -> list[str]:
+    return [f"{path.relative_to(lint.ROOT)}: {message}" for path in paths for message in check(path)]
+
+
+def test_every_function_is_short():
+    paths = lint.source_files()
+    assert violations(lambda path: lint.long_functions(path.read_text()), paths) == []
+
+
+def test_no_test_sleeps_outside_e2e():
+    assert violations(lambda path: lint.sleeps(path.read_text(), lint.module_name(path)), lint.source_files()) == []
+
+
+def test_no_file_has_unfinished_markers_or_machine_specific_paths():
+    others = [path for path in lint.text_files() if path.name not in ("lint.py", "test_lint.py")]
+    assert violations(lambda path: lint.unfinished(path.read_text()), others) == []
+    assert violations(lambda path: lint.machine_paths(path.read_text()), others) == []
+
+
+def test_no_page_has_a_dead_link():
+    pages = [path for path in lint.text_files() if path.suffix == ".md"]
+    assert violations(lambda path: lint.dead_links(path.read_text(), path), pages) == []
+
+
+def test_no_file_imports_a_test_file():
+    assert (
+        violations(lambda path: lint.imports_of_tests(path.read_text(), lint.module_name(path)), lint.source_files())
+        == []
+    )
+
+
+def test_random_numbers_in_tests_have_a_seed():
+    assert violations(lambda path: lint.unseeded(path.read_text(), lint.module_name(path)), lint.source_files()) == []
