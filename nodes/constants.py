@@ -28,6 +28,11 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     journal_segments: int = 8  # with more full segments than this, every log is compacted to free them
     chunk_bytes: int = 256 << 10  # a store is sent in chunks of this size to a replica that is too far behind
     rebalance_after_ms: int = 5_000  # a preferred leader takes its group back after keeping up for this long
+    spill_rows: int = 10_000  # a scan that finds more rows on one shard goes through temporary files
+    temp_bytes: int = 8 << 30  # the disk space for the temporary files of all statements on a node
+    spool_idle_ms: int = 600_000  # the rest of a large result is deleted if nobody asks for it this long
+    table_cache_rows: int = 10_000  # tables are cached if SELECTs keep gathering this many rows from them
+    table_cache_bytes: int = 8 << 30  # the disk space for a node's cached tables
 
     @property
     def interactive_lives_ms(self) -> int:

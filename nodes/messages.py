@@ -21,7 +21,7 @@ from txstore.protocol.capabilities import Capabilities, fields_of
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES
 from txstore.protocol.messages import FromClient, ToClient, TxnRequest, WorkloadRequest, WorkloadResponse
-from txstore.protocol.requests import CommitsPage, DecisionInfo, Reply, Result, TraceStep, TxnSummary
+from txstore.protocol.requests import CommitsPage, DecisionInfo, PageRequest, Reply, Result, TraceStep, TxnSummary
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch
 
@@ -217,6 +217,22 @@ class ForwardResponse(msgspec.Struct, array_like=True, tag=80):
     results: list[Result] = []
 
 
+class SpoolRequest(msgspec.Struct, array_like=True, tag=210):
+    """Asks the node that keeps a large result for one of its pages, possibly repeatedly."""
+
+    request_id: int
+    page: PageRequest
+    user: int
+
+
+class SpoolResponse(msgspec.Struct, array_like=True, tag=211):
+    """Has an encoded Result, or an error."""
+
+    request_id: int
+    result: bytes = b""
+    error: ErrorInfo | None = None
+
+
 class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):
     """`node` asks the gateway that generated `txn` for its state, possibly repeatedly. With `fenced`, that gateway also
     ends the transaction if it is open."""
@@ -252,7 +268,7 @@ NodeRpc = (
     | NodeTraceResponse | NodeInDoubtRequest | NodeInDoubtResponse | NodeCommitsRequest | NodeCommitsResponse
     | NodeMetricsRequest | NodeMetricsResponse | MoveLeaderRequest | MoveLeaderResponse | MembersAnnouncement
     | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
-    | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker
+    | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker | SpoolRequest | SpoolResponse
 )  # fmt: skip
 NodeMessage = (
     raft.Message

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nodes.sql.schema import Fragment, Image, ShardRows
-from txstore.errors import ErrorInfo
+from txstore.errors import ErrorInfo, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
@@ -64,3 +64,12 @@ def check_step_size(size: int) -> ErrorInfo | None:
         return None
     message = f"the statements write {size} bytes on one shard; at most {MAX_BYTES} are allowed at once: split them"
     return ErrorInfo("too_large", message, "54000", detail={"changes": 0})
+
+
+def overflow(message: str) -> TooLarge:
+    """Returns the error for rows that do not fit in memory. The gateway then uses temporary files, if it can."""
+    return TooLarge(message, detail={"overflow": True})
+
+
+def is_overflow(error: ErrorInfo) -> bool:
+    return "overflow" in error.detail

@@ -24,11 +24,20 @@ from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
 from nodes.gateway.execution.schema_changes import StagedEntrySweeper
 from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
+from nodes.gateway.execution.table_cache import TableCache
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
-from nodes.messages import ForwardRequest, ForwardResponse, GatewayStatusRequest, GatewayStatusResponse, LockWaited
+from nodes.messages import (
+    ForwardRequest,
+    ForwardResponse,
+    GatewayStatusRequest,
+    GatewayStatusResponse,
+    LockWaited,
+    SpoolRequest,
+)
 from txstore.errors import (
     BadRequest,
     StoreError,
@@ -63,6 +72,8 @@ class Gateway(Services):
         self.statistics = self.statements.statistics
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
         self.sequences = SequenceAllocator(host, attempts, self._deadlines)
+        self.spool = Spool(host, self.rpc, self.statements)
+        self.table_cache = TableCache(host, catalog, self.reads, self.statements)
         self.interactive = InteractiveTxns(self)
         self.feeds = FeedServer(self)
         self._sweeper = StagedEntrySweeper(self)
@@ -75,6 +86,7 @@ class Gateway(Services):
             ForwardRequest: lambda sender, message: self.interactive.forwarder.on_request(message),
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
             LockWaited: lambda sender, message: self.statistics.record_wait(message),
+            SpoolRequest: self.spool.on_request,
             InDoubt: self._on_in_doubt,
             GatewayStatusRequest: self._on_status_request,
         }
@@ -157,6 +169,8 @@ class Gateway(Services):
         self.interactive.tick()
         self._deadlines.tick()
         self._sweeper.tick()
+        self.spool.tick()
+        self.table_cache.tick()
         self.statistics.tick(self.host.now)
 
     def _on_refused(self, sender: int, message: Refused) -> None:

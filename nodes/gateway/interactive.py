@@ -47,7 +47,6 @@ from txstore.errors import (
     NotFound,
     NotSupported,
     StoreError,
-    TooLarge,
     TooManyRequests,
     TransactionAborted,
     Unavailable,
@@ -181,7 +180,7 @@ class InteractiveTxn:
         if self.is_done:
             return
         if isinstance(results, StoreError):
-            self._is_failed, results.info.retryable = not _may_ask_for_pages(results, bounds), False
+            self._is_failed, results.info.retryable = True, False
         self._respond(results)
 
     # -- savepoints
@@ -279,11 +278,6 @@ class InteractiveTxn:
         self._host.counts.finished("interactive", self.record.code or COMMITTED, seconds)
         self._registry.on_ended(self.txn, result)
         self._respond(result if response is None else response)
-
-
-def _may_ask_for_pages(error: StoreError, bounds: list[BoundStatement]) -> bool:
-    """The server for PostgreSQL's protocol repeats a read page by page if its result is too large."""
-    return isinstance(error, TooLarge) and len(bounds) == 1 and bounds[0].as_text and bounds[0].reads_only
 
 
 def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:

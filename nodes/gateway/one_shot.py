@@ -64,7 +64,19 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.classifier import DDL
-from txstore.protocol.requests import ABORTED, COMMITTED, IN_PAGES, UNDECIDED, Reply, Request, Result, Results
+from txstore.protocol.requests import (
+    ABORTED,
+    ASK_FOR_PAGES,
+    COMMITTED,
+    IN_PAGES,
+    SPOOLED,
+    UNDECIDED,
+    PageRequest,
+    Reply,
+    Request,
+    Result,
+    Results,
+)
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 
 IDEMPOTENT_TIME_SHARE = (
@@ -104,6 +116,8 @@ class OneShotRequest:
         """Returns the reply, or raises the error for the client."""
         try:
             self._gateway.admit(self.request, self.user)
+            if (page := self.request.statements[0].page) is not None and page.after.startswith(SPOOLED):
+                return await self._fetch_spooled(page)
             if self.request.session_token > self._gateway.attempts.newest_ts:
                 await self._gateway.attempts.fetch_timestamp(self._deadline)
             if self._as_of is not None:
@@ -149,7 +163,10 @@ class OneShotRequest:
             except TooLarge as error:
                 if not needs_pages(error, self.request.statements, self.bounds):
                     raise
-                if self._on_started is not None:  # the client makes the next attempt
+                if self._will_ask_for_pages():
+                    error.info.detail = {ASK_FOR_PAGES: True}
+                    raise
+                if self._on_started is not None and self.kind != "read":  # the client makes the next attempt
                     error.info.detail = {**error.info.detail, IN_PAGES: True}
                     raise
                 self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
@@ -177,6 +194,17 @@ class OneShotRequest:
         return needs_locks
 
     # -- reading
+
+    def _will_ask_for_pages(self) -> bool:
+        """The SQL server does that for a large read, so that a dump needs no temporary files."""
+        first = self.request.statements[0]
+        return self.kind == "read" and first.may_spool and first.page is None
+
+    async def _fetch_spooled(self, page: PageRequest) -> Reply:
+        self.kind = "read"
+        result: Results = await self._gateway.spool.fetch(page, self.user, self._deadline)
+        ts = self._as_of.ts if self._as_of else 0
+        return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=[], results=[result], ts=ts)
 
     async def _plan_as_of(self, ts: int, now_us: int) -> int:
         """Plans in the catalog as of `ts`. Returns the `catalog_ts` for the execution, which is 0 if today's catalog
@@ -211,6 +239,7 @@ class OneShotRequest:
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )
         snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
+        snapshot.is_single_statement = len(self.bounds) == 1
         try:
             results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
         except StoreError:

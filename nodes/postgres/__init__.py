@@ -8,6 +8,8 @@ evaluates those that the shards cannot (docs/architecture/8-sql.md).
 | `database.py` | creates the catalog's entries there when a statement needs them |
 | `analysis.py`, `rewriting.py` | make the plan of a text |
 | `loader.py`, `evaluation.py` | run a statement on gathered rows, and read what it changed |
+| `spilled.py`, `temp_files.py` | do the same through temporary files, for any number of rows |
+| `table_cache.py` | keeps copies of tables, and runs SELECTs on them |
 | `ddl.py` | runs a schema change, and converts or checks existing rows for it |
 | `worker.py` | holds what a worker process keeps between its tasks |
 """

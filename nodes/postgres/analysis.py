@@ -66,15 +66,16 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, i
         stmt = stmt.edited(edits)
         plan, query = _describe(database, stmt.sql, is_qualified)
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
+    plan.is_explained = stmt.is_explained
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
-    if plan.pushdown is None or (in_pages and not plan.changed) or _may_use_index(database, plan, table):
-        _plan_gathered(database, plan, stmt.sql, loaded, in_pages and not stmt.is_explained)
+    if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table):
+        _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
-        plan.is_explained, plan.changed = True, []
+        plan.changed = []
     return plan
 
 
@@ -219,9 +220,9 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     statement = _generic_plan(database, sql, loaded)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
-    planner.read(statement, loaded, in_pages)
+    planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
     gathered = planner.plan
-    if plan.pushdown is not None and gathered.stream is None and not uses_index(gathered):
+    if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return
     relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
     used = [

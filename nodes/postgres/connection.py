@@ -7,6 +7,7 @@ which outlives it and serves the next one.
 from __future__ import annotations
 
 import fcntl
+import io
 import itertools
 import re
 import select
@@ -22,6 +23,8 @@ import psycopg
 from psycopg import pq
 from psycopg.pq import DiagnosticField, ExecStatus
 
+from nodes.core.limits import MAX_BYTES, overflow
+from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, space
 from txstore.errors import (
     BadRequest,
     ConstraintViolation,
@@ -34,10 +37,12 @@ from txstore.errors import (
 
 CONNECT_S, RETRY_S = 60.0, 0.01
 CHUNK_ROWS = 100
+SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 MAX_BACKEND_BYTES = 200 << 20
 
 Result = pq.abc.PGresult
+CopyData = bytes | Iterator[bytes]
 Cells = list[list[bytes | None]]
 
 _CLASSES: dict[str, type[StoreError]] = {
@@ -46,6 +51,7 @@ _CLASSES: dict[str, type[StoreError]] = {
 # setup.sql denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
 _DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
+_DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
     "hint": DiagnosticField.MESSAGE_HINT,
@@ -81,6 +87,13 @@ class PostgresConnection:
                 select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
         self._connection.notice_handler = self._on_notice
         self.pid = self._connection.backend_pid
+        self.database = database
+        self.row_count = 0  # of the last `stream`
+        self._check_at = 0.0
+        self._readable = select.poll()
+        self._readable.register(self._connection.socket, select.POLLIN)
+        self._database_id = 0
+        self._database_id = int(self.rows(_DATABASE_ID)[0][0])
 
     def close(self) -> None:
         self._connection.finish()
@@ -90,7 +103,7 @@ class PostgresConnection:
         if notice.error_field(DiagnosticField.SEVERITY) == b"LOG":
             self.trees.append((notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1"))
 
-    def run(self, script: str, copies: Sequence[bytes] = ()) -> list[Result]:
+    def run(self, script: str, copies: Sequence[CopyData] = ()) -> list[Result]:
         """Runs our own statements. Each COPY gets the next of `copies`. Returns the results that have columns."""
         self.send(script)
         return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
@@ -112,23 +125,34 @@ class PostgresConnection:
 
     def execute(self, sql: str, params: Sequence[str | None] = (), max_bytes: int = 0) -> tuple[Cells, int]:
         """Runs a client's statement, and returns its rows and its row count. Raises TooLarge beyond `max_bytes`."""
+        rows: Cells = []
+        size = 0
+        for chunk in self.stream(sql, params):
+            rows += chunk
+            size += sum(map(size_of, chunk))
+            if 0 < max_bytes < size:
+                self.abort()
+                raise result_too_large()
+        return rows, self.row_count
+
+    def stream(self, sql: str, params: Sequence[str | None], chunk_rows: int = CHUNK_ROWS) -> Iterator[Cells]:
+        """Runs a client's statement, and yields its rows in chunks. A caller that stops early must `abort`."""
         values = [None if value is None else value.encode() for value in params]
         self._begin(self._connection.send_query_params, sql.encode(), values)
-        self._connection.set_chunked_rows_mode(CHUNK_ROWS)
-        rows: Cells = []
-        size = count = 0
-        with suppress(MemoryError):
+        self._connection.set_chunked_rows_mode(chunk_rows)
+        count = 0
+        try:
             for result in self._results():
-                chunk = cells(result)
-                rows += chunk
-                size += sum([len(cell or b"") + 8 for row in chunk for cell in row]) + 4 * len(chunk)
-                count = max(result.command_tuples or 0, len(rows))
-                if 0 < max_bytes < size:
-                    break
-            else:
-                return rows, count
-        self._connection.finish()  # this stops the statement
-        raise TooLarge(f"a result has at most {max_bytes} bytes: ask for less at once")
+                count += result.ntuples
+                self.row_count = max(result.command_tuples or 0, count)
+                yield cells(result)
+        except MemoryError:
+            self.abort()
+            raise overflow(str(result_too_large())) from None
+
+    def abort(self) -> None:
+        """Stops the running statement by closing the connection."""
+        self._connection.finish()
 
     @property
     def is_open(self) -> bool:
@@ -147,17 +171,17 @@ class PostgresConnection:
         try:
             while self._connection.get_result() is not None:
                 pass
+            self._check_at = time.monotonic() + SPACE_CHECK_S
             send(*arguments)  # type: ignore[operator]
         except psycopg.OperationalError as error:
             raise _lost() from error
 
-    def _results(self, copies: Iterator[bytes] | None = None) -> Iterator[Result]:
+    def _results(self, copies: Iterator[CopyData] | None = None) -> Iterator[Result]:
         failure = None
         try:
-            while (result := self._connection.get_result()) is not None:
+            while (result := self._next_result()) is not None:
                 if result.status == ExecStatus.COPY_IN and copies is not None:
-                    self._connection.put_copy_data(next(copies))
-                    self._connection.put_copy_end()
+                    self._copy(next(copies))
                 elif result.status == ExecStatus.FATAL_ERROR:
                     if not result.error_field(DiagnosticField.SQLSTATE) and b"memory" in result.error_message:
                         raise MemoryError  # libpq itself has none left
@@ -168,6 +192,45 @@ class PostgresConnection:
             raise _lost() from error
         if failure is not None:
             raise _error_of(failure) if self.is_open else _lost()
+
+    def _next_result(self) -> Result | None:
+        while self._connection.is_busy():
+            self._readable.poll(SPACE_CHECK_S * 1000)
+            self._check_space()
+            try:
+                self._connection.consume_input()
+            except psycopg.OperationalError as error:
+                if "memory" in str(error):
+                    raise MemoryError from error
+                raise
+        return self._connection.get_result()
+
+    def _copy(self, data: CopyData) -> None:
+        try:
+            for part in [data] if isinstance(data, bytes) else data:
+                self._connection.put_copy_data(part)
+                self._check_space()
+        except BaseException:
+            self.abort()
+            raise
+        self._connection.put_copy_end()
+
+    def _check_space(self) -> None:
+        if time.monotonic() > self._check_at:
+            try:
+                space.check_backend(self._database_id, self.pid)
+            except TooLarge:
+                self.abort()
+                raise
+            self._check_at = time.monotonic() + SPACE_CHECK_S
+
+
+def size_of(row: list[bytes | None]) -> int:
+    return sum(map(len, filter(None, row))) + 8 * len(row) + 4
+
+
+def result_too_large() -> TooLarge:
+    return TooLarge(f"a result has at most {MAX_BYTES} bytes at once: read it in pages, or ask for less")
 
 
 def cells(result: Result) -> Cells:
@@ -192,8 +255,6 @@ def _error_of(result: Result) -> StoreError:
     detail: dict[str, object] = {name: truncate_message(field(code)) for name, code in _DETAILS.items() if field(code)}
     if position := field(DiagnosticField.STATEMENT_POSITION):
         detail["position"] = int(position)
-    if message.endswith(": File too large") and sqlstate == "XX000":
-        return TooLarge("this statement writes too many rows at once: split it into several statements")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
         return NotSupported(
             f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"
@@ -214,6 +275,8 @@ def _error_of(result: Result) -> StoreError:
 
 def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
     """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
+    if dbname == CACHE_DATABASE:
+        return io.StringIO(), _open_cache(socket_dir)
     for slot, database in [_slot(socket_dir, dbname)] if dbname else _free_slots(socket_dir):
         connection = _connect(socket_dir, "txstore", database)
         if b"does not exist" in connection.error_message:
@@ -229,6 +292,18 @@ def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
         if claimed is None:
             raise ConnectionError(reason)
     raise ConnectionError(f"an earlier session still uses the database {dbname}")
+
+
+def _open_cache(socket_dir: Path) -> pq.abc.PGconn:
+    """All workers share this database, so it needs no slot. Dropping a table there must not wait for a long SELECT."""
+    options = "options='-c lock_timeout=200 -c default_statistics_target=100 -c random_page_cost=1.5'"
+    connection = _connect(socket_dir, "txstore", CACHE_DATABASE, options)
+    if b"does not exist" in connection.error_message:
+        _create(socket_dir, f"{CACHE_DATABASE} OWNER txstore OID {CACHE_DATABASE_ID}")
+        connection = _connect(socket_dir, "txstore", CACHE_DATABASE, options)
+    if not _is_open(connection):
+        raise ConnectionError(connection.error_message.decode(errors="replace"))
+    return connection
 
 
 def shrink_abandoned(socket_dir: Path) -> None:

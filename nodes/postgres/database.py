@@ -3,7 +3,8 @@
 The database is only a cache. It gets an entry when a statement needs it, and loses the entry when that has changed. So
 neither the number of tables nor the history of the schema makes a statement or a start slower.
 
-*Invariants*: between two tasks every table is empty. Everything that the database holds is as the catalog says.
+*Invariants*: between two tasks every table is empty, except in the database of table_cache.py.
+Everything that the database holds is as the catalog says.
 """
 
 from __future__ import annotations
@@ -78,17 +79,20 @@ class EmbeddedDatabase:
         self._is_vacuuming = False
         self.entries = Catalog()
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
-        self._loaded = {
-            name: LoadedEntry(*json.loads(loaded)) for name, loaded in connection.rows("TABLE txstore_loaded")
-        }
+        self._loaded: dict[str, LoadedEntry] = {}
+        self.read_loaded()
         self._objects: ObjectNames | None = None
         self._names: dict[tuple[str, str], str] = {}
         self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._loaded.values()), MAX_DEAD_ROWS))
         self._dead_entries = 0
-        if not is_for_tools:  # the last worker may have been killed while it was writing
+        if not connection.database:  # the last worker may have been killed while it was writing
             connection.send("CALL txstore_shrink(NULL)")
 
     # -- following the catalog
+
+    def read_loaded(self) -> None:
+        rows = self.connection.rows("TABLE txstore_loaded")
+        self._loaded = {name: LoadedEntry(*json.loads(loaded)) for name, loaded in rows}
 
     def sync(self, entries: Catalog) -> bool:
         """Drops what differs from `entries`, which must not change until the next call. Returns whether this database

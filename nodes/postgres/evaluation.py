@@ -7,24 +7,28 @@ So an evaluation has no effect, and the gateway may repeat it with more rows.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import nullcontext, suppress
+from itertools import chain
 from typing import Any, ClassVar
 
 import msgspec
 import xxhash
 
 from nodes.core.engine import Evaluator
-from nodes.core.limits import MAX_BYTES
+from nodes.core.limits import MAX_BYTES, is_overflow, overflow
 from nodes.postgres import loader
-from nodes.postgres.connection import Cells, PostgresLost, Result, quote_literal
+from nodes.postgres.connection import CHUNK_ROWS, Cells, PostgresLost, Result, quote_literal, result_too_large, size_of
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.loader import report_damage
 from nodes.postgres.rewriting import time_parameter
+from nodes.postgres.temp_files import space
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
@@ -34,10 +38,11 @@ from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
-from txstore.protocol.requests import Column
+from txstore.protocol.requests import SPOOLED, Column
 from txstore.protocol.requests import Result as StatementResult
 
-MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 200_000, 5 * MAX_ROW_BYTES // 2  # of a page, or a statement without pages
+MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through spilled.py
+SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -59,6 +64,9 @@ class GatherResult(msgspec.Struct, array_like=True):
     is_stale: bool = False
     locked: dict[int, tuple[int, ReadPlan]] = {}
     is_converted: bool = False  # a pass has copied rows, and changed their values
+    spooled_pages: int = 0  # that follow the `result`, or that were written before the `error`
+    change_files: list[str] = []  # each has a GatherResult with further `steps` and `checks`
+    needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
@@ -87,20 +95,26 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     is_qualified: bool = False
     user: int = 0
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
+    spool: SpoolCursor | None = None  # where the rest of a large result may go
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
         with process.in_database_of(self.user, self.gathered.session) if needs_stable_ids else nullcontext():
-            return with_database(evaluator, self.catalog_ts, lambda database: _Evaluation(database, self).run())
+            return with_database(evaluator, self.catalog_ts, lambda database: Evaluation(database, self).run())
 
 
-class _Evaluation:
+class Evaluation:
+    """Evaluates once, in memory. spilled.py and table_cache.py replace some of its steps."""
+
+    chunk_rows = CHUNK_ROWS
+
     def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
         self._database, self._work, self._plan = database, work, work.gathered.plan
         self._written = [] if work.is_dry_run else [self._plan.tables[at] for at in self._plan.written]
         self._rows = [
             rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
+        self._spooled_pages = 0
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
 
     def run(self) -> GatherResult:
@@ -109,7 +123,7 @@ class _Evaluation:
         if [(each.name, each.id, each.version) for each in entries if each] != self._work.gathered.entries:
             return GatherResult(is_stale=True)
         keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
-        database.load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
+        self._load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
         filled = {
             each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
         }
@@ -125,13 +139,24 @@ class _Evaluation:
         finally:
             for stored in (plan.tables[at] for at in plan.written):
                 filled[stored.table.sql_name] += self._added
-            database.roll_back(filled)
+            self._roll_back(filled)
+        found.spooled_pages = self._spooled_pages
         if plan.sequences and before is not None and database.connection.is_open:
             found.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
         if found.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
+            self._find_conflicts(found, filled)
+        return found
+
+    def _load(self, entries: list[TableDef]) -> None:
+        self._database.load(entries)
+
+    def _roll_back(self, filled: dict[str, int]) -> None:
+        self._database.roll_back(filled)
+
+    def _find_conflicts(self, found: GatherResult, filled: dict[str, int]) -> None:
+        if found.error is not None and not is_overflow(found.error):
             with suppress(BadRequest, ConstraintViolation):
                 found.dependent_reads = self._conflict_reads(filled)
-        return found
 
     def _conflict_reads(self, filled: dict[str, int]) -> list[ReadPlan]:
         """A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts
@@ -146,6 +171,8 @@ class _Evaluation:
             for at, each in enumerate(self._written):
                 table = msgspec.structs.replace(each.table, sql_name=f"txstore_new{at}")
                 (result,) = connection.run(f"{loader.select_all_sql(table, each.indexes)} LIMIT {MAX_CHANGED_ROWS}")
+                if result.ntuples >= MAX_CHANGED_ROWS:
+                    raise _too_many_changes()
                 candidates = loader.parse_rows(result, table, each.indexes, set())
                 if table.has_hidden_key:
                     loader.assign_hidden_keys(table, candidates, self._work.seed)
@@ -167,16 +194,18 @@ class _Evaluation:
         work, connection = self._work, self._database.connection
         free = self._unlocked()
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
-        returned, count = connection.execute(sql, self._params(), MAX_BYTES)
-        found = self._result(returned, count)
+        found = self._result(sql)
         found.locked = self._locked(free)
         if self._written:
             loader.reset_times(connection, self._plan.times)
-            changed = self._changes(before)
-            found.dependent_reads = changes.dependent_reads(work.context, self._plan, changed)
-            found.checks = changes.checks(work.context, self._plan, changed)
-            found.steps = encoded_steps(work.context, list(changed.values()))
+            self._add_changes(found, before)
         return found
+
+    def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+        context, changed = self._work.context, self._changes(before)
+        found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
+        found.checks = changes.checks(context, self._plan, changed)
+        found.steps = encoded_steps(context, list(changed.values()))
 
     def _unlocked(self) -> list[Result]:
         """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
@@ -209,46 +238,104 @@ class _Evaluation:
         """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
         until one of them has refused a stored row."""
         if not self._work.gathered.is_restore:
-            with suppress(BadRequest, ConstraintViolation, NotSupported, TooLarge):
+            try:
                 return self._try_to_fill(suspends=False)
+            except (BadRequest, ConstraintViolation, NotSupported, TooLarge):
+                if not self._database.connection.is_open:
+                    raise
         self._database.roll_back()
-        for stored, table_rows in zip(self._plan.tables, self._rows, strict=True):
-            self._database.load(loader.named_in(self._database.entries, stored.table, table_rows))
+        for at, stored in enumerate(self._plan.tables):
+            for batch in self._batches(at):
+                self._database.load(loader.named_in(self._database.entries, stored.table, batch))
         try:
             return self._try_to_fill(suspends=True)
         except (BadRequest, TooLarge):
-            for stored, table_rows in zip(self._plan.tables, self._rows, strict=True):
-                report_damage(self._database, stored.table, table_rows)
+            for at, stored in enumerate(self._plan.tables if self._database.connection.is_open else ()):
+                for batch in self._batches(at):
+                    with suppress(ConstraintViolation):  # a projection has left out a column that is NOT NULL
+                        report_damage(self._database, stored.table, batch)
             raise
 
+    def _batches(self, at: int) -> Iterator[list[Row]]:
+        if self._rows[at]:
+            yield self._rows[at]
+
     def _try_to_fill(self, suspends: bool) -> list[Result]:
-        plan, work = self._plan, self._work
+        plan = self._plan
         fills = [
             loader.copy_in(each.table, table_rows)
             for each, table_rows in zip(plan.tables, self._rows, strict=True)
             if table_rows
         ]
-        script = [
-            "BEGIN; SET CONSTRAINTS ALL DEFERRED",
-            self._database.staged_indexes_sql(each.table for each in self._written),
-        ]
+        script = [self._begin_sql()]
         script += [loader.suspend_rules_sql(each.table for each in plan.tables)] if suspends else []
         script += [statement for statement, _ in fills]
         script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
-        if suspends and not work.gathered.is_restore:
-            written = [plan.tables[at].table for at in plan.written]
-            script.append(loader.resume_rules_sql(written, plan.resolves_conflicts))
-        script += [loader.set_clock_sql(work.gathered.values[-1], work.gathered.session, work.gathered.statement_us)]
+        script += [self._resume_sql() if suspends else "", self._session_sql()]
+        return self._database.connection.run("; ".join(script), [data for _, data in fills])
+
+    def _begin_sql(self) -> str:
+        staged = self._database.staged_indexes_sql(each.table for each in self._written)
+        return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
+
+    def _resume_sql(self, skipped: str = "'{}'") -> str:
+        plan, written = self._plan, [self._plan.tables[at].table for at in self._plan.written]
+        return (
+            "" if self._work.gathered.is_restore else loader.resume_rules_sql(written, plan.resolves_conflicts, skipped)
+        )
+
+    def _session_sql(self) -> str:
+        plan, work = self._plan, self._work
+        script = [loader.set_clock_sql(work.gathered.values[-1], work.gathered.session, work.gathered.statement_us)]
         script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
-        script += [loader.time_settings_sql(plan.times)]
-        return self._database.connection.run("; ".join(script), [data for _, data in fills])
+        return "; ".join([*script, loader.time_settings_sql(plan.times)])
 
-    def _result(self, returned: Cells, count: int) -> GatherResult:
+    def _result(self, sql: str) -> GatherResult:
+        """Runs the statement, and returns the first page of its result. The others go to files."""
+        connection, spool = self._database.connection, self._work.spool
+        pages = self._pages(sql)
+        first, has_more = next(pages)
+        for number, (page, is_followed) in enumerate(pages, 1):
+            self._spooled_pages = number
+            assert spool is not None, "only a spooled result has several pages"
+            try:
+                encoded = self._encode(page, len(page), number + 1 if is_followed else 0).result
+                space.write(msgspec.structs.replace(spool, page=number).file, bytes(encoded))
+            except BaseException:
+                connection.abort()
+                raise
+        count = len(first) if has_more and not self._plan.written else connection.row_count
+        found = self._encode(first, count, int(has_more))
+        found.row_count += connection.row_count - count
+        return found
+
+    def _pages(self, sql: str) -> Iterator[tuple[Cells, bool]]:
+        """Yields each page, and whether another one follows."""
+        connection, is_spooled = self._database.connection, self._work.spool is not None
+        page: Cells = []
+        total = 0
+        for row in chain.from_iterable(connection.stream(sql, self._params(), self.chunk_rows)):
+            size = size_of(row)
+            if is_spooled and page and (len(page) >= SPOOL_ROWS or total + size > SPOOL_BYTES):
+                yield page, True
+                page, total = [], 0
+            page.append(row)
+            total += size
+            if total > MAX_BYTES:
+                connection.abort()
+                raise self._too_large()
+        yield page, False
+
+    def _too_large(self) -> TooLarge:
+        could_spool = self._work.gathered.may_spool and self._work.spool is None
+        return overflow(str(result_too_large())) if could_spool else result_too_large()
+
+    def _encode(self, returned: Cells, count: int, next_page: int) -> GatherResult:
         work = self._work
         kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
         parsers = [types.result_parser(kind) for kind in kinds]
@@ -262,9 +349,11 @@ class _Evaluation:
             for row in returned
         ]
         result.row_count += count
+        if work.spool is not None and next_page:
+            result.next = SPOOLED + msgspec.msgpack.encode(msgspec.structs.replace(work.spool, page=next_page))
         encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
         if len(encoded) > 2 * MAX_BYTES or (work.prior_result and len(encoded) > MAX_BYTES):
-            raise TooLarge(f"a result has at most {MAX_BYTES} bytes: ask for less at once")
+            raise self._too_large()
         return GatherResult(msgspec.Raw(encoded), result.row_count)
 
     def _changes(self, before: list[Result]) -> Deltas:
@@ -284,10 +373,12 @@ class _Evaluation:
         found: Deltas = {}
         self._added = 0
         for at, stored, old, new in zip(self._plan.written, self._written, before, after, strict=False):
-            found |= self._compare(stored, self._rows[at], old, new)
+            found |= self._compare(stored, self._rows[at], old, new, self._work.seed)
         return found
 
-    def _compare(self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result) -> Deltas:
+    def _compare(
+        self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, key_prefix: bytes
+    ) -> Deltas:
         """A changed row has another place in its table."""
         table = stored.table
         removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
@@ -299,7 +390,7 @@ class _Evaluation:
             loader.refuse_unreadable(self._database.connection, table)
         if table.has_hidden_key:
             loader.restore_hidden_keys(table, removed, gathered)
-            loader.assign_hidden_keys(table, added, self._work.seed)
+            loader.assign_hidden_keys(table, added, key_prefix)
             loader.keep_hidden_keys(self._database.connection, table, removed, added)
         return _as_changes(stored, removed, added)
 
@@ -338,8 +429,8 @@ def encoded_steps(context: ReadContext, changed: list[TableDelta]) -> list[msgsp
 
 
 def _too_many_changes() -> TooLarge:
-    message = f"this statement cannot run page by page, so it may change {MAX_CHANGED_ROWS} rows or"
-    return TooLarge(f"{message} {MAX_CHANGED_BYTES >> 20} MiB at most: split it into several statements")
+    message = f"this statement may change {MAX_CHANGED_ROWS} rows or {MAX_CHANGED_BYTES >> 20} MiB at once"
+    return overflow(f"{message}; it had no effect. Split it into several statements")
 
 
 def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) -> str:

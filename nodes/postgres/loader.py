@@ -88,9 +88,10 @@ def suspend_rules_sql(tables: Iterable[TableDef]) -> str:
     return f"CALL txstore_suspend({rules_sql(tables)})"
 
 
-def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool = False) -> str:
-    """Returns the statement after which new rows of the `written` tables are validated again."""
-    return f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts})"
+def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool = False, skipped: str = "'{}'") -> str:
+    """Returns the statement after which new rows of the `written` tables are validated again. `skipped` is an
+    expression for the ids of indexes that are not needed."""
+    return f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})"
 
 
 def _array(entries: Iterable[TableDef]) -> str:

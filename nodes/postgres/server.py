@@ -35,7 +35,6 @@ from nodes.postgres.connection import shrink_abandoned
 VERSION = "18"
 SETUP = Path(__file__).with_name("setup.sql")
 MAX_MEMORY_BYTES = 1 << 30  # of memory, for each of its processes
-MAX_FILE_BYTES = 256 << 20  # this stops a statement that keeps adding rows to a table
 RESTART_DELAY_S = 0.5  # the least time between two starts
 WATCH_S = 1.0  # how often the supervisor looks whether the server's files still exist, and for abandoned databases
 SETTINGS = {
@@ -45,7 +44,7 @@ SETTINGS = {
     "wal_writer_delay": "10s", "bgwriter_delay": "10s", "autovacuum": "off", "io_method": "sync", "jit": "off",
     "max_logical_replication_workers": 0, "max_worker_processes": 0, "max_parallel_workers_per_gather": 0,
     "track_activities": "off", "track_counts": "off", "update_process_title": "off", "shared_buffers": "16MB",
-    "dynamic_shared_memory_type": "mmap", "work_mem": "32MB", "temp_file_limit": "256MB",
+    "dynamic_shared_memory_type": "mmap", "work_mem": "32MB",
     "max_locks_per_transaction": 512, "client_connection_check_interval": "50ms", "default_statistics_target": 10,
     "TimeZone": "UTC", "DateStyle": "ISO", "search_path": "public", "debug_pretty_print": "off",
 }  # fmt: skip
@@ -195,7 +194,6 @@ class PostgresServer:
             os.setgid(self._user.pw_gid)
             os.setuid(self._user.pw_uid)
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
-        resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_FILE_BYTES, MAX_FILE_BYTES))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         signal.signal(signal.SIGQUIT, signal.SIG_DFL)  # a background job ignores it, so an early one would be lost
         ctypes.CDLL(None).prctl(_PARENT_DEATH_SIGNAL, signal.SIGQUIT)

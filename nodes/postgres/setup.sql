@@ -214,6 +214,11 @@ END $$;
 CREATE TABLE pg_catalog.txstore_loaded (name text PRIMARY KEY, entry jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_loaded OWNER TO txstore;
 
+-- Lists the cached tables (table_cache.py). `changes` counts rows since the last VACUUM.
+CREATE TABLE pg_catalog.txstore_cached (
+    relation regclass, id int8 PRIMARY KEY, version int8, changed_ts int8, ts int8, pages int8, changes int8);
+ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
+
 -- Takes over a database, unless the session of a worker that was killed is still working in it.
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
@@ -320,9 +325,10 @@ CREATE PROCEDURE pg_catalog.txstore_resume_constraints() SECURITY DEFINER LANGUA
 
 -- Makes the suspended rules apply to the rows that are written from now on. An index that cannot hold the present rows
 -- stays suspended, and gets a substitute if its table is to be `written`.
-CREATE PROCEDURE pg_catalog.txstore_resume(written regclass[], resolves_conflicts bool) LANGUAGE plpgsql AS $$
+-- The `skipped` indexes stay suspended too.
+CREATE PROCEDURE pg_catalog.txstore_resume(written regclass[], resolves_conflicts bool, skipped oid[]) LANGUAGE plpgsql AS $$
 DECLARE each pg_index; BEGIN
-    FOR each IN SELECT * FROM pg_index WHERE NOT indislive LOOP BEGIN
+    FOR each IN SELECT * FROM pg_index WHERE NOT indislive AND indexrelid <> ALL(skipped) LOOP BEGIN
         EXECUTE format('REINDEX INDEX %s', each.indexrelid::regclass);
     EXCEPTION WHEN OTHERS THEN
         IF each.indrelid = ANY(written) THEN CALL txstore_substitute(each, resolves_conflicts); END IF;
@@ -335,6 +341,16 @@ CREATE FUNCTION pg_catalog.txstore_indexed(index pg_index) RETURNS SETOF int2 ST
     SELECT attnum FROM pg_attribute WHERE attrelid = index.indrelid AND attnum > 0 AND NOT attisdropped
         AND (attnum = ANY(index.indkey)
             OR concat(index.indexprs, index.indpred) ~ (':varattno (0|' || attnum || ') ')) $$;
+
+-- Returns all indexes of a table but its B-trees over these columns.
+CREATE FUNCTION pg_catalog.txstore_other_indexes(target regclass, columns int2[]) RETURNS oid[] STABLE LANGUAGE sql AS $$
+    SELECT ARRAY(SELECT indexrelid FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam
+        WHERE indrelid = target AND NOT (amname = 'btree' AND columns @> ARRAY(SELECT txstore_indexed(i)))) $$;
+
+-- Lets all but the `loaded` columns of a table be NULL, until the rollback.
+CREATE PROCEDURE pg_catalog.txstore_allow_nulls(target regclass, loaded int2[]) SECURITY DEFINER LANGUAGE sql
+    SET search_path = pg_catalog, pg_temp AS
+    $$ UPDATE pg_attribute SET attnotnull = false WHERE attrelid = target AND attnum > 0 AND attnum <> ALL(loaded) $$;
 
 CREATE FUNCTION pg_catalog.txstore_fingerprint(fields record) RETURNS text IMMUTABLE LANGUAGE plpgsql
     SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS

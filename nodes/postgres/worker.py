@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import msgspec
@@ -17,6 +16,7 @@ from nodes.core.engine import Evaluator
 from nodes.postgres.analysis import analyse
 from nodes.postgres.connection import PostgresConnection, PostgresLost
 from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.temp_files import CACHE_DATABASE, space
 from nodes.sql.binding import Binder
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.legacy import upgrade_entry
@@ -37,7 +37,6 @@ class _WorkerState:
     """Holds what this process keeps between tasks."""
 
     def __init__(self) -> None:
-        self.socket_dir = Path()  # of the server; it is set before the first task
         self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
         self.on_maintenance: Callable[[bool], None] = lambda begins: None
         self.database: EmbeddedDatabase | None = None
@@ -71,14 +70,32 @@ class _WorkerState:
             self.database_name = ""
             self.disconnect()
 
+    @contextmanager
+    def in_cache(self, evaluator: Evaluator) -> Iterator[EmbeddedDatabase]:
+        """Yields the database of table_cache.py, whose lock the caller holds. Other workers add entries to it, and
+        drop some when the catalog has changed. The connection stays, because the next task may well be similar."""
+        self.database_name = CACHE_DATABASE
+        if self.synced != (evaluator, evaluator.catalog_version, 0):
+            self.disconnect()
+        try:
+            self.connected().read_loaded()
+            yield self.database_for(evaluator, 0)
+        finally:
+            self.database_name = ""
+            if self.database is not None and self.database.connection.is_bloated:
+                self.disconnect()
+
     def connected(self) -> EmbeddedDatabase:
+        if self.database is not None and self.database.connection.database != self.database_name:
+            self.disconnect()
         if self.database is None or not self.database.connection.is_open:
             self.disconnect()
             # A user waits only for that user's own queries.
-            with nullcontext() if self.database_name else self.maintenance():
-                connection = PostgresConnection(self.socket_dir, self.database_name)
+            is_for_tools = self.database_name not in ("", CACHE_DATABASE)
+            with nullcontext() if is_for_tools else self.maintenance():
+                connection = PostgresConnection(space.root, self.database_name)
                 self.on_connected(connection.pid)
-                self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools=bool(self.database_name))
+                self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
         return self.database
 
     def database_for(self, evaluator: Evaluator, catalog_ts: int) -> EmbeddedDatabase:

@@ -436,7 +436,7 @@ def serve(config: Config) -> int:
         return EXIT_NOT_A_MEMBER
     gc.disable()  # startup creates only long-lived objects
     try:
-        fork_server = ForkServer()  # before this process has threads
+        fork_server = ForkServer(config.constants)  # before this process has threads
         with ExitStack() as cleanup, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
 
             async def run() -> int:

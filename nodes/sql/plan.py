@@ -167,6 +167,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     that it certainly takes: 0 if it only looks at it, and -1 if that is unknown. A write may run page by page over the
     rows of the scan `paged_scan`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
     deleted and inserted again. If it `reads_catalogs`, it uses no table of a user, and changes nothing.
+    `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
     """
 
     sql: str
@@ -185,6 +186,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     may_replace_rows: bool = False
     reads_catalogs: bool = False
     times: TimeSettings = DEFAULT_TIMES
+    projections: dict[int, tuple[int, ...]] = {}
 
     @property
     def skip_locked_scans(self) -> list[Scan]:
@@ -252,6 +254,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     statement_us: int = 0
     session: str = ""
     lock_timeout_ms: int = 0
+    may_spool: bool = False
 
 
 class BoundStatement(msgspec.Struct, array_like=True):

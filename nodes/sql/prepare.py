@@ -8,7 +8,8 @@ from typing import Protocol
 
 from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_shard, invalid_cursor
-from nodes.sql.plan import BoundStatement, PreparedRequest
+from nodes.sql.gather.planner import uses_index
+from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
 from nodes.sql.schema import TableDef
 from nodes.sql.text import style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
@@ -129,16 +130,12 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     if bound.gathered is not None:
         bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
+        bound.gathered.is_restore = statement.is_restore
+        bound.gathered.may_spool = statement.may_spool or statement.page is not None
     bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
     bound.from_json = statement.from_json and not statement.as_text
-    if statement.page is not None and statement.page.shard:
-        check_shard(statement.page.shard, shards, None if bound.gathered is None else bound.gathered.plan)
-    if statement.page is not None and bound.gathered is not None and bound.gathered.plan.stream is not None:
-        bound.gathered.page, bound.fragments = statement.page, {}
-    elif statement.page is not None and statement.page.after:
-        raise invalid_cursor()
-    if bound.gathered is not None:
-        bound.gathered.is_restore = statement.is_restore
+    if statement.page is not None or statement.in_pages:
+        _choose_paging(statement, bound, shards)
     for name in binder.plan.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
             bound.reserved_table = name
@@ -146,6 +143,29 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         if name in COORDINATION_TABLES and not statement.is_internal:
             bound.unlockable_table = name
     return bound
+
+
+def _choose_paging(statement: Statement, bound: BoundStatement, shards: int) -> None:
+    """Such a SELECT has a gathered plan even if the shards could run it."""
+    page, gathered = statement.page, bound.gathered
+    if page is not None and page.shard:
+        check_shard(page.shard, shards, None if gathered is None else gathered.plan)
+    if page is not None and gathered is not None and _is_streamed(gathered.plan, statement.may_spool):
+        gathered.page, bound.fragments = page, {}
+    elif page is not None and page.after:
+        raise invalid_cursor()
+    elif gathered is not None and statement.in_pages:
+        bound.fragments = {}
+    elif gathered is not None and bound.fragments and not uses_index(gathered.plan):
+        bound.gathered = None
+
+
+def _is_streamed(plan: GatherPlan, may_spool: bool) -> bool:
+    """In another order than that of the key, the shards would sort the table again for each page."""
+    if plan.stream is None:
+        return False
+    key, order = plan.tables[plan.scans[plan.stream.scan].table].table.primary_key, plan.stream.order
+    return not may_spool or tuple([each.column for each in order]) == key
 
 
 def may_be_stale(error: StoreError) -> bool:

@@ -17,8 +17,9 @@ import socket
 import traceback
 from contextlib import suppress
 
+from nodes.constants import Constants
 from nodes.postgres.server import PostgresServer
-from nodes.postgres.worker import process
+from nodes.postgres.temp_files import space
 from nodes.workers.priority import NICENESS
 from nodes.workers.process import serve
 
@@ -29,9 +30,9 @@ CLOSE_TIMEOUT_MS = 2_000
 class ForkServer:
     """It must be created while the process has only one thread. Raises OSError if PostgreSQL is missing."""
 
-    def __init__(self) -> None:
+    def __init__(self, constants: Constants) -> None:
         server = PostgresServer()
-        process.socket_dir = server.socket_dir
+        space.root, space.constants = server.socket_dir, constants
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._exit_pipe, write_fd = os.pipe()  # the fork server and its children hold this end while they run
         gc.freeze()  # a collection would write to every shared page

@@ -12,6 +12,9 @@ from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
 from nodes.postgres import ddl, evaluation
+from nodes.postgres.spilled import EvaluateSpilled
+from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
+from nodes.postgres.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
 from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
 from nodes.sql.gather.constraints import ConstraintCheck
@@ -81,7 +84,8 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
     work: (
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
-        | ddl.BackfillPage | WarmUp | MergeChanges
+        | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
+        | FillCopy | ReadCache | CleanCache
     )  # fmt: skip
 
 

@@ -43,6 +43,16 @@ PATHS = {
         *(f"nodes.gateway.execution.statements:{size}=-1" for size in _SIZES),
     ],
 }
+# With these, a few rows take the paths of large statements.
+LARGE_PATHS = {
+    "spilled": [
+        "spill_rows=3",
+        "nodes.postgres.evaluation:MAX_CHANGED_ROWS=3",
+        "nodes.postgres.spilled:BATCH_ROWS=2",
+        "nodes.gateway.execution.table_cache:MIN_LARGE_READS=1000000000",
+    ],
+    "cached": ["spill_rows=3", "table_cache_rows=1", "nodes.gateway.execution.table_cache:MIN_LARGE_READS=1"],
+}
 
 _CONTROL = re.compile(r"(BEGIN|COMMIT|ROLLBACK)|(SAVEPOINT|ROLLBACK TO|RELEASE)(?: SAVEPOINT)? (\S+)")
 _TYPE_NAMES = {
@@ -218,9 +228,11 @@ def gathered(sql: str) -> str:
 
 @contextmanager
 def store(constants: Sequence[str] = (), history_kept_ms: int = HISTORY_KEPT_MS) -> Iterator[StoreClient]:
-    """Starts a node with `constants` as in node.py. Its directory stays if the block fails."""
-    wrapper = [sys.executable, "-m", "tests.sql.node", *constants]
-    options = {"wrapper": wrapper, "constants": {"history_kept_ms": history_kept_ms}}
+    """Starts a node with `constants` as in node.py, or as `name=value` for its configuration. Its directory stays if
+    the block fails."""
+    wrapper = [sys.executable, "-m", "tests.sql.node", *(each for each in constants if ":" in each)]
+    configured = {name: int(value) for name, value in (each.split("=") for each in constants if ":" not in each)}
+    options = {"wrapper": wrapper, "constants": {"history_kept_ms": history_kept_ms, **configured}}
     with (
         running_cluster(Path(tempfile.mkdtemp(prefix="txstore-sql-")), nodes=1, replicas=1, **options) as cluster,
         cluster.client() as client,

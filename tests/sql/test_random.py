@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from tests.sql.differential import PATHS, database_pair
+from tests.sql.differential import LARGE_PATHS, PATHS, database_pair
 from tests.sql.fuzz.all_types import SAMPLES, USER_TYPES
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.sql.fuzz.storage import CYCLE, StorageRound
@@ -68,6 +68,15 @@ def test_every_type_of_postgresql_has_samples(tiny):
 @pytest.mark.parametrize("kind", [Round, StorageRound])
 def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed, kind):
     kind(tiny, seed + list(PATHS).index(path)).run()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("large_path", LARGE_PATHS)
+def test_the_paths_of_large_statements_agree_with_postgresql(large_path, seed):
+    with database_pair([*TINY_LIMITS, *LARGE_PATHS[large_path]], HISTORY_KEPT_MS) as databases:
+        Round(databases, seed).run()
+        StorageRound(databases, seed).run()
 
 
 @pytest.mark.long

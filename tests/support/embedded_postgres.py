@@ -15,7 +15,8 @@ from pathlib import Path
 import nodes
 from nodes.postgres.analysis import analyse
 from nodes.postgres.ddl import PlanDdl
-from nodes.postgres.worker import process, with_database
+from nodes.postgres.temp_files import space
+from nodes.postgres.worker import with_database
 from nodes.sql.binding import Binder
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.plan import BoundStatement, Plan
@@ -42,7 +43,7 @@ def start() -> None:
     assert child.stdout is not None, "it is a pipe"
     directory = child.stdout.readline().decode().strip()
     assert directory, "the embedded PostgreSQL does not start"
-    process.socket_dir = Path(directory)
+    space.root = Path(directory)
 
 
 def empty() -> None:

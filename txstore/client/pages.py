@@ -43,7 +43,7 @@ def next_cursor(request: Request, reply: Reply, shard: str = "") -> str:
     """Returns "" after the last page."""
     following = reply.results[0].next
     after = "" if following == END_OF_SHARD else base64.urlsafe_b64encode(following).decode().rstrip("=")
-    return after and f"{reply.ts}.{_checksum(request, shard)}.{after}"
+    return after and f"{reply.ts or 1}.{_checksum(request, shard)}.{after}"
 
 
 def _checksum(request: Request, shard: str) -> str:

@@ -22,6 +22,7 @@ VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
 
 MAX_DEPTH = 100  # of lists and dicts in a value
 IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
+ASK_FOR_PAGES = "ask_for_pages"  # this one asks it to send a statement that `may_spool` again with a `page`
 MAX_STALENESS_MS = 3_600_000
 PAGE_ROWS, MAX_PAGE_ROWS = 5_000, 50_000
 
@@ -53,6 +54,7 @@ class PageRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 END_OF_SHARD = b"\0"
+SPOOLED = b"\1"  # begins the cursor of a result that a node keeps on disk; asking for 0 rows deletes that
 FIRST_TYPE_ID = 1 << 30
 
 
@@ -78,7 +80,7 @@ class Statement(msgspec.Struct, array_like=True):
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `is_internal` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
     repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
-    The gateway sets it for an INSERT with a long key.
+    The gateway sets it for an INSERT with a long key, and for a SELECT that is too large for the shards.
 
     If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
 
@@ -110,6 +112,7 @@ class Statement(msgspec.Struct, array_like=True):
     statement_us: int = 0
     session: str = ""
     lock_timeout_ms: int = 0
+    may_spool: bool = False  # a large result may have a `next`, even without a `page`
 
 
 class Request(msgspec.Struct, array_like=True):

@@ -42,10 +42,22 @@ from nodes.messages import (
     GatewayStatusResponse,
     MoveLeaderRequest,
     MoveLeaderResponse,
+    SpoolRequest,
+    SpoolResponse,
 )
+from nodes.sql.gather.pages import spool_lost
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, UNDECIDED, Leadership, NodeRemovals, TxnStatus
+from txstore.protocol.requests import (
+    ABORTED,
+    ACTIVE,
+    COMMITTED,
+    UNDECIDED,
+    Leadership,
+    NodeRemovals,
+    PageRequest,
+    TxnStatus,
+)
 
 RESEND_TICKS = 10
 
@@ -65,6 +77,7 @@ RESPONSES = (
     AdminResponse,
     GatewayStatusResponse,
     TableChanged,
+    SpoolResponse,
 )
 
 
@@ -151,6 +164,40 @@ class WatchRpc(Rpc):
 
     def on_response(self, message: TableChanged) -> None:
         self.end(message, None)
+
+
+class SpoolRpc(Rpc):
+    """Asks `node` for a page of a result that it keeps, and ends with the encoded Result."""
+
+    response_type = SpoolResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        request_id: int,
+        node: int,
+        page: PageRequest,
+        user: int,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._node = node
+        super().__init__(host, "", SpoolRequest(request_id, page, user), deadline, callback)
+
+    def _send(self) -> None:
+        self._sent_at = self._host.now
+        if self._host.is_connected(self._node):
+            self._host.send(self._node, GATEWAY, self._message)
+
+    def tick(self) -> None:
+        is_due = self._host.now - self._sent_at >= 4 * RESEND_TICKS  # a page takes longer than other answers
+        if self._host.now >= self._deadline or (is_due and not self._host.is_connected(self._node)):
+            self.end(None, spool_lost(f"{ids.node_name(self._node)} has it, and does not answer"))
+        elif is_due:
+            self._send()
+
+    def on_response(self, message: SpoolResponse) -> None:
+        self.end(message.result, None if message.error is None else StoreError.of(message.error))
 
 
 class TransferLeaderRpc(Rpc):
@@ -418,6 +465,9 @@ class RpcClient:
         shards = [f"s{number}" for number in range(1, self._host.shards + 1)]
         rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, on_done) for shard in shards])
         return stop
+
+    def fetch_spooled(self, node: int, page: PageRequest, user: int, deadline: int, callback: RpcCallback) -> None:
+        self._start(SpoolRpc, (node, page, user), deadline, callback)
 
     def transfer_leader(
         self, group: str, to: int, timeout_ms: int, callback: Callable[[Leadership | StoreError], None]

@@ -40,6 +40,7 @@ class SnapshotAccess:
         self, reads: ReadRouter, user: int, as_of: AsOf | None = None, staleness: StalenessBound | None = None
     ) -> None:
         self.ts = 0
+        self.is_single_statement = False
         self.shards: set[str] = set()
         self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
 
@@ -50,6 +51,14 @@ class SnapshotAccess:
         self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user)
         self.shards.update(rows)
         return rows
+
+    def restart(self) -> bool:
+        """Lets the next round take a fresh snapshot. Returns False if the client or another statement needs this
+        one."""
+        if self._as_of is not None or not self.is_single_statement:
+            return False
+        self.ts, self._staleness = 0, None
+        return True
 
 
 class LockingAccess:
@@ -92,16 +101,16 @@ class LockingAccess:
         raise failure
 
     @contextmanager
-    def atomic(self) -> Iterator[None]:
+    def atomic(self, name: str = _STATEMENT_SAVEPOINT) -> Iterator[None]:
         """Undoes all steps of the block if it fails."""
-        self.savepoint(_STATEMENT_SAVEPOINT)
+        self.savepoint(name)
         try:
             yield
         except (StalePlan, StoreError):
-            self.rollback_to(_STATEMENT_SAVEPOINT)
+            self.rollback_to(name)
             raise
         finally:
-            self.session.savepoints.pop(_STATEMENT_SAVEPOINT, None)
+            self.session.savepoints.pop(name, None)
 
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)

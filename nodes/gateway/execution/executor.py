@@ -132,10 +132,10 @@ class Executor:
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:
-    """Returns whether the shards have refused an UPDATE or a DELETE that may succeed page by page."""
-    has_write = any(bound.kind in ("update", "delete") and bound.fragments for bound in bounds)
-    is_too_large = "changes" in error.info.detail or error.info.sqlstate == OUT_OF_MEMORY
-    return is_too_large and has_write and not statements[0].in_pages
+    """Returns whether the shards have refused a statement that may succeed if PostgreSQL runs it, page by page."""
+    has_search = any(bound.kind in ("select", "update", "delete") and bound.fragments for bound in bounds)
+    is_too_large = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
+    return is_too_large and has_search and not all(each.in_pages for each in statements)
 
 
 def in_pages(statements: list[Statement]) -> list[Statement]:

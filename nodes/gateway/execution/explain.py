@@ -24,9 +24,10 @@ def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
         lines.append(f"Read {read_plan.table.name}, {read_plan.access_path} ({figures})")
         for shard, fragments in read_plan.parts.items():
             count = sum(batch.found for batch in batches if batch.shard == shard)
-            lines.append(f"  {shard}: {'; '.join(map(_condition_text, fragments))} (rows={count})")
+            conditions = [_condition_text(each, read_plan.limit > 0) for each in fragments]
+            lines.append(f"  {shard}: {'; '.join(conditions)} (rows={count})")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
-    return _result([*lines[:MAX_LINES], "PostgreSQL evaluates the gathered rows", *(f"  {line}" for (line,) in rows)])
+    return _result([*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}", *(f"  {line}" for (line,) in rows)])
 
 
 async def direct(reads: ShardReads, bound: BoundStatement) -> Result:
@@ -45,8 +46,11 @@ async def direct(reads: ShardReads, bound: BoundStatement) -> Result:
     return _result([title, *lines, *merge])
 
 
-def _condition_text(fragment: Fragment) -> str:
-    return _short(fragment.sql[fragment.condition[0] :].removesuffix("))").strip() or "all rows")
+def _condition_text(fragment: Fragment, has_limit: bool) -> str:
+    start, end = fragment.condition
+    return _short(
+        (fragment.sql[start:].removesuffix("))") if has_limit else fragment.sql[start:end]).strip() or "all rows"
+    )
 
 
 def _short(sql: str) -> str:

@@ -6,6 +6,9 @@
 
 Every read belongs to the transaction. So the statement is serializable without lock rules of its own.
 
+A statement is tried in memory first. If it overflows, it starts over on the node's cached tables (table_cache.py), or
+else through temporary files (`SpillingExecutor`).
+
 SKIP LOCKED is the exception. Its scans only peek at the rows that are free, and PostgreSQL chooses among them. Those
 that it has locked are then locked on their shards, before any write. If one is taken or changed, all begins again.
 """
@@ -17,25 +20,38 @@ from typing import Any
 
 import msgspec
 
+from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.shard_reads import Fetched, RowBatch, ShardReads, TablePages, too_many_rows
+from nodes.gateway.execution.shard_reads import (
+    Fetched,
+    IndexUnusable,
+    RowBatch,
+    ShardReads,
+    TablePages,
+    TableScan,
+    too_many_rows,
+)
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.spilled import EvaluateSpilled
+from nodes.postgres.temp_files import ReadTempFile, WriteTempFile
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.pages import NextRows, PageCursor, read_cursor
+from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows
-from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, TopN
-from nodes.sql.schema import SKIP_LOCKED
+from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
+from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, Result
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
+MAX_UNSPILLED_BYTES = 8 << 20  # a spilling statement keeps small tables in memory
+PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
 GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
 
 
@@ -66,17 +82,31 @@ class GatherExecutor:
             catalog_ts,
         )
         self._plan = gathered.plan
-        self._context = ReadContext(number, gateway.host.shards)
+        self._may_spill = not self._plan.skip_locked_scans and not (
+            gathered.page and (gathered.page.after or gathered.page.shard)
+        )
+        max_rows = gateway.host.constants.spill_rows if self._may_spill and gathered.page is None else 0
+        self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
+        self._spools: list[str] = []  # the directories that may hold results
         self._checks: list[ConstraintCheck] = []
         self._needed = 0  # the rows that LIMIT and OFFSET take together
 
     async def run(self) -> msgspec.Raw:
         """Returns the encoded Result. Raises StalePlan, IndexUnusable if the shards should run the statement
         themselves, or the error for the client."""
-        is_paged = self._plan.paged_scan >= 0 and not self._bound.is_explained
+        try:
+            found = await self._run_and_check()
+            if found.spooled_pages:
+                self._gateway.spool.keep(self._spools.pop(), self._reads.user, found.spooled_pages)
+            return found.result
+        finally:
+            for directory in self._spools:
+                self._gateway.spool.delete(directory)
+
+    async def _run_and_check(self) -> GatherResult:
         try:
             with self._inherit_priority():
-                found = await (self._in_pages() if is_paged else self._run_unpaged())
+                found = await self._run_at_any_size()
         except (BadRequest, ConstraintViolation) as error:
             found = GatherResult(error=error.info)
         await self._reads.validate_plan()  # an outdated plan may also have caused the error
@@ -88,7 +118,68 @@ class GatherExecutor:
         self._bound.row_count = found.row_count
         if 0 <= self._bound.expect_rows != found.row_count and not self._bound.is_explained:
             raise ExpectationFailed.of_rows(self._bound.expect_rows, found.row_count)
-        return found.result
+        return found
+
+    async def _run_at_any_size(self) -> GatherResult:
+        cache, bound, reads = self._gateway.table_cache, self._bound, self._reads
+        may_use_cache = self._may_use_cache()
+        found = await self._on_cached_tables() if may_use_cache and cache.was_large(bound.text) else None
+        if found is not None:
+            return found
+        is_large = False
+        try:
+            found = await self._in_memory()
+            is_large = found is None or reads.row_count >= self._gateway.host.constants.table_cache_rows
+            if found is None and may_use_cache and not cache.was_large(bound.text):
+                found = await self._on_cached_tables()
+            if found is None:
+                self._checks.clear()
+                found = await SpillingExecutor(self).run_spilled()
+            return found
+        finally:
+            if is_large and may_use_cache:
+                cache.record_large_read(bound.text, self._plan, reads.user)
+
+    async def _in_memory(self) -> GatherResult | None:
+        """Returns None after an overflow, which leaves no writes behind."""
+        access = self._reads.access
+        try:
+            if self._plan.paged_scan < 0 or self._bound.is_explained or not isinstance(access, LockingAccess):
+                return await self._run_unpaged()
+            with access.atomic(PAGES_SAVEPOINT):
+                return await self._in_pages()
+        except TooLarge as error:
+            if not is_overflow(error.info) or not self._may_spill:
+                raise
+        if self._bound.fragments:
+            raise IndexUnusable
+        return None
+
+    def _may_use_cache(self) -> bool:
+        plan = self._plan
+        if plan.written or plan.sequences or plan.skip_locked_scans or self._catalog_ts or self._bound.catalog >= 0:
+            return False
+        is_locking = self._bound.is_explained and any(scan.writes for scan in plan.scans)
+        return isinstance(self._reads.access, SnapshotAccess) and self._gathered.page is None and not is_locking
+
+    async def _on_cached_tables(self) -> GatherResult | None:
+        cache, reads = self._gateway.table_cache, self._reads
+        if not (copies := cache.copies_for(self._plan)):
+            return None
+        work = self._work(is_last=True, explains=self._bound.is_explained, prior_result=b"")
+        reads.start_over()
+        try:
+            found = await cache.read(copies, reads, work)
+        except StoreError as error:
+            if error.info.sqlstate == "57014" or self._gateway.host.now >= reads.deadline:
+                raise
+            return None
+        if found is None or (found.error is not None and is_overflow(found.error)):
+            return None
+        if found.is_stale:
+            raise StalePlan(0)
+        reads.source = "this node's cached tables"
+        return found
 
     def _inherit_priority(self) -> AbstractContextManager[None]:
         access, ids = self._reads.access, [sequence.id for sequence, _ in self._plan.sequences]
@@ -101,6 +192,8 @@ class GatherExecutor:
         top_n = self._plan.top_n
         wanted, limit = (0, 0) if top_n is None else await self._limits(top_n)
         while True:
+            if limit > GROWTH * self._context.max_rows > 0:
+                limit = 0
             scans = await self._gather(top_n.scan if top_n and limit else -1, limit)
             try:
                 found = await self._evaluate(scans, is_last=True)
@@ -146,6 +239,9 @@ class GatherExecutor:
     async def _write(self, found: GatherResult) -> None:
         await self._reads.write(found.steps)
         self._checks += found.checks
+        for name in found.change_files:
+            content: bytes = await self._reads.compute(ReadTempFile(name))
+            await self._write(msgspec.msgpack.decode(content, type=GatherResult))
 
     async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
         """Returns the rows of each scan. The scan `limited` gets only `limit` rows: the first ones, or a page."""
@@ -161,6 +257,8 @@ class GatherExecutor:
                     locate.limit, locate.order, locate.is_full_order = limit, plan.top_n.order, plan.top_n.is_full_order
                 plans.append(await self._reads.compute(locate))
             found.update(zip(scans, await self._reads.fetch(plans, may_scan=not self._bound.fragments), strict=True))
+            if sum([each.size for each in found.values()]) > 2 * MAX_GATHERED_BYTES:  # scans may share their rows
+                raise too_many_rows([each.table for each in plans])
         return found
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
@@ -168,7 +266,12 @@ class GatherExecutor:
         numbers = [each.source[0] for each in scan.equal if each.source is not None and each.source[0] in found]
         sources = {each: (plan.tables[plan.scans[each].table].table, found[each].packed) for each in numbers}
         context = ReadContext(
-            self._context.statement, self._context.shards, scan.writes, scan.wait, scan.wait == SKIP_LOCKED
+            self._context.statement,
+            self._context.shards,
+            scan.writes,
+            scan.wait,
+            scan.wait == SKIP_LOCKED,
+            self._context.max_rows,
         )
         return PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
 
@@ -180,29 +283,15 @@ class GatherExecutor:
         rows: list[dict[bytes, None]] = [{} for _ in plan.tables]
         for at, fetched in scans.items():
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
-        scanned = [len(table_rows) for table_rows in rows]
+        work = self._work(is_last, explains, prior_result)
+        work.scanned = [len(table_rows) for table_rows in rows]
         ranges = SequenceRanges(self._gateway.sequences, self._gathered, reads.deadline, is_dry_run=bound.is_explained)
         await ranges.begin(reads if self._catalog_ts else None, self._context)
-        seed, as_json = self._gateway.statements.seed(), bound.from_json and is_last and not bound.is_explained
+        has_files = False
         while True:
-            work = EvaluateGathered(
-                self._context,
-                self._gathered,
-                bound.columns,
-                self._bounded(rows),
-                ranges.starts,
-                seed,
-                prior_result,
-                as_json,
-                bound.is_explained,
-                explains,
-                self._catalog_ts,
-                bound.as_text,
-                bound.is_qualified,
-                reads.user,
-                scanned,
-            )
-            found: GatherResult = await reads.compute(work)
+            work.seq_states = ranges.starts
+            found = await self._compute(work, rows)
+            has_files = has_files or found.spooled_pages > 0
             if found.is_stale:
                 raise StalePlan(0)
             if await ranges.extend_if_exhausted(found.seq_states):
@@ -211,11 +300,33 @@ class GatherExecutor:
                 await self._lock_chosen(found, scans)
             if not await self._add_dependent_rows(found, rows):
                 break
+        if work.spool is not None and not has_files:
+            self._spools.pop()
         if found.error is not None and plan.skip_locked_scans and plan.top_n and scans[plan.top_n.scan].is_truncated:
             raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
-        await ranges.store_setval(found.seq_states)
+        if found.error is None or not is_overflow(found.error):
+            await ranges.store_setval(found.seq_states)
         if found.error is not None:
             raise StoreError.of(found.error)
+        return found
+
+    def _work(self, is_last: bool, explains: bool, prior_result: bytes) -> EvaluateGathered:
+        """Returns the task for a worker, still without rows."""
+        bound, seed = self._bound, self._gateway.statements.seed()
+        work = EvaluateGathered(
+            self._context, self._gathered, bound.columns, [[] for _ in self._plan.tables], [], seed, prior_result
+        )
+        work.as_json = bound.from_json and is_last and not bound.is_explained
+        work.as_text, work.is_qualified = bound.as_text, bound.is_qualified
+        work.is_dry_run, work.explains = bound.is_explained, explains
+        work.catalog_ts, work.user = self._catalog_ts, self._reads.user
+        if self._gathered.may_spool and bound.columns and is_last and not prior_result and not explains:
+            work.spool = SpoolCursor(self._gateway.host.node, seed.hex())
+            self._spools.append(work.spool.directory)
+        return work
+
+    async def _compute(self, work: EvaluateGathered, rows: list[dict[bytes, None]]) -> GatherResult:
+        found: GatherResult = await self._reads.compute(msgspec.structs.replace(work, rows=self._bounded(rows)))
         return found
 
     async def _lock_chosen(self, found: GatherResult, scans: dict[int, Fetched]) -> None:
@@ -245,6 +356,108 @@ class GatherExecutor:
         if sum(sizes) > MAX_GATHERED_BYTES:
             raise too_many_rows([self._plan.tables[sizes.index(max(sizes))].table])
         return [list(table_rows) for table_rows in rows]
+
+
+class SpillingExecutor(GatherExecutor):
+    """Runs the statement of `parent` again, with its large tables in temporary files and only the columns that it uses.
+
+    Files must not repeat a row. So they hold the rows of a table's only scan, or else the whole table."""
+
+    def __init__(self, parent: GatherExecutor) -> None:
+        gathered = msgspec.structs.replace(parent._gathered, page=None)
+        super().__init__(
+            parent._gateway, parent._reads, parent._context.statement, parent._bound, gathered, parent._catalog_ts
+        )
+        self._checks, self._spools = parent._checks, parent._spools
+        self._directory = self._gateway.statements.seed().hex()
+        self._files: list[list[str]] = [[] for _ in self._plan.tables]
+        self._complete: set[int] = set()  # the tables whose files have all their rows
+
+    async def run_spilled(self) -> GatherResult:
+        self._reads.start_over()
+        self._reads.source = "the gathered rows, from temporary files"
+        try:
+            scans = await self._read_scans()
+            found = await self._evaluate(scans, is_last=True, explains=self._bound.is_explained)
+            await self._write(found)
+            return found
+        finally:
+            self._gateway.spool.delete(self._directory)
+
+    async def _read_scans(self) -> dict[int, Fetched]:
+        """Returns the rows of the small scans, which restrict later ones."""
+        plan = self._plan
+        found: dict[int, Fetched] = {}
+        for at in [each for scans in plan.rounds for each in scans]:
+            table = plan.scans[at].table
+            if table in self._complete:
+                continue
+            scan = self._scan(self._locate(at, found))
+            page = await scan.next_page()
+            if scan.is_done and page.size + sum([each.size for each in found.values()]) <= MAX_UNSPILLED_BYTES:
+                found[at] = page
+            elif [each.table for each in plan.scans].count(table) == 1:
+                await self._spill(table, scan, page)
+            else:
+                await self._spill_table(table)
+        return found
+
+    def _scan(self, read: PlanRead) -> TableScan:
+        read.projection = self._plan.projections.get(read.scan.table, ())
+        return TableScan(self._reads, read, self._context.max_rows)
+
+    async def _spill_table(self, table: int) -> None:
+        plan, scans = self._plan, [each for each in self._plan.scans if each.table == table]
+        writes = table in plan.written or any(each.writes for each in scans)
+        wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
+        context = ReadContext(self._context.statement, self._context.shards, writes, wait)
+        scan = self._scan(PlanRead(context, plan.tables[table], Scan(table), [], []))
+        page = await scan.next_page()
+        await self._spill(table, scan, page)
+        self._complete.add(table)
+
+    async def _spill(self, table: int, scan: TableScan, page: Fetched) -> None:
+        files = self._files[table]
+        files.clear()
+        while True:
+            if page.packed:
+                files.append(f"{self._directory}/{table}.{len(files)}")
+                await self._reads.compute(WriteTempFile(files[-1], page.packed))
+            if scan.is_done:
+                return
+            page = await scan.next_page()
+
+    async def _compute(self, work: EvaluateGathered, rows: list[dict[bytes, None]]) -> GatherResult:
+        for table in self._complete:
+            rows[table].clear()
+        task = EvaluateSpilled(msgspec.structs.replace(work, rows=self._bounded(rows)), self._files, self._directory)
+        found: GatherResult = await self._reads.compute(task)
+        return found
+
+    async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
+        has_more = False
+        for table, stored in enumerate(self._plan.tables):
+            plans = [each for each in found.dependent_reads if each.table.id == stored.table.id]
+            is_needed, count = stored.table.id in found.needed_tables, len(rows[table])
+            if table in self._complete or not (plans or is_needed):
+                continue
+            if not is_needed and not self._files[table]:
+                is_needed = not await self._add_if_few(plans, table, rows)
+            if is_needed or self._files[table]:
+                rows[table].clear()
+                await self._spill_table(table)
+            has_more = has_more or bool(self._files[table]) or len(rows[table]) > count
+        return has_more
+
+    async def _add_if_few(self, plans: list[ReadPlan], table: int, rows: list[dict[bytes, None]]) -> bool:
+        try:
+            for fetched in await self._reads.fetch(plans):
+                rows[table].update(dict.fromkeys(fetched.packed))
+        except TooLarge as error:
+            if not is_overflow(error.info):
+                raise
+            return False
+        return sum([len(packed) for each in rows for packed in each]) <= MAX_UNSPILLED_BYTES
 
 
 class PageExecutor(GatherExecutor):

@@ -11,7 +11,9 @@ from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.execution.sequences import SequenceAllocator
+from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
+from nodes.gateway.execution.table_cache import TableCache
 from txstore.protocol.requests import Request
 
 
@@ -24,6 +26,8 @@ class Services(ABC):
     rpc: RpcClient
     reads: ReadRouter
     sequences: SequenceAllocator
+    spool: Spool
+    table_cache: TableCache
     statements: StatementProcessor
     statistics: StatementStatistics
 

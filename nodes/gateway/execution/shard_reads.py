@@ -8,18 +8,21 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from nodes.core.limits import MAX_BYTES, overflow
 from nodes.gateway.execution.access import ShardAccess
 from nodes.gateway.execution.statements import StatementProcessor, decoded
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import IndexLookup, TakeTopN
+from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
+from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, Fragment, Lock, ShardRows, TableDef
 from txstore.errors import SnapshotTooOld, TooLarge
 
 CHECKED_BYTES = 32 << 10  # of keys, in one round
 SHRINK_FACTOR = 8  # the factor by which a page gets fewer rows, when it had too many bytes
+FIRST_SCAN_ROWS, SCAN_BYTES = 2_000, 4 << 20
 OUT_OF_MEMORY = "53200"
 
 _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
@@ -45,6 +48,10 @@ class Fetched(NamedTuple):
     @property
     def packed(self) -> PackedRows:
         return [batch.packed for batch in self.batches if batch.found]
+
+    @property
+    def size(self) -> int:
+        return sum([len(batch.packed) for batch in self.batches])
 
     def resume_keys(self, table: TableDef, limit: int) -> dict[str, list[Any]]:
         """Returns the key after which each shard that may have more rows continues."""
@@ -79,7 +86,7 @@ class TablePages:
 
     def shrink(self, error: TooLarge) -> None:
         """Raises the error if a smaller page cannot help."""
-        if self.rows == 1 or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
+        if (self.rows == 1 and not self.is_first_try) or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
             raise error
         self.rows, self.is_first_try = max(1, self.rows // SHRINK_FACTOR), False
 
@@ -99,11 +106,18 @@ class ShardReads:
     ) -> None:
         self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
+        self.row_count = 0
+        self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
-        self._unvalidated = tuple([each for each in entries if each[0] != CATALOG_TABLE])
+        self._unvalidated = self._entries = tuple([each for each in entries if each[0] != CATALOG_TABLE])
 
     async def compute(self, work: Any) -> Any:
         return await self.statements.compute(work, self.user, self.deadline)
+
+    def start_over(self) -> None:
+        """Forgets the earlier rounds, which may have failed, been undone, or used another snapshot."""
+        self._unvalidated = self._entries
+        self.log = None if self.log is None else []
 
     async def validate_plan(self) -> None:
         """Makes sure that a shard has checked the plan. Raises StalePlan."""
@@ -166,11 +180,16 @@ class ShardReads:
         try:
             answers = {shard: iter(each) for shard, each in (await self._run(parts) if parts else {}).items()}
         except TooLarge as error:
-            raise (too_many_rows([each.table for each in plans]) if error.info.sqlstate == "54000" else error) from None
+            is_size = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
+            raise (too_many_rows([each.table for each in plans]) if is_size else error) from None
         found = []
         for plan in plans:
             answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
             batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
+            counts = [batch.found for batch in batches]
+            self.row_count += sum(counts)
+            if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
+                raise too_many_rows([plan.table])
             if self.log is not None:
                 self.log.append((plan, batches, self.statements.clock_us() - begun))
             found.append(await self._truncate(plan, batches))
@@ -199,6 +218,36 @@ class ShardReads:
                 pending.append(msgspec.structs.replace(check, found=fetched.packed))
 
 
+class TableScan:
+    """Reads all rows that `read` describes, in pages of about SCAN_BYTES and at most `max_rows` on each shard."""
+
+    def __init__(self, reads: ShardReads, read: PlanRead, max_rows: int) -> None:
+        self._reads, self._read = reads, read
+        self._pages = TablePages(read.stored.table, range(read.context.shards + 1), max_rows)
+        self._pages.rows = min(max_rows, FIRST_SCAN_ROWS)
+
+    @property
+    def is_done(self) -> bool:
+        return not self._pages.after
+
+    async def next_page(self) -> Fetched:
+        pages = self._pages
+        while True:
+            stored = self._read.stored if pages.is_first_try else IndexedTable(self._read.stored.table)
+            read = msgspec.structs.replace(self._read, stored=stored, limit=pages.rows, after=pages.after)
+            try:
+                plan: ReadPlan = await self._reads.compute(read)
+                (page,) = await self._reads.fetch([plan])
+                if page.size > MAX_BYTES:
+                    raise too_many_rows([stored.table])
+            except TooLarge as error:
+                pages.shrink(error)
+                continue
+            pages.advance(page)
+            pages.rows = min(pages.rows, max(1, read.limit * SCAN_BYTES // max(1, page.size)))
+            return page
+
+
 class IndexUnusable(Exception):
     """An index finds too many rows, or is younger than the snapshot."""
 
@@ -207,4 +256,4 @@ def too_many_rows(tables: list[TableDef]) -> TooLarge:
     names = ", ".join(dict.fromkeys(table.name for table in tables))
     message = f"this statement needs too many rows of {names} in one place; nothing happened. Restrict these tables by"
     advice = "comparisons with their columns, or join them by an indexed column to a table that is restricted"
-    return TooLarge(f"{message} {advice}. EXPLAIN shows what is read")
+    return overflow(f"{message} {advice}. EXPLAIN shows what is read")

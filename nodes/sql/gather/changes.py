@@ -90,7 +90,7 @@ def _fragment(context: ReadContext, table: TableDef, rows: list[Row], locks: lis
 def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:
     """Returns the reads of all rows that might have changed the outcome, had PostgreSQL seen them: rows with which
     a new one conflicts, and the children of parents that are gone."""
-    context = ReadContext(context.statement, context.shards, writes=True)
+    context = ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows)
     found = [each for at in plan.written for each in conflict_reads(context, plan, plan.tables[at], changes)]
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
@@ -102,7 +102,10 @@ def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> 
 
 def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
     """The engine refuses a duplicate by itself, unless the statement resolves conflicts or the keys are hashes."""
-    table, context = stored.table, ReadContext(context.statement, context.shards, writes=True)
+    table, context = (
+        stored.table,
+        ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows),
+    )
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
@@ -145,7 +148,7 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
 
 def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
     """Returns the checks that the changes need once they are written. Raises ConstraintViolation for MATCH FULL."""
-    found = []
+    found, context = [], ReadContext(context.statement, context.shards)
     for stored in (plan.tables[at] for at in plan.written):
         for index in stored.indexes:
             if indexes.detail_of(index).timing != IMMEDIATE and not index.job_id:

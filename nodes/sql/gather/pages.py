@@ -21,7 +21,7 @@ from nodes.sql.plan import GatherPlan, SortKey
 from nodes.sql.schema import BOOLEAN, BYTEA, CATALOG_TABLE, ColumnDef, TableDef
 from nodes.sql.values import doubles, types
 from txstore.errors import BadRequest, NotFound, NotSupported
-from txstore.protocol.requests import Value
+from txstore.protocol.requests import SPOOLED, Value
 
 
 class PageCursor(msgspec.Struct, array_like=True):
@@ -33,6 +33,30 @@ class PageCursor(msgspec.Struct, array_like=True):
     last: list[Any]
     rows: Annotated[int, msgspec.Meta(ge=1)]
     now_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 57)]
+
+
+class SpoolCursor(msgspec.Struct, array_like=True):
+    """Names a page of a result that cannot be split in this way, and that `node` therefore keeps in files."""
+
+    node: Annotated[int, msgspec.Meta(ge=1, le=0xFFFF)]
+    directory: str
+    page: int = 0
+
+    @property
+    def file(self) -> str:
+        return f"{self.directory}/{self.page}"
+
+
+def read_spool_cursor(encoded: bytes) -> SpoolCursor:
+    """Raises BadRequest."""
+    try:
+        return msgspec.msgpack.decode(encoded.removeprefix(SPOOLED), type=SpoolCursor)
+    except (ValueError, RecursionError):
+        raise invalid_cursor() from None
+
+
+def spool_lost(reason: str) -> BadRequest:
+    return BadRequest(f"the rest of this result is gone, because {reason}: read it again", sqlstate="24000")
 
 
 def check_shard(shard: str, shards: int, plan: GatherPlan | None) -> None:

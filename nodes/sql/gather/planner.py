@@ -17,6 +17,7 @@ from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
+_FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
 _SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
              "timeofday", "array_sample", "array_shuffle")  # fmt: skip
@@ -60,6 +61,20 @@ class GatherPlanner:
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged_scan = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
         plan.rounds = _rounds(plan, scans.covered)
+        self._add_projections(statement["permInfos"] or [])
+
+    def _add_projections(self, permissions: list[Node]) -> None:
+        """PostgreSQL lists the columns that a statement reads, to check privileges. The number 0 is the whole row."""
+        selected: dict[int, set[int]] = {}
+        for each in permissions:
+            if (entry := self._entry_of(each["relid"])) is not None and entry.name in self._positions:
+                numbers = [bit + _FIRST_ATTRIBUTE for bit in tree.numbers(each["selectedCols"])]
+                selected.setdefault(self._positions[entry.name], set()).update(numbers)
+        for at, used in selected.items():
+            table = self.plan.tables[at].table
+            if at not in self.plan.written and 0 not in used and not any(each.is_generated for each in table.columns):
+                columns = [column for number, column in enumerate(table.visible, 1) if number in used]
+                self.plan.projections[at] = (*table.primary_key, *columns)
 
     def _table_index(self, table: TableDef) -> int:
         if table.name not in self._positions:

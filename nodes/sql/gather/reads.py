@@ -43,6 +43,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     writes: bool = False
     wait: int = WAIT
     peeks: bool = False  # see `RowLocks`
+    max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
 
 
 class ReadPlan(msgspec.Struct, array_like=True):
@@ -250,7 +251,8 @@ def _fragment(
         last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
         packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
         head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
-        tail += f" LIMIT {row_filter.limit}))" if row_filter.limit else "))"
+        limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
+        tail += f" LIMIT {limit}))" if limit else "))"
     start, is_narrow = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= MAX_KEYS_ON_LOOP
     return Fragment(
         context.statement,

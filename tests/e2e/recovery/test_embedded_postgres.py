@@ -23,7 +23,8 @@ from nodes.postgres.server import PostgresServer, installation
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.logs import log_errors
-from tests.support.processes import descendants, peak_rss_kb
+from tests.support.node_processes import directory_of, kill_all, pids_of
+from tests.support.processes import peak_rss_kb
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
@@ -48,25 +49,6 @@ def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
 def server_is_up(client: Cluster) -> None:
     """The test before may have left the server while it was starting again."""
     client.query(JOIN)
-
-
-def pids_of(cluster: LocalCluster, name: str) -> list[int]:
-    """Returns the pids of the node's descendants with this name, parents first."""
-    found = []
-    for pid in descendants(cluster.processes[1].pid):
-        with suppress(psutil.NoSuchProcess):
-            found += [pid] if psutil.Process(pid).name() == name else []
-    return found
-
-
-def directory_of(cluster: LocalCluster) -> Path:
-    return Path(psutil.Process(pids_of(cluster, "postgres")[0]).cwd()).parent
-
-
-def kill_all(pids: list[int]) -> None:
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
 
 
 FAULTS: dict[str, Callable[[LocalCluster], None]] = {

@@ -241,9 +241,9 @@ class SqlSession:
         if (rows := portal.rows) is None:
             return
         rows.on_page = partial(self._update_portal_size, name)
-        takes_locks = self.transactions.block is not None and self.transactions.block.txn is not None
+        command = portal.statement.command
         portal.write_count = self.transactions.write_count
-        if rows.tag == "FETCH" or rows.can_scroll or takes_locks:
+        if rows.tag == "FETCH" or rows.can_scroll or (command is not None and command.locks_rows):
             try:
                 await rows.load()
             except StoreError:

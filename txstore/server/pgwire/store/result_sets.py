@@ -8,13 +8,24 @@ from sys import getsizeof
 
 from msgspec.structs import replace
 
-from txstore.errors import ResultsLost, StoreError, TooLarge
-from txstore.protocol.classifier import READ, WRITE
-from txstore.protocol.requests import END_OF_SHARD, PAGE_ROWS, Column, PageRequest, Reply, Result, Statement
+from txstore.errors import ResultsLost, TooLarge
+from txstore.protocol.classifier import WRITE
+from txstore.protocol.requests import (
+    ASK_FOR_PAGES,
+    END_OF_SHARD,
+    PAGE_ROWS,
+    SPOOLED,
+    Column,
+    PageRequest,
+    Reply,
+    Result,
+    Statement,
+)
 from txstore.server.pgwire.commands import SqlCommand
 from txstore.server.pgwire.wire.messages import Row
 
 NextPage = Callable[[bytes], Awaitable[Result]]
+SpoolReader = Callable[[bytes], NextPage]  # takes the first cursor
 _TABLES = re.compile(r"\b(from|table)\b", re.I)
 Fetch = Callable[[Statement], Awaitable[Result]]
 
@@ -124,14 +135,14 @@ class ResultSet:
     # -- pages
 
     async def load(self) -> None:
-        """Reads all pages now, so that they do not show what the transaction changes later. Raises TooLarge."""
+        """Reads all pages now. Raises TooLarge."""
         while self._cursor:
             page = await self._page()
             self._rows += page
             self.size += size_of(page)
             if self.size > MAX_LOADED_BYTES:
                 message = f"this cursor has over {MAX_LOADED_BYTES >> 20} MiB"
-                raise TooLarge(f"{message}: declare it after BEGIN READ ONLY, and without SCROLL")
+                raise TooLarge(f"{message}: declare it without SCROLL and FOR UPDATE")
             self.on_page()
 
     async def _page(self) -> list[Row]:
@@ -150,20 +161,20 @@ def size_of_columns(columns: list[Column]) -> int:
     return COLUMN_BYTES * len(columns)
 
 
-async def fetch_rows(command: SqlCommand, statement: Statement, fetch: Fetch) -> ResultSet:
-    def next_page(after: bytes) -> Awaitable[Result]:
-        return fetch(replace(statement, page=PageRequest(PAGE_ROWS, after)))
+async def fetch_rows(command: SqlCommand, statement: Statement, fetch: Fetch, spool: SpoolReader) -> ResultSet:
+    """A large read of a snapshot is repeated page by page. A node keeps any other large result on its disk."""
 
+    def next_page(after: bytes) -> Awaitable[Result]:
+        return fetch(replace(statement, page=PageRequest(PAGE_ROWS, after), in_pages=True))
+
+    statement.may_spool = True
     try:
-        return rows_of(command, await fetch(statement))
+        result = await fetch(statement)
     except TooLarge as error:
-        if command.kind != READ or error.info.sqlstate != TooLarge.sqlstate:
+        if ASK_FOR_PAGES not in error.info.detail:
             raise
-        first = error
-    try:
-        return rows_of(command, await next_page(b""), next_page)
-    except StoreError as error:
-        raise first if error.info.sqlstate in ("25006", "25P02") else error from None  # the SELECT locks rows
+        result = await next_page(b"")
+    return rows_of(command, result, spool(result.next) if result.next.startswith(SPOOLED) else next_page)
 
 
 def may_read_tables(command: SqlCommand) -> bool:
@@ -191,4 +202,8 @@ def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = No
     if command.tag == "SELECT":
         return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
     is_dml = command.kind == WRITE
-    return ResultSet(f"{command.tag} {result.row_count}" if is_dml else command.tag, result if result.columns else None)
+    return ResultSet(
+        f"{command.tag} {result.row_count}" if is_dml else command.tag,
+        result if result.columns else None,
+        next_page=next_page,
+    )

@@ -13,6 +13,7 @@ DDL and queries of the system catalogs are always requests of their own. A snaps
 
 import asyncio
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,9 +22,9 @@ from typing import NamedTuple
 
 from txstore.client.aio import AsyncCluster
 from txstore.client.transaction import AsyncTransaction
-from txstore.errors import BadRequest, Forbidden, StoreError, TooLarge
+from txstore.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, WRITE
-from txstore.protocol.requests import Reply, Request, Result, Statement
+from txstore.protocol.requests import PageRequest, Reply, Request, Result, Statement
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand, new_defaults, split
 from txstore.server.pgwire.errors import sql_error
@@ -160,10 +161,37 @@ class TransactionManager:
             )
         if (shard := self._settings[guc.SHARD]) and result_sets.may_read_tables(command):
             return await result_sets.fetch_shard_rows(command, statement, fetch, shard)
-        rows = await result_sets.fetch_rows(command, statement, fetch)
+        rows = await result_sets.fetch_rows(
+            command, statement, fetch, partial(self._spool_reader, command.kind == WRITE and block is None)
+        )
         if command.kind == READ:  # a write may have committed already
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
+
+    def _spool_reader(self, is_committed: bool, cursor: bytes) -> result_sets.NextPage:
+        """Returns the function that reads a spooled result. The node deletes the result once nobody has that
+        function."""
+
+        def request(rows: int, after: bytes) -> Request:
+            return Request(
+                [Statement("FETCH", page=PageRequest(rows, after))], self._settings.timeout_ms, read_only=True
+            )
+
+        async def next_page(after: bytes) -> Result:
+            try:
+                return (await self._submit(request(1, after), [_ANY_READ])).results[0]
+            except StoreError as error:
+                if is_committed:
+                    raise ResultsLost("the statement is committed, but the rest of its result was lost") from error
+                raise
+
+        async def close() -> None:
+            with suppress(StoreError):
+                await self.client().submit(request(0, cursor))
+
+        loop = asyncio.get_running_loop()
+        weakref.finalize(next_page, lambda: loop.is_closed() or asyncio.run_coroutine_threadsafe(close(), loop))
+        return next_page
 
     async def _read_catalogs(
         self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, described: Result

@@ -1,0 +1,92 @@
+"""Serves the pages of large results from temporary files, and has such files deleted when their time is up.
+
+A cursor names the node that has the files, so a client can ask any node for the next page.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from nodes.core.host import GATEWAY
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.tasks import Future, Task
+from nodes.gateway.dispatch.rpc import RpcClient
+from nodes.gateway.execution.statements import StatementProcessor
+from nodes.messages import SpoolRequest, SpoolResponse
+from nodes.postgres.temp_files import DeleteTempFiles, ReadTempFile
+from nodes.sql.gather.pages import SpoolCursor, read_spool_cursor, spool_lost
+from txstore.errors import StoreError
+from txstore.protocol.requests import PageRequest
+
+DELETE_TICKS = 500 // TICK_MS  # a worker whose task was cancelled has stopped writing by then
+REPEAT_TICKS = 10_000 // TICK_MS  # a client may ask for the last page again, if its answer was lost
+TIMEOUT_TICKS = 60_000 // TICK_MS
+
+
+class Spool:
+    def __init__(self, host: GatewayHost, rpc: RpcClient, statements: StatementProcessor) -> None:
+        self._host, self._rpc, self._statements = host, rpc, statements
+        self._expires_at: dict[str, int] = {}  # by directory
+        self._results: dict[str, tuple[int, int]] = {}  # the user and the number of the last page, by directory
+        self._serving: set[tuple[int, int]] = set()  # the nodes and ids of requests
+
+    def keep(self, directory: str, user: int, last_page: int) -> None:
+        self._results[directory] = user, last_page
+        self._expires_at[directory] = self._host.now + self._host.constants.spool_idle_ms // TICK_MS
+
+    def delete(self, directory: str) -> None:
+        self._results.pop(directory, None)
+        self._expires_at[directory] = self._host.now + DELETE_TICKS
+
+    async def fetch(self, page: PageRequest, user: int, deadline: int) -> msgspec.Raw:
+        """Returns an encoded Result. Raises BadRequest if it is gone, or Unavailable."""
+        cursor = read_spool_cursor(page.after)
+        if cursor.node == self._host.node:
+            return msgspec.Raw(await self._read(page, user, deadline))
+        response: Future[bytes] = Future()
+        self._rpc.fetch_spooled(cursor.node, page, user, deadline, response.resolve)
+        return msgspec.Raw(await response)
+
+    async def _read(self, page: PageRequest, user: int, deadline: int) -> bytes:
+        cursor: SpoolCursor = read_spool_cursor(page.after)
+        owner, last_page = self._results.get(cursor.directory, (-1, 0))
+        if owner != user or not 1 <= cursor.page <= last_page:
+            raise spool_lost("it was idle for longer than spool_idle_ms, or its node was restarted")
+        if not page.rows:
+            self.delete(cursor.directory)
+            return msgspec.msgpack.encode([])
+        self.keep(cursor.directory, user, last_page)
+        content: bytes = await self._statements.compute(ReadTempFile(cursor.file), user, deadline)
+        if cursor.page == last_page:
+            self._expires_at[cursor.directory] = self._host.now + REPEAT_TICKS
+        return content
+
+    def on_request(self, sender: int, message: SpoolRequest) -> None:
+        if (sender, message.request_id) not in self._serving:
+            self._serving.add((sender, message.request_id))
+            reading = self._read(message.page, message.user, self._host.now + TIMEOUT_TICKS)
+            Task(reading, partial(self._respond, sender, message.request_id))
+
+    def _respond(self, node: int, request_id: int, result: bytes | StoreError) -> None:
+        self._serving.remove((node, request_id))
+        if isinstance(result, StoreError):
+            self._host.send(node, GATEWAY, SpoolResponse(request_id, error=result.info))
+        else:
+            self._host.send(node, GATEWAY, SpoolResponse(request_id, result))
+
+    def tick(self) -> None:
+        now = self._host.now
+        if expired := [name for name, tick in self._expires_at.items() if tick <= now]:
+            for name in expired:
+                del self._expires_at[name]
+                self._results.pop(name, None)
+            self._host.work(DeleteTempFiles(expired), 0, now + TIMEOUT_TICKS, partial(self._on_deleted, expired))
+
+    def _on_deleted(self, directories: list[str], result: Any, error: StoreError | None) -> None:
+        if error is not None:
+            for name in directories:
+                self.delete(name)

@@ -1,0 +1,219 @@
+"""Statements of any size give PostgreSQL's answers. The nodes have tiny limits, so a few hundred rows are many."""
+
+from __future__ import annotations
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import psycopg
+import pytest
+
+from tests.support.node_processes import directory_of, kill_all, pids_of
+from tests.support.sql_server import serve_sql
+from tests.support.tiers import long
+from tests.support.waiting import eventually
+from txstore.errors import BadRequest
+
+LIMITS = (
+    "nodes.storage.sqlite.connection:RESULT_ROWS=100",
+    "nodes.postgres.evaluation:SPOOL_ROWS=150",
+    "nodes.postgres.evaluation:MAX_CHANGED_ROWS=150",
+    "nodes.postgres.spilled:BATCH_ROWS=70",
+)
+CONSTANTS = {"spill_rows": 80, "table_cache_rows": 300, "temp_bytes": 30 << 20}
+SCHEMA = (
+    "CREATE TABLE customer (id int PRIMARY KEY, country int NOT NULL)",
+    """CREATE TABLE purchase (id int PRIMARY KEY, customer int REFERENCES customer ON DELETE CASCADE ON UPDATE CASCADE,
+        total numeric NOT NULL CHECK (total IS NOT NULL), note text NOT NULL UNIQUE, data jsonb)""",
+    "CREATE TABLE keyless (n int, t text)",
+    "INSERT INTO customer SELECT n, n % 2 FROM generate_series(0, 2) AS n",
+    """INSERT INTO purchase SELECT n, least(n % 10, 2), n / 4.0, 'x' || n || E'\\t', jsonb_build_object('ref', n)
+        FROM generate_series(1, 400) AS n""",
+    "INSERT INTO keyless SELECT n % 7, 'same' FROM generate_series(1, 400) AS n",
+)
+READS = (
+    "SELECT id FROM purchase WHERE data @> '{\"ref\": 377}' LIMIT 20",
+    "SELECT country, sum(total) FROM purchase JOIN customer AS c ON c.id = customer GROUP BY 1 ORDER BY 1",
+    "SELECT id FROM purchase ORDER BY id OFFSET 398 LIMIT 5",
+    "SELECT count(DISTINCT note) FROM purchase",
+    "SELECT count(*) FROM purchase AS a WHERE NOT EXISTS (SELECT FROM purchase AS b WHERE b.id = a.id + 1)",
+    "SELECT p::text, rank() OVER (PARTITION BY customer ORDER BY data) FROM purchase AS p ORDER BY id",
+    "SELECT * FROM purchase ORDER BY total DESC",
+    "SELECT * FROM purchase ORDER BY id",
+)
+WRITES = (
+    "INSERT INTO keyless SELECT p.id, max(note) FROM purchase AS p JOIN customer AS c ON c.id = customer GROUP BY 1",
+    "UPDATE purchase AS p SET total = o.total FROM purchase AS o WHERE o.id = p.id + 1 RETURNING p.id, p.total",
+    """INSERT INTO purchase SELECT n, 1, 0, n::text FROM generate_series(201, 600) AS n
+        ON CONFLICT (id) DO UPDATE SET note = excluded.note WHERE purchase.id % 3 = 0""",
+    "DELETE FROM customer WHERE id = 2",
+    "UPDATE keyless SET n = n + (SELECT count(*) FROM keyless) WHERE n > 1",
+    """WITH gone AS (DELETE FROM purchase RETURNING *)
+        INSERT INTO purchase SELECT 401 - id, customer, total, note FROM gone ORDER BY note""",
+    long("UPDATE customer SET id = id + 10"),
+    long("SELECT id FROM purchase FOR UPDATE"),
+)
+CONTENTS = ("TABLE customer", "TABLE purchase", "TABLE keyless", "SELECT id FROM purchase WHERE note = E'x300\\t'")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    wrapper = [sys.executable, "-m", "tests.sql.node", *LIMITS]
+    with serve_sql(tmp_path_factory.mktemp("large"), shards=2, wrapper=wrapper, constants=CONSTANTS) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def both(server, database):
+    with server.connect() as ours, psycopg.connect(database, autocommit=True) as theirs:
+        for sql in SCHEMA:
+            ours.execute(sql)
+            theirs.execute(sql)
+        yield ours, theirs
+
+
+def answer(connection, sql):
+    cursor = connection.execute(sql)
+    rows = list(map(repr, cursor.fetchall())) if cursor.description else []
+    return cursor.statusmessage, rows if "ORDER BY" in sql else sorted(rows)
+
+
+def temp_files(server):
+    patterns = ("temp/*", "data*/base/pgsql_tmp/*")
+    return [path for node in (1, 2, 3) for each in patterns for path in directory_of(server.cluster, node).glob(each)]
+
+
+@pytest.mark.parametrize("sql", READS, ids=range(len(READS)))
+def test_a_large_read_works_on_a_snapshot_and_under_locks(both, sql):
+    ours, theirs = both
+    assert answer(ours, sql) == answer(theirs, sql)
+    with ours.transaction():
+        assert answer(ours, sql) == answer(theirs, sql)
+
+
+@pytest.mark.parametrize("sql", WRITES, ids=range(len(WRITES)))
+def test_a_large_write_changes_the_same_rows_as_in_postgresql(both, sql):
+    ours, theirs = both
+    with ours.transaction(force_rollback=True), theirs.transaction(force_rollback=True):
+        for each in (sql, *CONTENTS):
+            assert answer(ours, each) == answer(theirs, each)
+
+
+@pytest.mark.parametrize(("values", "sqlstate"), [("n, n / 800 * 9, 0, n", "23503"), ("1200 - n, 0, 0, n", "23505")])
+def test_a_large_write_whose_last_row_breaks_a_constraint_changes_nothing(both, values, sqlstate):
+    ours, theirs = both
+    with pytest.raises(psycopg.IntegrityError) as raised:
+        ours.execute(f"INSERT INTO purchase SELECT {values} FROM generate_series(401, 800) AS n")
+    assert raised.value.sqlstate == sqlstate
+    assert answer(ours, "TABLE purchase") == answer(theirs, "TABLE purchase")
+
+
+def test_a_spooled_cursor_ignores_later_writes_and_its_files_go_when_it_is_closed(server, both):
+    ours, _ = both
+    with ours.transaction(force_rollback=True), ours.cursor("large") as cursor:
+        cursor.execute("SELECT id FROM purchase ORDER BY id")
+        ours.execute("DELETE FROM purchase WHERE id = 200")
+        assert cursor.fetchmany(200)[-1] == (200,)
+        assert temp_files(server)
+    eventually(lambda: not temp_files(server))
+
+
+@pytest.mark.parametrize(
+    "endless",
+    [
+        "INSERT INTO keyless SELECT generate_series(1, 1000000000), repeat('x', 1900)",
+        "SELECT generate_series(1, 1000000000), repeat('x', 19000)",
+        long("SELECT count(*) FROM generate_series(1, 1000000000)"),
+    ],
+    ids=["table", "result", "work file"],
+)
+def test_a_statement_beyond_the_quota_names_it_and_frees_its_files(server, both, endless):
+    def largest_file():
+        files = [path for node in (1, 2, 3) for path in directory_of(server.cluster, node).glob("data*/base/*/*")]
+        with suppress(FileNotFoundError):
+            return max(path.stat().st_size for path in files)
+        return CONSTANTS["temp_bytes"]
+
+    with pytest.raises(psycopg.errors.ConfigurationLimitExceeded, match="temp_bytes"):
+        both[0].execute(endless)
+    eventually(lambda: not temp_files(server) and largest_file() < 8 << 20)
+
+
+def test_any_node_continues_a_spooled_result_but_only_for_its_user(server):
+    sql = "SELECT generate_series(1, 200)"
+    with server.cluster.client(1) as first, server.cluster.client(2) as second:
+        page = first.page(sql)
+        with pytest.raises(BadRequest, match="is gone"):
+            second.on_behalf_of(7).page(sql, cursor=page.next)
+        assert [n for (n,) in [*page, *second.page(sql, cursor=page.next)]] == list(range(1, 201))
+
+
+# -- cached tables
+
+SUMMARY = "SELECT sum(n), md5(string_agg(a::text, '' ORDER BY id)) FROM account AS a"
+
+
+@pytest.fixture
+def client(server):
+    with server.cluster.client(1) as connected:
+        connected.execute("CREATE TABLE account (id int PRIMARY KEY, n int, data jsonb, bytes bytea, f float8)")
+        connected.execute("INSERT INTO account SELECT id, 0, jsonb_build_array(id) FROM generate_series(1, 400) AS id")
+        wait_for_cache(connected)
+        yield connected
+        connected.execute("DROP TABLE account")
+
+
+def explain(client, sql):
+    return "\n".join(line for (line,) in client.query(f"EXPLAIN {sql}"))
+
+
+def wait_for_cache(client):
+    eventually(lambda: "cached tables" in explain(client, SUMMARY))
+
+
+def assert_cache_is_right(client):
+    with client.transaction() as uncached:
+        assert client.execute(SUMMARY).rows == uncached.execute(SUMMARY).rows
+
+
+def test_a_cached_table_follows_writes_and_serves_no_older_snapshot(client):
+    before = client.query(SUMMARY)
+    for sql in (
+        "UPDATE account SET n = 5, bytes = '\\x005c', f = 'NaN' WHERE id < 9",
+        "UPDATE account SET id = -id, f = '-0' WHERE id < 5",
+        "DELETE FROM account WHERE id % 50 = 0",
+    ):
+        client.execute(sql)
+        assert_cache_is_right(client)
+        assert "cached tables" in explain(client, SUMMARY)
+    assert list(client.query(SUMMARY, as_of=before.session_token)) == list(before)
+
+
+def test_cached_reads_see_whole_transactions_and_all_that_ended_before_them(client):
+    def move_and_read(id):
+        for step in range(1, 11):
+            client.execute("UPDATE account SET n = n + sign(200 - id) WHERE id IN ($1, $2)", [id, id + 300])
+            assert list(client.query("SELECT sum(n), (array_agg(n ORDER BY id))[$1] FROM account", [id])) == [[0, step]]
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(move_and_read, range(1, 5)))
+
+
+def test_a_table_is_cached_again_after_a_schema_change_and_after_a_crash(server, client):
+    client.execute("ALTER TABLE account DROP bytes, ADD added int DEFAULT 3")
+    assert_cache_is_right(client)
+    wait_for_cache(client)
+    assert_cache_is_right(client)
+    kill_all(pids_of(server.cluster, "postgres"))
+    client.execute("DELETE FROM account WHERE id = 1")
+    assert_cache_is_right(client)
+    wait_for_cache(client)
+    assert_cache_is_right(client)
+
+
+def test_a_search_in_a_cached_table_uses_its_gin_index(client):
+    client.execute("UPDATE account SET bytes = repeat('x', 1000)::bytea")
+    client.execute("CREATE INDEX by_data ON account USING gin (data)")
+    wait_for_cache(client)
+    assert "Index Scan on by_data" in explain(client, "SELECT id FROM account WHERE data @> '[77]'")
