@@ -181,8 +181,8 @@ class CausalReverse(SetWorkload):
 
 
 class Predicate(SetWorkload):
-    """Tests Adya's G2. A transaction inserts a row only if its key set has none in either table, so no key set may get two.
-    In one table a key set spans many shards, and in the other it is on one."""
+    """Tests Adya's G2. A transaction inserts a row only if its key set has none in either table, so no key set may get
+    two. In one table a key set spans many shards, and in the other it is on one."""
 
     name, tables = "predicate", {"predicate_a": "sets", "predicate_b": "sets of one shard"}
     txns_per_key_set = 6
