@@ -16,6 +16,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Times are in milliseconds of oracle time."""
 
     history_kept_ms: int = 600_000  # old row versions are kept this long, for reads of the past
+    snapshot_age_max_ms: int = 21_600_000  # a snapshot that keeps being read holds its history up to this age
     outcomes_kept_ms: int = 3_600_000  # a commit group keeps outcomes and keys this long
     txn_age_max_ms: int = 300_000  # a shard remembers a transaction's id this long
     interactive_idle_ms: int = 30_000  # an interactive transaction is rolled back after this much idle time
@@ -34,6 +35,11 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Limits the age of an interactive transaction, so that its commit group still remembers that period when it
         ends."""
         return min(self.txn_age_max_ms, self.outcomes_kept_ms // 2)
+
+    @property
+    def hold_every_ms(self) -> int:
+        """Returns the time between two heartbeats for long work. Several of them fit into each retention period."""
+        return min(self.watermark_every_ms, self.history_kept_ms // 4, self.txn_age_max_ms // 4)
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

@@ -17,6 +17,7 @@ from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import InDoubt, InDoubtResponse, Refused, StepResponse
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.tasks import MAX_TIMEOUT_MS, Canceller, Deadlines, Task
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
@@ -26,6 +27,7 @@ from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.feeds import FeedServer
+from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.messages import ForwardRequest, ForwardResponse, GatewayStatusRequest, GatewayStatusResponse, LockWaited
@@ -63,9 +65,11 @@ class Gateway(Services):
         self.statistics = self.statements.statistics
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
         self.sequences = SequenceAllocator(host, attempts, self._deadlines)
+        self.snapshots = SnapshotRegistry(host)
         self.interactive = InteractiveTxns(self)
         self.feeds = FeedServer(self)
         self._sweeper = StagedEntrySweeper(self)
+        self._heartbeats = HeartbeatSender(self)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
             **dict.fromkeys(RESPONSES, self.rpc.receive),
@@ -157,6 +161,7 @@ class Gateway(Services):
         self.interactive.tick()
         self._deadlines.tick()
         self._sweeper.tick()
+        self._heartbeats.tick(self.requests)
         self.statistics.tick(self.host.now)
 
     def _on_refused(self, sender: int, message: Refused) -> None:

@@ -87,6 +87,7 @@ class OneShotRequest:
         self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
+        self.snapshot: SnapshotAccess | None = None
         self._idempotency_key = idempotency_key_of(request, user)
         self._as_of = parse_request(request)
         self._gateway = gateway
@@ -99,6 +100,13 @@ class OneShotRequest:
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None
+
+    @property
+    def snapshot_ts(self) -> int:
+        """Returns the timestamp that the request reads at, or 0 if it is unknown so far or the request takes locks."""
+        if self._as_of is not None:
+            return self._as_of.ts
+        return 0 if self.snapshot is None else self.snapshot.ts
 
     async def run(self) -> Reply:
         """Returns the reply, or raises the error for the client."""
@@ -210,7 +218,7 @@ class OneShotRequest:
         staleness = (
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )
-        snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
+        self.snapshot = snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         try:
             results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
         except StoreError:
@@ -218,6 +226,8 @@ class OneShotRequest:
             raise
         self._refuse_older_schema(snapshot.ts)
         self._host.counts.add(activity.READ)
+        if self._as_of is not None:
+            gateway.snapshots.hold(self._as_of.ts)
         ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
 

@@ -353,12 +353,18 @@ class TableChanged(msgspec.Struct, array_like=True, tag=201):
     request_id: int
 
 
+class SnapshotHeartbeat(msgspec.Struct, array_like=True, tag=204):
+    """A gateway tells every replica of a shard the oldest snapshot that its clients still read (retention.py)."""
+
+    ts: int
+
+
 Message = (
     Execute | Voted | StepResponse | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt
     | InDoubtResponse | Wound | TxnStatusRequest | TxnStatusResponse | SnapshotRead | SnapshotRows | SnapshotRefused
     | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
     | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
-    | CancelRead | WatchTable | TableChanged
+    | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat
 )  # fmt: skip
 
 decode_key_record: Any = msgspec.msgpack.Decoder(KeyRecord).decode

@@ -4,31 +4,65 @@ Oracle time follows the wall clocks, which can jump. A jump must not shorten a r
 on the difference between two timestamps. Instead, each replica periodically records the newest timestamp that it knows.
 A value recorded an hour ago was issued at least an hour ago, and so were all smaller ones.
 
+Long work *holds* a timestamp: each heartbeat of its gateway starts the retention period anew (decision 015).
+
 *Invariant*: no value counts as older than it is. A restart loses the samples, and ticks pause while a node is stopped.
-Both only make the replica keep data longer.
+Both only make the replica keep data longer. A restart also loses the holds, but the new period outlasts them.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from operator import itemgetter
 
 from nodes.core.host import Host
 from nodes.core.replicated_log import TICK_MS
 
 
+class Holds:
+    """Finds the oldest timestamp that was in use lately: a minimum over a sliding window of up to `kept_ms`."""
+
+    def __init__(self, kept_ms: int) -> None:
+        self._kept_ms = kept_ms
+        self._holds: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
+
+    def add(self, ts: int, now: int) -> None:
+        holds = self._holds
+        while holds and holds[-1][1] >= ts:
+            holds.pop()
+        if not holds or holds[-1][0] < now:
+            del holds[: self._count_before(self._kept_ms, now)]
+            holds.append((now, ts))
+
+    def oldest(self, within_ms: int, now: int) -> int:
+        """Returns 0 if nothing was added within that time."""
+        count = self._count_before(within_ms, now)
+        return self._holds[count][1] if count < len(self._holds) else 0
+
+    def _count_before(self, age_ms: int, now: int) -> int:
+        return bisect_left(self._holds, now - age_ms // TICK_MS, key=itemgetter(0))
+
+
 class RetentionClock:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._samples: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
+        self.snapshots = Holds(host.constants.history_kept_ms)
 
     def record(self, ts: int) -> None:
         """Records that the oracle has issued `ts` by now."""
         if not self._samples or ts > self._samples[-1][1]:
             self._samples.append((self._host.now, ts))
         constants = self._host.constants
-        kept_ms = max(constants.outcomes_kept_ms, constants.history_kept_ms)
+        kept_ms = max(constants.outcomes_kept_ms, constants.history_kept_ms, constants.snapshot_age_max_ms)
         del self._samples[: max(0, self._samples_before(kept_ms) - 1)]
+
+    def history_horizon(self) -> int:
+        """Returns the oldest snapshot that must stay readable."""
+        constants = self._host.constants
+        expired = self.issued_before(constants.history_kept_ms)
+        held = self.snapshots.oldest(constants.history_kept_ms, self._host.now)
+        return min(expired, max(held, self.issued_before(constants.snapshot_age_max_ms))) if held else expired
 
     def issued_before(self, age_ms: int) -> int:
         """Returns the largest value that was certainly issued at least `age_ms` ago, or 0 if none is known."""

@@ -81,6 +81,11 @@ class LeaderRead:
         self._user = user
         self._is_at_followers = False
 
+    @property
+    def ts(self) -> int:
+        """Returns the timestamp of the read, or 0 until the oracle has answered."""
+        return self._ts
+
     def begin(self, newest_ts: int) -> None:
         """`newest_ts` is the newest timestamp that this gateway has seen."""
         if self._as_of is not None and 0 < self._as_of.ts <= newest_ts:

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.statistics import StatementStatistics
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
@@ -24,6 +25,7 @@ class Services(ABC):
     rpc: RpcClient
     reads: ReadRouter
     sequences: SequenceAllocator
+    snapshots: SnapshotRegistry
     statements: StatementProcessor
     statistics: StatementStatistics
 

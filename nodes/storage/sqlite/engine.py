@@ -346,7 +346,10 @@ def read_at(
         if fragment.since is not None:
             return _changes_at(connection, fragment, fragment.since, ts, horizon, budget_ms)
         if fragment.tables and ts < horizon:
-            message = f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time"
+            message = (
+                f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time. A snapshot"
+                " expires when nobody reads it for history_kept_ms, or when it reaches snapshot_age_max_ms"
+            )
             raise SnapshotTooOld(message, statement=fragment.statement)
         params = [*fragment.params, *[spills.read_timestamp(connection, table, ts) for table, _ in fragment.tables]]
         all_exist = all(exists(table) for table, _ in fragment.tables)

@@ -124,7 +124,7 @@ def test_an_invariant_that_is_declared_too_late_still_finds_the_transaction(bank
 
 @pytest.mark.long
 def test_nobody_is_blamed_when_the_history_is_gone(tmp_path, monkeypatch):
-    constants = {"history_kept_ms": 1_000, "watermark_every_ms": 200}
+    constants = {"history_kept_ms": 1_000, "snapshot_age_max_ms": 1_000, "watermark_every_ms": 200}
     with (
         running_cluster(tmp_path, nodes=1, shards=1, replicas=1, constants=constants) as cluster,
         cluster.client() as client,

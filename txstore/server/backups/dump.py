@@ -30,7 +30,8 @@ def back_up(cluster: Cluster, folder: Path, jobs: ParallelJobs, keep: int = 0) -
             try:
                 manifest = _save(cluster, staging, jobs)
             except SnapshotTooOld as error:
-                raise BackupError("it took longer than the history is kept: raise history_kept_ms") from error
+                message = "it took longer than snapshot_age_max_ms, or paused for history_kept_ms: raise that setting"
+                raise BackupError(message) from error
             archive.write_manifest(staging, manifest)
         older = [
             name for name in archive.list_backups(folder) if archive.cluster_of(name) == id and name != backup.name

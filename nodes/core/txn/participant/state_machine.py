@@ -35,6 +35,7 @@ from nodes.core.txn.messages import (
     LeaderRedirect,
     Outcome,
     Refused,
+    SnapshotHeartbeat,
     SnapshotRead,
     TableChanged,
     TxnStatusRequest,
@@ -124,6 +125,8 @@ class Shard:
         elif type(message) is WatchTable:
             self.state.watches.add(message, self.host.now)
             self._answer_watches()
+        elif type(message) is SnapshotHeartbeat:
+            self.gc.retention.snapshots.add(message.ts, self.host.now)
         elif self.leadership is None:
             self._refuse(sender, message)
         else:
@@ -303,7 +306,7 @@ class GarbageCollector:
         self.participant: Participant | None = None
         self._state = state
         self._host = host
-        self._retention = RetentionClock(host)
+        self.retention = RetentionClock(host)
         self._due = host.now + self._every_ticks()
 
     def _every_ticks(self) -> int:
@@ -313,7 +316,7 @@ class GarbageCollector:
         if self._host.now < self._due:
             return
         self._due = self._host.now + self._every_ticks()
-        self._retention.record(self._state.largest_ts)
+        self.retention.record(self._state.largest_ts)
         participant = self.participant
         if participant is not None and self._has_unexpired_data():
             self._host.timestamp(lambda ts: self._propose(participant, ts))
@@ -331,14 +334,14 @@ class GarbageCollector:
         if self.participant is not participant:
             return  # that leadership is over
         participant.max_seen_ts = max(participant.max_seen_ts, ts)
-        self._retention.record(ts)
+        self.retention.record(ts)
         constants = self._host.constants
         watermarks = self._state.watermarks
-        issued_before = self._retention.issued_before
+        issued_before = self.retention.issued_before
         in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
         txn_horizon = max(watermarks.txn_horizon, min(issued_before(constants.txn_age_max_ms), in_flight))
         outcome_horizon = max(watermarks.outcome_horizon, min(issued_before(constants.outcomes_kept_ms), txn_horizon))
-        horizon = max(watermarks.horizon, issued_before(constants.history_kept_ms))
+        horizon = max(watermarks.horizon, self.retention.history_horizon())
         current = (watermarks.txn_horizon, watermarks.outcome_horizon, watermarks.horizon)
         if (txn_horizon, outcome_horizon, horizon) != current:
             self._host.propose(encode(AdvanceWatermarks(txn_horizon, outcome_horizon, horizon)))

@@ -1,0 +1,55 @@
+"""Tells the groups what this gateway's long work still needs, so that they do not delete it (decision 015).
+
+Work is *long* once it has run for the time between two heartbeats. This module looks for such work, so short requests
+pay nothing. Followers get the heartbeats too, because they may lead next.
+
+*Invariant*: a heartbeat only delays a deletion. If heartbeats are lost, the work fails, and no answer is wrong.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import SnapshotHeartbeat
+from nodes.gateway.dispatch.reads import LeaderRead
+from nodes.gateway.execution.services import Services
+from nodes.gateway.one_shot import OneShotRequest
+
+
+class HeartbeatSender:
+    def __init__(self, gateway: Services) -> None:
+        self._gateway = gateway
+        self._host = gateway.host
+        self._every_ticks = max(1, gateway.host.constants.hold_every_ms // TICK_MS)
+        self._sent_at = 0
+        self._earlier_reads: set[int] = set()  # the reads that ran at that tick
+
+    def tick(self, requests: Iterable[OneShotRequest]) -> None:
+        if self._host.now - self._sent_at < self._every_ticks:
+            return
+        long_requests = [each for each in requests if each.begun_at < self._sent_at]
+        self._sent_at = self._host.now
+        self._hold_snapshots(long_requests)
+
+    def _hold_snapshots(self, requests: list[OneShotRequest]) -> None:
+        """A request learns its timestamp from its first round. Until then, only the read of that round knows it."""
+        snapshots, reads = self._gateway.snapshots, self._gateway.reads.running
+        for request in requests:
+            if request.snapshot_ts:
+                snapshots.hold(request.snapshot_ts)
+        for request_id, read in reads.items():
+            if request_id in self._earlier_reads and isinstance(read, LeaderRead) and read.ts:
+                snapshots.hold(read.ts)
+        self._earlier_reads = set(reads)
+        if oldest := snapshots.oldest():
+            self._send(self._shards(), SnapshotHeartbeat(oldest))
+
+    def _shards(self) -> list[str]:
+        return [f"s{number}" for number in range(self._host.shards + 1)]
+
+    def _send(self, groups: list[str], message: Any) -> None:
+        for group in groups:
+            for node in self._host.members_of(group):
+                self._host.send(node, group, message)

@@ -1,0 +1,122 @@
+"""Work that makes progress outlives the retention periods, and what it has held is released afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from nodes.constants import Constants
+from nodes.core.oracle import at_ms
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.access import SnapshotAccess
+from tests.sim.coverage import counting
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.scripting import until, wait_for_response
+from tests.sim.simulation import Simulation
+from tests.sim.workloads.operations import Operation, shard_of
+from txstore.errors import SnapshotTooOld
+from txstore.protocol import ids
+from txstore.protocol.requests import Reply
+
+SHORT_RETENTION = Constants(
+    history_kept_ms=2_000,
+    snapshot_age_max_ms=12_000,
+    watermark_every_ms=200,
+)
+SUM = "SELECT sum(a) FROM t"
+
+
+class Store:
+    """Has a table `t` of 20 rows. `first` is the id of a row on s1."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation, self.cluster = simulation, simulation.cluster
+        self.first = next(id for id in range(1, 21) if shard_of(id, simulation.shards) == 1)
+        for table in ("t", "traffic"):
+            self.execute(f"CREATE TABLE {table} (id BIGINT PRIMARY KEY, a INT)")
+            self.execute(f"INSERT INTO {table} SELECT n, n FROM generate_series(1, 20) AS n")
+
+    def send(self, sql: str, ts: int = 0, node: int = 1) -> Operation:
+        number, as_of = len(self.simulation.operations), str(ts or "")
+        return self.simulation.send(Operation(number, [("schema", [sql])], node, timeout_ms=600_000, as_of=as_of))
+
+    def response(self, sql: str, ts: int = 0, node: int = 1) -> Any:
+        return wait_for_response(self.simulation, self.send(sql, ts, node))
+
+    def execute(self, sql: str, ts: int = 0, node: int = 1) -> Any:
+        assert isinstance(reply := self.response(sql, ts, node), Reply), reply
+        return reply
+
+    def run(self, seconds: int, node: int = 1) -> None:
+        """Writes meanwhile, because an idle group does not move its watermarks."""
+        for _ in range(seconds):
+            self.execute("UPDATE traffic SET a = a + 1", node=node)
+            self.cluster.run(SECOND)
+
+    def watermarks(self, group: str) -> Any:
+        machine: Any = self.cluster.drivers()[0].groups[ids.group_code(group)].machine
+        return machine.state.watermarks
+
+
+@pytest.fixture
+def store() -> Iterator[Store]:
+    simulation = Simulation(7, "calm", constants=SHORT_RETENTION)
+    with closing(simulation.cluster), simulation.shop.small_pages():
+        yield Store(simulation)
+
+
+@pytest.fixture
+def gate(store: Store, monkeypatch: pytest.MonkeyPatch) -> Future[None]:
+    """Stops a request after its first round on a snapshot, until the test resolves the future."""
+    gate, run = Future[None](), SnapshotAccess.run
+
+    async def run_and_wait(*arguments: Any) -> Any:
+        rows = await run(*arguments)
+        await gate
+        return rows
+
+    monkeypatch.setattr(SnapshotAccess, "run", run_and_wait)
+    return gate
+
+
+# -- snapshots
+
+
+def test_reading_one_shard_keeps_the_snapshot_on_all_even_if_its_gateway_and_a_leader_die(store: Store) -> None:
+    ts = store.execute(SUM).ts
+    store.execute("DROP TABLE t")
+    leader = store.cluster.drivers()[0].leader_of("s2")
+    other = leader % 3 + 1
+    with counting() as counted:
+        for _ in range(4):
+            store.run(1)
+            store.execute(f"SELECT a FROM t WHERE id = {store.first}", ts, leader)
+    assert counted["follower read"]
+    store.cluster.run(300 * MS)
+    store.cluster.crash(leader, power=False)
+    store.run(1, other)
+    assert store.execute(SUM, ts, other).results[0].rows == [[210]]
+    store.run(4, other)
+    assert all(store.watermarks(shard).horizon > ts for shard in ("s0", "s1", "s2"))
+
+
+def test_a_statement_keeps_its_snapshot_between_two_rounds(store: Store, gate: Future[None]) -> None:
+    join = store.send("SELECT count(*) FROM t x JOIN t y ON y.id = x.a WHERE x.id < 99")
+    until(store.simulation, lambda: gate.waiter)
+    store.execute("DELETE FROM t")
+    store.run(4)
+    gate.resolve()
+    assert wait_for_response(store.simulation, join).results[0].rows == [[20]]
+
+
+def test_no_reader_keeps_history_for_ever(store: Store) -> None:
+    ts, responses = store.execute(SUM).ts, []
+    for _ in range(17):
+        store.run(1)
+        responses.append(store.response(SUM, ts))
+    assert [type(responses[8]), type(responses[-1])] == [Reply, SnapshotTooOld]
+    assert "snapshot_age_max_ms" in str(responses[-1])
+    assert store.watermarks("s1").horizon > store.execute(SUM).ts - at_ms(6_000), "failed reads hold nothing"
