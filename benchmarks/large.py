@@ -27,7 +27,6 @@ PROBES = {
     "writes": "UPDATE counters SET value = value + 1 WHERE id = $1",
 }
 TXN_TIMEOUT_S = 1_800  # a busy machine must not end the measurement
-CONSTANTS = {"txn_age_max_ms": 1_000 * TXN_TIMEOUT_S}
 
 
 def probe(cluster: LocalCluster, sql: str, pipe: Connection) -> None:
@@ -93,7 +92,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large")
     parser.add_argument("--rows", type=int, default=1_000_000)
     rows = parser.parse_args().rows
-    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder, "home"), constants=CONSTANTS) as cluster:
+    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder, "home")) as cluster:
         print(f"{rows:,} rows, {'compiled' if is_compiled(cluster.processes[1].pid) else 'interpreted'} nodes")
         with cluster.client() as client:
             client.execute(large_transactions.TABLE)

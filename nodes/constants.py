@@ -18,7 +18,8 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     history_kept_ms: int = 600_000  # old row versions are kept this long, for reads of the past
     snapshot_age_max_ms: int = 21_600_000  # a snapshot that keeps being read holds its history up to this age
     outcomes_kept_ms: int = 3_600_000  # a commit group keeps outcomes and keys this long
-    txn_age_max_ms: int = 300_000  # a shard remembers a transaction's id this long
+    txn_age_max_ms: int = 300_000  # a shard remembers a transaction's id this long after its last heartbeat
+    txn_timeout_ms: int = 21_600_000  # a transaction is rolled back at this age, even if it makes progress
     interactive_idle_ms: int = 30_000  # an interactive transaction is rolled back after this much idle time
     watermark_every_ms: int = 10_000  # a group advances its watermarks at most this often
     compact_entries: int = 5_000  # a log is compacted when it holds this many applied entries
@@ -29,12 +30,6 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     journal_segments: int = 8  # with more full segments than this, every log is compacted to free them
     chunk_bytes: int = 256 << 10  # a store is sent in chunks of this size to a replica that is too far behind
     rebalance_after_ms: int = 5_000  # a preferred leader takes its group back after keeping up for this long
-
-    @property
-    def interactive_lives_ms(self) -> int:
-        """Limits the age of an interactive transaction, so that its commit group still remembers that period when it
-        ends."""
-        return min(self.txn_age_max_ms, self.outcomes_kept_ms // 2)
 
     @property
     def hold_every_ms(self) -> int:

@@ -14,11 +14,11 @@ from typing import Any
 from nodes.core.host import GATEWAY
 from nodes.core.txn.gateway.attempt import CLIENT_DISCONNECTED
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import InDoubt, InDoubtResponse, Refused, StepResponse
+from nodes.core.txn.messages import InDoubt, InDoubtResponse, Refused, SchemaChangeHeartbeat, StepResponse
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.snapshots import SnapshotRegistry
-from nodes.gateway.base.tasks import MAX_TIMEOUT_MS, Canceller, Deadlines, Task
+from nodes.gateway.base.tasks import Canceller, Deadlines, Task
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
@@ -41,7 +41,7 @@ from txstore.errors import (
     internal_error,
 )
 from txstore.protocol import ids
-from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, UNDECIDED, Reply, Request
+from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
 
 MAX_STATEMENTS = 1_000
 MAX_TEXT = 1_000_000  # characters of different statements
@@ -79,6 +79,7 @@ class Gateway(Services):
             ForwardRequest: lambda sender, message: self.interactive.forwarder.on_request(message),
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
             LockWaited: lambda sender, message: self.statistics.record_wait(message),
+            SchemaChangeHeartbeat: lambda sender, message: self._sweeper.on_heartbeat(message.job_ids),
             InDoubt: self._on_in_doubt,
             GatewayStatusRequest: self._on_status_request,
         }
@@ -161,7 +162,7 @@ class Gateway(Services):
         self.interactive.tick()
         self._deadlines.tick()
         self._sweeper.tick()
-        self._heartbeats.tick(self.requests)
+        self._heartbeats.tick(self.requests, self.interactive.open)
         self.statistics.tick(self.host.now)
 
     def _on_refused(self, sender: int, message: Refused) -> None:

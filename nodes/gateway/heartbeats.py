@@ -11,8 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.messages import SnapshotHeartbeat
+from nodes.core.txn.messages import SchemaChangeHeartbeat, SnapshotHeartbeat, TxnHeartbeat
+from nodes.gateway.base.errors import txn_timed_out
 from nodes.gateway.dispatch.reads import LeaderRead
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
@@ -25,13 +28,17 @@ class HeartbeatSender:
         self._every_ticks = max(1, gateway.host.constants.hold_every_ms // TICK_MS)
         self._sent_at = 0
         self._earlier_reads: set[int] = set()  # the reads that ran at that tick
+        self._earlier_txns: set[bytes] = set()
 
-    def tick(self, requests: Iterable[OneShotRequest]) -> None:
+    def tick(self, requests: Iterable[OneShotRequest], interactive: Iterable[bytes]) -> None:
         if self._host.now - self._sent_at < self._every_ticks:
             return
         long_requests = [each for each in requests if each.begun_at < self._sent_at]
         self._sent_at = self._host.now
         self._hold_snapshots(long_requests)
+        self._hold_txns(interactive)
+        self._hold_staged_entries(long_requests)
+        self._cancel_overdue(long_requests)
 
     def _hold_snapshots(self, requests: list[OneShotRequest]) -> None:
         """A request learns its timestamp from its first round. Until then, only the read of that round knows it."""
@@ -45,6 +52,29 @@ class HeartbeatSender:
         self._earlier_reads = set(reads)
         if oldest := snapshots.oldest():
             self._send(self._shards(), SnapshotHeartbeat(oldest))
+
+    def _hold_txns(self, interactive: Iterable[bytes]) -> None:
+        """Any shard may be the next one that a transaction needs."""
+        attempts = self._gateway.attempts
+        txns = [*interactive, *attempts.sessions, *attempts.running]
+        oldest = attempts.renew([txn for txn in txns if txn in self._earlier_txns])
+        self._earlier_txns = set(txns)
+        if oldest:
+            coordinators = [f"c{number}" for number in range(1, self._host.coordinators + 1)]
+            self._send(coordinators + self._shards(), TxnHeartbeat(oldest))
+
+    def _hold_staged_entries(self, requests: list[OneShotRequest]) -> None:
+        job_ids = [each.changer.job_id for each in requests if each.changer is not None]
+        leader = self._host.leader_of(SYSTEM_SHARD)
+        if job_ids and leader:
+            self._host.send(leader, GATEWAY, SchemaChangeHeartbeat(job_ids))
+
+    def _cancel_overdue(self, requests: list[OneShotRequest]) -> None:
+        """Keeps a request with a very long timeout from holding locks and watermarks for that long."""
+        timeout_ms = self._host.constants.txn_timeout_ms
+        for request in requests:
+            if request.id and (self._host.now - request.begun_at) * TICK_MS >= timeout_ms:
+                request.cancel(txn_timed_out(timeout_ms), is_awaited=True)
 
     def _shards(self) -> list[str]:
         return [f"s{number}" for number in range(self._host.shards + 1)]

@@ -4,7 +4,7 @@ Any node forwards a call to the gateway that generated the id. That gateway runs
 answer so that a client can repeat a numbered call.
 
 As in PostgreSQL, a failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. A
-transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `interactive_lives_ms`. Recent outcomes
+transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `txn_timeout_ms`. Recent outcomes
 are remembered for late calls; a read-only commit has no other record.
 
 *Invariants*: a transaction that ends with any error but OutcomeUnknown never commits. This gateway never reports both a
@@ -23,7 +23,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import DONE, TxnSession
-from nodes.gateway.base.errors import IDLE, ROLLED_BACK
+from nodes.gateway.base.errors import IDLE, ROLLED_BACK, txn_timed_out
 from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Task, deadline_after
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
@@ -246,9 +246,9 @@ class InteractiveTxn:
             error.info.detail = {**error.info.detail, "age": self.priority.hex()}
         self._end(error, cause)
 
-    def expire(self, reason: str, sqlstate: str = "25P03") -> None:
+    def expire(self, error: StoreError) -> None:
         assert self.may_roll_back, "a commit has a deadline of its own"
-        self._roll_back(TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate=sqlstate), IDLE)
+        self._roll_back(error, IDLE)
 
     def end_fenced(self) -> None:
         assert self.may_roll_back, "a commit learns of a fence from its home"
@@ -325,7 +325,7 @@ class InteractiveTxns:
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
         txn = self.attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
         self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
-        return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.interactive_lives_ms)
+        return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)
 
     def handle(self, message: TxnRequest, callback: Respond) -> None:
         host = self.host
@@ -406,11 +406,12 @@ class InteractiveTxns:
     def tick(self) -> None:
         host = self.host
         idle_ticks = host.constants.interactive_idle_ms // TICK_MS
-        age_ticks = host.constants.interactive_lives_ms // TICK_MS
+        age_ticks = host.constants.txn_timeout_ms // TICK_MS
         for transaction in list(self.open.values()):
             transaction.session.tick()
             if transaction.may_roll_back and host.now - transaction.begun_at >= age_ticks:
-                transaction.expire(f"it was open for {age_ticks * TICK_MS // 1000} s, which is the limit", "25P04")
+                transaction.expire(txn_timed_out(host.constants.txn_timeout_ms))
             elif not transaction.is_busy and not transaction.is_done and host.now - transaction.used_at >= idle_ticks:
-                transaction.expire(f"it was idle for {idle_ticks * TICK_MS // 1000} s")
+                reason = f"it was idle for {idle_ticks * TICK_MS // 1000} s (interactive_idle_ms)"
+                transaction.expire(TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate="25P03"))
         self.forwarder.tick()

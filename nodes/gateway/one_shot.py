@@ -87,6 +87,7 @@ class OneShotRequest:
         self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
+        self.changer: SchemaChanger | None = None
         self.snapshot: SnapshotAccess | None = None
         self._idempotency_key = idempotency_key_of(request, user)
         self._as_of = parse_request(request)
@@ -281,6 +282,7 @@ class OneShotRequest:
 
     async def _change_schema(self, now_us: int) -> AttemptOutcome:
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
+        self.changer = changer
         change = await changer.plan()
         if not change.needs_staging and not change.passes and not change.narrowed_sequences:
             outcome = await self._attempt(change.commit.parts, None)

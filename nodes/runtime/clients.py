@@ -152,7 +152,7 @@ class ClientHandler:
             self._fan_out.trace(message.id, self._responder(connection, message.request_id, messages.TraceResponse))
 
     def _on_begin(self, gateway: Gateway, connection: Connection, message: BeginRequest) -> None:
-        horizon = gateway.attempts.newest_ts - at_ms(gateway.host.constants.txn_age_max_ms)
+        horizon = gateway.attempts.newest_ts - at_ms(gateway.host.constants.txn_timeout_ms)
         priority = self._priority(connection, message, horizon)
         if priority is not None:
             callback = self._responder(connection, message.request_id, BeginResponse)

@@ -35,7 +35,7 @@ from txstore.protocol.requests import OpenTxnInfo, Request, Statement
 
 ALICE, MALLORY = 7, 8
 CLUSTER, SECRET = b"cluster 1", b"the secret of this test"
-NOW = at_ms(10_000_000)
+NOW = at_ms(100_000_000)
 TXN = ids.new_txn_id(NOW, 2, 1, 1, "c1", CLUSTER, ALICE)
 
 
@@ -147,7 +147,7 @@ def priority_at(time: int, secret: bytes = SECRET) -> str:
         (priority_at(NOW, b"the secret of another cluster"), ALICE, "did not come from an error"),
         ("ff" + priority_at(NOW)[2:], ALICE, "did not come from an error"),
         (priority_at(NOW), MALLORY, "age belongs to another user"),
-        (priority_at(NOW - at_ms(Constants().txn_age_max_ms) - 1), ALICE, "older than a transaction may become"),
+        (priority_at(NOW - at_ms(Constants().txn_timeout_ms) - 1), ALICE, "older than a transaction may become"),
     ],
 )
 def test_a_forged_foreign_or_expired_priority_is_refused_with_a_reason(priority: str, user: int, reason: str) -> None:

@@ -14,19 +14,24 @@ from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.access import SnapshotAccess
 from tests.sim.coverage import counting
 from tests.sim.env.timeline import MS, SECOND
-from tests.sim.scripting import until, wait_for_response
+from tests.sim.scripting import SqlClient, staged, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, shard_of
-from txstore.errors import SnapshotTooOld
+from txstore.errors import SnapshotTooOld, TransactionAborted
 from txstore.protocol import ids
-from txstore.protocol.requests import Reply
+from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_TIMEOUT_MS, Reply, Statement
 
 SHORT_RETENTION = Constants(
     history_kept_ms=2_000,
     snapshot_age_max_ms=12_000,
+    txn_age_max_ms=2_000,
+    outcomes_kept_ms=3_000,
+    txn_timeout_ms=12_000,
     watermark_every_ms=200,
 )
 SUM = "SELECT sum(a) FROM t"
+INDEX = "CREATE UNIQUE INDEX ON t (a)"
 
 
 class Store:
@@ -34,6 +39,7 @@ class Store:
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.cluster = simulation, simulation.cluster
+        self.client = SqlClient(simulation)
         self.first = next(id for id in range(1, 21) if shard_of(id, simulation.shards) == 1)
         for table in ("t", "traffic"):
             self.execute(f"CREATE TABLE {table} (id BIGINT PRIMARY KEY, a INT)")
@@ -41,7 +47,9 @@ class Store:
 
     def send(self, sql: str, ts: int = 0, node: int = 1) -> Operation:
         number, as_of = len(self.simulation.operations), str(ts or "")
-        return self.simulation.send(Operation(number, [("schema", [sql])], node, timeout_ms=600_000, as_of=as_of))
+        return self.simulation.send(
+            Operation(number, [("schema", [sql])], node, timeout_ms=MAX_TIMEOUT_MS, as_of=as_of)
+        )
 
     def response(self, sql: str, ts: int = 0, node: int = 1) -> Any:
         return wait_for_response(self.simulation, self.send(sql, ts, node))
@@ -55,6 +63,11 @@ class Store:
         for _ in range(seconds):
             self.execute("UPDATE traffic SET a = a + 1", node=node)
             self.cluster.run(SECOND)
+
+    def status(self, id: str, fence: bool = False) -> str:
+        replies: list[Any] = []
+        self.client.driver.gateway.rpc.txn_status(id, fence, 2_000, replies.append)
+        return str(self.client.wait_for(replies).state)
 
     def watermarks(self, group: str) -> Any:
         machine: Any = self.cluster.drivers()[0].groups[ids.group_code(group)].machine
@@ -120,3 +133,58 @@ def test_no_reader_keeps_history_for_ever(store: Store) -> None:
     assert [type(responses[8]), type(responses[-1])] == [Reply, SnapshotTooOld]
     assert "snapshot_age_max_ms" in str(responses[-1])
     assert store.watermarks("s1").horizon > store.execute(SUM).ts - at_ms(6_000), "failed reads hold nothing"
+
+
+# -- transactions
+
+
+def test_an_old_transaction_reaches_new_shards_and_its_outcome_is_kept_for_a_period_after_its_end(store: Store) -> None:
+    id = store.client.begin(f"UPDATE t SET a = a + 1 WHERE id = {store.first}")
+    store.run(5, node=2)
+    store.client.call(id, RUN, Statement("UPDATE t SET a = a + 1"))
+    assert isinstance(store.client.call(id, COMMIT), Reply)
+    assert store.execute(SUM).results[0].rows == [[231]]
+    store.run(2)
+    assert store.status(id) == COMMITTED
+    store.run(4)
+    assert store.status(id) == EXPIRED
+    assert store.watermarks("s2").txn_horizon > ids.time_of(ids.from_text(id))
+
+
+def test_a_fence_outlasts_a_long_schema_change_that_has_not_heard_of_it(store: Store, gate: Future[None]) -> None:
+    change = store.send(INDEX)
+    until(store.simulation, lambda: gate.waiter)
+    (request,) = store.client.driver.gateway.requests
+    assert store.status(request.id, fence=True) == ABORTED
+    store.run(5)
+    gate.resolve()
+    assert isinstance(wait_for_response(store.simulation, change), TransactionAborted)
+
+
+def test_a_slow_index_keeps_its_staged_entries_and_needs_one_attempt(store: Store, gate: Future[None]) -> None:
+    change = store.send(INDEX, node=store.client.driver.leader_of("s0") % 3 + 1)
+    store.run(5)
+    assert staged(store.client.driver)
+    gate.resolve()
+    assert wait_for_response(store.simulation, change).attempts == 1
+
+
+def test_the_index_of_a_silent_gateway_is_dropped_and_is_complete_if_that_returns(
+    store: Store, gate: Future[None]
+) -> None:
+    change = store.send(INDEX, node=2)
+    until(store.simulation, lambda: gate.waiter and staged(store.client.driver))
+    store.cluster.pause(2, 8 * SECOND)
+    until(store.simulation, lambda: not staged(store.client.driver))
+    store.execute("INSERT INTO t VALUES (0, 0)")
+    store.run(6)
+    gate.resolve()
+    assert isinstance(wait_for_response(store.simulation, change), Reply)
+    assert store.response("INSERT INTO t VALUES (-1, 0)").info.sqlstate == "23505"
+
+
+def test_the_operator_limits_the_age_of_all_transactions(store: Store, gate: Future[None]) -> None:
+    id, change = store.client.begin("UPDATE traffic SET a = 0"), store.send(INDEX)
+    for error in (wait_for_response(store.simulation, change), store.client.call(id, COMMIT)):
+        assert (error.info.sqlstate, error.info.retryable, "txn_timeout_ms" in str(error)) == ("25P04", False, True)
+    until(store.simulation, lambda: not staged(store.client.driver))

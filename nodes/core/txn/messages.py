@@ -359,12 +359,24 @@ class SnapshotHeartbeat(msgspec.Struct, array_like=True, tag=204):
     ts: int
 
 
+class TxnHeartbeat(msgspec.Struct, array_like=True, tag=205):
+    """A gateway tells every replica of a group the time in the id of its oldest running transaction."""
+
+    ts: int
+
+
+class SchemaChangeHeartbeat(msgspec.Struct, array_like=True, tag=206):
+    """A gateway tells the one beside the leader of `s0` which schema changes it still runs."""
+
+    job_ids: list[str]
+
+
 Message = (
     Execute | Voted | StepResponse | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt
     | InDoubtResponse | Wound | TxnStatusRequest | TxnStatusResponse | SnapshotRead | SnapshotRows | SnapshotRefused
     | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
     | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
-    | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat
+    | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat | TxnHeartbeat | SchemaChangeHeartbeat
 )  # fmt: skip
 
 decode_key_record: Any = msgspec.msgpack.Decoder(KeyRecord).decode

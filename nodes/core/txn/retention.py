@@ -48,6 +48,7 @@ class RetentionClock:
         self._host = host
         self._samples: list[tuple[int, int]] = []  # (tick, timestamp), ascending in both
         self.snapshots = Holds(host.constants.history_kept_ms)
+        self.txns = Holds(host.constants.outcomes_kept_ms)
 
     def record(self, ts: int) -> None:
         """Records that the oracle has issued `ts` by now."""
@@ -63,6 +64,12 @@ class RetentionClock:
         expired = self.issued_before(constants.history_kept_ms)
         held = self.snapshots.oldest(constants.history_kept_ms, self._host.now)
         return min(expired, max(held, self.issued_before(constants.snapshot_age_max_ms))) if held else expired
+
+    def id_horizon(self, age_ms: int) -> int:
+        """Returns the time up to which all ids are at least `age_ms` old, and have had no heartbeat for as long."""
+        expired = self.issued_before(age_ms)
+        held = self.txns.oldest(age_ms, self._host.now)
+        return min(expired, held - 1) if held else expired
 
     def issued_before(self, age_ms: int) -> int:
         """Returns the largest value that was certainly issued at least `age_ms` ago, or 0 if none is known."""

@@ -74,6 +74,11 @@ def table_changed() -> Conflict:
     return Conflict(f"another request has changed a table meanwhile; nothing happened: {info.help}", conflict=info)
 
 
+def txn_timed_out(timeout_ms: int) -> TransactionAborted:
+    reason = f"it was open for {timeout_ms // 1000} s, which is the limit (txn_timeout_ms)"
+    return TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate="25P04")
+
+
 def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
     winner = ids.to_text(refusal.winner) if refusal.winner else ""
     key = [] if table is None else key_values(table, refusal.key)

@@ -12,10 +12,10 @@ from typing import Any, Generic, TypeVar
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.host import GatewayHost
 from txstore.errors import StoreError, Unavailable
+from txstore.protocol.requests import MAX_TIMEOUT_MS
 
 T = TypeVar("T")
 Canceller = Callable[[], None]
-MAX_TIMEOUT_MS = 1_800_000  # a statement may change millions of rows; `txn_age_max_ms` limits it too
 
 
 class Future(Generic[T]):

@@ -49,6 +49,7 @@ class AttemptRegistry:
         self._deadlines = deadlines
         self._fetched_at = -TIMESTAMP_TTL_TICKS  # the tick of the newest request that the oracle has answered
         self._requested_at = 0  # the tick of the newest request
+        self._renewed: dict[bytes, int] = {}  # `newest_ts` at the last heartbeat for each long transaction
         self._is_prioritizing = False
         self._counter = 0
 
@@ -94,10 +95,19 @@ class AttemptRegistry:
         self.running[attempt.txn] = attempt
         attempt.start()
 
+    def renew(self, txns: list[bytes]) -> int:
+        """Records a heartbeat for those of these ids that are not outdated. Returns the time of the oldest, or 0."""
+        self._renewed = {txn: self.newest_ts for txn in txns if self.refuse_outdated(txn) is None}
+        if not self._renewed:
+            return 0
+        self._request_timestamp(lambda: None)  # for the next heartbeat, because the steps themselves need none
+        return ids.time_of(min(self._renewed))
+
     def refuse_outdated(self, txn: bytes) -> Refused | None:
-        """Refuses an id that became old because the oracle leapt forward, as it does under a new leader. Its commit
-        group may have forgotten that period, and could then not say that the attempt never committed."""
-        if ids.time_of(txn) >= self.newest_ts - at_ms(self._host.constants.txn_age_max_ms):
+        """Refuses an id that became old between two heartbeats, because the oracle leapt or this node was cut off. Its
+        commit group may have forgotten that period, and could then not say that the attempt never committed."""
+        horizon = self.newest_ts - at_ms(self._host.constants.txn_age_max_ms)
+        if ids.time_of(txn) >= horizon or self._renewed.get(txn, 0) >= horizon:
             return None
         return Refused(txn, ids.commit_group_of(txn), TOO_LATE)
 

@@ -4,7 +4,7 @@
 
 Only the last two steps belong to the request's transaction. The others are transactions of their own, whose effects
 nobody sees. If the change fails, the staged entries are dropped. If that fails too, or the gateway dies, the leader
-of `s0` drops them when the request's time is up.
+of `s0` drops them when the request's time is up, or when its heartbeats have stopped for `txn_age_max_ms`.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ class SchemaChanger:
         self._is_trusted = all(each.is_internal for each in statements)
         self._context = ReadContext(0, host.shards)
         until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
-        job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
+        self.job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
         texts = [each.sql for each in statements]
         first = statements[0]
-        self._request = DdlRequest(texts, host.shards, now_us, job_id, times=first.times, session=first.session)
+        self._request = DdlRequest(texts, host.shards, now_us, self.job_id, times=first.times, session=first.session)
         self._request.is_qualified = first.is_qualified
         self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
@@ -113,7 +113,7 @@ class SchemaChanger:
     def clean_up(self) -> None:
         """Drops the staged entries of an attempt that did not commit, in the background."""
         if self._has_staged:
-            Task(_drop_staged(self._gateway, self._request.job_id), lambda _: None)
+            Task(_drop_staged(self._gateway, self.job_id), lambda _: None)
 
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
         with suppress(StalePlan):
@@ -239,14 +239,27 @@ class StagedEntrySweeper:
     def __init__(self, gateway: Services) -> None:
         self._gateway, self._catalog = gateway, gateway.catalog
         self._due_at = 0
+        self._heard_at: dict[str, int] = {}  # by job id: its last heartbeat, or when this leader first saw it
+
+    def on_heartbeat(self, job_ids: list[str]) -> None:
+        for each in job_ids:
+            self._heard_at[each] = self._gateway.host.now
 
     def tick(self) -> None:
         host = self._gateway.host
-        if host.now >= self._due_at and host.leader_of("s0") == host.node:
-            expired = [each for each in self._catalog.job_ids if has_expired(each, host.clock_ms() * 1000)]
+        job_ids = self._catalog.job_ids if host.leader_of("s0") == host.node else []
+        self._heard_at = {each: self._heard_at.get(each, host.now) for each in job_ids}
+        if host.now >= self._due_at:
+            expired = [each for each in job_ids if self._is_abandoned(each)]
             if expired:
                 self._due_at = host.now + CLEAN_UP_TICKS
                 Task(_drop_staged(self._gateway, host.rng.choice(expired)), lambda _: None)
+
+    def _is_abandoned(self, job_id: str) -> bool:
+        """A mistake is safe, because a change that has lost its entries cannot commit without staging new ones."""
+        host = self._gateway.host
+        silent_ms = (host.now - self._heard_at[job_id]) * TICK_MS
+        return silent_ms > host.constants.txn_age_max_ms or has_expired(job_id, host.clock_ms() * 1000)
 
 
 async def _drop_staged(gateway: Services, job_id: str) -> None:

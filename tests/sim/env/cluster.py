@@ -57,7 +57,8 @@ def draw_constants(rng: random.Random, profile: str) -> Constants:
         watermark_every_ms=300 if expires else rng.choice((300, 3_000)),
         rebalance_after_ms=rng.choice((200, 1_000, 5_000)),
         txn_age_max_ms=12_000,
-        outcomes_kept_ms=rng.choice((12_000, 12_000, 12_000, 30_000) if expires else (12_000, 30_000)),
+        outcomes_kept_ms=(kept_ms := rng.choice((12_000, 12_000, 12_000, 30_000) if expires else (12_000, 30_000))),
+        txn_timeout_ms=kept_ms // 2,
         history_kept_ms=rng.choice((1_000, 10_000)),
     )
 

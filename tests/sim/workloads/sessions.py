@@ -40,7 +40,7 @@ SAVEPOINT_NAMES = ("a", "b")
 ACTIONS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVEPOINT: "saves", ROLLBACK_TO: "rolls back to"}
 NOT_OPEN, NOT_AVAILABLE = "25P01", "55P03"
 MAX_CLAIMED = 3
-SHORT_LIFETIME_MS = 12_000
+SHORT_LIFETIME_MS = 15_000
 FENCED = "8 progress of the fenced"
 POLLS = 100  # polls, 50 ms apart
 FENCE_POLLS = 10  # far shorter than the idle timeout, which would also end the transaction
@@ -137,7 +137,7 @@ class SessionClient:
         self.is_large = simulation.seed in spills.SEEDS  # it writes more, and uses more savepoints
         self.steps_left = rng.randint(1, 12 if self.is_large else 5)  # requests to send before the end
         # A slow client finishes just as its transaction reaches the maximum age.
-        self.is_slow = rng.random() < 0.05 and simulation.cluster.constants.interactive_lives_ms <= SHORT_LIFETIME_MS
+        self.is_slow = rng.random() < 0.05 and simulation.cluster.constants.txn_timeout_ms <= SHORT_LIFETIME_MS
         self.steps: Steps = []
         self.results: list[Result] = []
         self.savepoints: dict[str, int] = {}  # savepoint -> the number of steps before it
@@ -178,7 +178,7 @@ class SessionClient:
     def _slow_pause(self) -> int:
         """Returns a pause of two seconds, or the pause that ends within milliseconds of the maximum age."""
         cluster = self.simulation.cluster
-        time_left = self.begun_at + cluster.constants.interactive_lives_ms * MS - cluster.timeline.now
+        time_left = self.begun_at + cluster.constants.txn_timeout_ms * MS - cluster.timeline.now
         if time_left < 3 * SECOND:
             self.steps_left = 0
             return max(0, time_left + self.rng.randint(-60 * MS, 10 * MS))

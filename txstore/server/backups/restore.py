@@ -14,14 +14,14 @@ from uuid import uuid4
 from txstore.client import Cluster
 from txstore.client.loading import BATCH_ROWS, Progress
 from txstore.errors import StoreError, TooLarge
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Statement
 from txstore.server.backups import archive, schema
 from txstore.server.backups.archive import BackupError, DigestWriter, Manifest, TableFile
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 from txstore.server.config.data_dir import DataDir
 from txstore.testing import temporary_cluster
 
-SCHEMA_CHANGE_MS = 1_800_000  # a foreign key checks all rows
+SCHEMA_CHANGE_MS = MAX_TIMEOUT_MS  # a foreign key checks all rows, so only `txn_timeout_ms` limits it
 _INCOMPLETE = "The restore is incomplete: begin again with an empty cluster"
 
 

@@ -10,12 +10,11 @@ from functools import lru_cache
 from txstore.client import arguments
 from txstore.errors import NotSupported
 from txstore.protocol import zones
-from txstore.protocol.requests import MAX_STALENESS_MS, TimeSettings
+from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, TimeSettings
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import encodings
 from txstore.version import VERSION
 
-MAX_TIMEOUT_MS = 1_800_000
 MAX_DURATION_MS = 2**31 - 1
 MAX_CHARACTERS = 200
 AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"

@@ -41,6 +41,7 @@ from nodes.core.txn.messages import (
     KeyStatusRequest,
     LeaderRedirect,
     Outcome,
+    TxnHeartbeat,
     TxnStatusRequest,
     TxnStatusResponse,
 )
@@ -118,7 +119,9 @@ class Coordinator:
 
     def receive(self, sender: int, message: Any) -> None:
         handler = self._handlers.get(type(message))
-        if self.leadership is None:
+        if type(message) is TxnHeartbeat:
+            self._retention.txns.add(message.ts, self.host.now)
+        elif self.leadership is None:
             self._refuse(sender, message)
         elif handler is not None:
             handler(self.leadership, message)
@@ -297,7 +300,7 @@ class Coordinator:
                     *leadership.status_requests,
                 )
                 oldest = min(map(ids.time_of, in_flight), default=ts)
-                until = min(self._retention.issued_before(self.host.constants.outcomes_kept_ms), oldest - 1)
+                until = min(self._retention.id_horizon(self.host.constants.outcomes_kept_ms), oldest - 1)
                 if until > self.state.watermarks.outcome_horizon:
                     self.host.propose(encode(ExpireDecisions(until)))
 

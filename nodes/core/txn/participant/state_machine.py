@@ -38,6 +38,7 @@ from nodes.core.txn.messages import (
     SnapshotHeartbeat,
     SnapshotRead,
     TableChanged,
+    TxnHeartbeat,
     TxnStatusRequest,
     TxnStatusResponse,
     UpdatePriority,
@@ -127,6 +128,8 @@ class Shard:
             self._answer_watches()
         elif type(message) is SnapshotHeartbeat:
             self.gc.retention.snapshots.add(message.ts, self.host.now)
+        elif type(message) is TxnHeartbeat:
+            self.gc.retention.txns.add(message.ts, self.host.now)
         elif self.leadership is None:
             self._refuse(sender, message)
         else:
@@ -290,8 +293,8 @@ class Shard:
 class GarbageCollector:
     """A shard's leader moves the watermarks through the log, and every replica then deletes the data below them.
 
-    `txn_horizon` trails the oracle by the maximum lifetime of a transaction, `outcome_horizon` by the retention of
-    outcomes, and `horizon` by the retention of history. The first two never pass an id that is in flight here. See
+    `txn_horizon` trails the oracle by the retention of ids, `outcome_horizon` by that of outcomes, and `horizon` by
+    that of history. Heartbeats hold all three back, and the first two never pass an id that is in flight here. See
     docs/architecture/4-engine.md.
 
     *Invariants*: records are deleted only below a watermark, and unknown ids below `txn_horizon` are refused. So every
@@ -337,10 +340,10 @@ class GarbageCollector:
         self.retention.record(ts)
         constants = self._host.constants
         watermarks = self._state.watermarks
-        issued_before = self.retention.issued_before
+        id_horizon = self.retention.id_horizon
         in_flight = min(map(ids.time_of, (*self._state.prepared, *participant.active)), default=ts) - 1
-        txn_horizon = max(watermarks.txn_horizon, min(issued_before(constants.txn_age_max_ms), in_flight))
-        outcome_horizon = max(watermarks.outcome_horizon, min(issued_before(constants.outcomes_kept_ms), txn_horizon))
+        txn_horizon = max(watermarks.txn_horizon, min(id_horizon(constants.txn_age_max_ms), in_flight))
+        outcome_horizon = max(watermarks.outcome_horizon, min(id_horizon(constants.outcomes_kept_ms), txn_horizon))
         horizon = max(watermarks.horizon, self.retention.history_horizon())
         current = (watermarks.txn_horizon, watermarks.outcome_horizon, watermarks.horizon)
         if (txn_horizon, outcome_horizon, horizon) != current:
