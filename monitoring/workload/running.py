@@ -29,6 +29,9 @@ class WaitNode:
     user: str = ""
     depth: int = 0
     blocks: int = 0
+    rows_read: int = 0
+    bytes_read: int = 0
+    rows_written: int = 0
 
     @property
     def waits(self) -> list[TxnLocks]:
@@ -72,10 +75,14 @@ def trees(response: Workload) -> list[list[WaitNode]]:
 
 
 def _wait_nodes(response: Workload) -> dict[str, WaitNode]:
-    found = {
-        each.id: WaitNode(each.id, ids.node_name(each.node), each.state, each.age_ms, each.statements)
-        for each in response.running
-    }
+    found: dict[str, WaitNode] = {}
+    for each in response.running:  # several nodes may list one snapshot
+        node = ids.node_name(each.node)
+        work = found.setdefault(each.id, WaitNode(each.id, node, each.state, statements=each.statements))
+        work.age_ms = max(work.age_ms or 0, each.age_ms)
+        work.rows_read += each.rows_read
+        work.bytes_read += each.bytes_read
+        work.rows_written += each.rows_written
     blockers = {each.blocker for each in response.locks}
     for locks in response.locks:
         if locks.id in found or locks.id in blockers or locks.blocker:

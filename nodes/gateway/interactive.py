@@ -97,6 +97,10 @@ class InteractiveTxn:
         self._last_response: CallResult | None = None
         self._waiting: list[Respond] = []
 
+    @property
+    def rows_written(self) -> int:
+        return self._access.rows_written
+
     # -- calls of the client
 
     @property

@@ -88,6 +88,7 @@ class OneShotRequest:
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
         self.changer: SchemaChanger | None = None
+        self.locking: LockingAccess | None = None
         self.snapshot: SnapshotAccess | None = None
         self._idempotency_key = idempotency_key_of(request, user)
         self._as_of = parse_request(request)
@@ -118,6 +119,7 @@ class OneShotRequest:
             if self._as_of is not None:
                 newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
                 self._as_of = AsOf(ts=self._as_of.at(newest))
+                self._gateway.snapshots.refuse_cancelled(self.user, self._as_of.ts)
             reply = await self._execute()
         except StoreError as error:
             failure = error
@@ -228,7 +230,8 @@ class OneShotRequest:
         self._refuse_older_schema(snapshot.ts)
         self._host.counts.add(activity.READ)
         if self._as_of is not None:
-            gateway.snapshots.hold(self._as_of.ts)
+            rows = sum([each.row_count for each in self.bounds])
+            gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0].sql, rows, snapshot.bytes_read)
         ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
 
@@ -267,6 +270,7 @@ class OneShotRequest:
             return await self._attempt(parts_of(self.bounds), None)
 
         async def work(access: LockingAccess) -> None:
+            self.locking = access
             execution = Executor(self._gateway, access, self.user, self._deadline)
             on_planned = partial(self._on_planned, access.session.txn)
             results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)

@@ -15,6 +15,7 @@ from nodes.core.txn.gateway.attempt import DECIDING
 from nodes.core.txn.participant.execution import Participant
 from nodes.gateway.base.errors import describe_lock, key_values
 from nodes.gateway.base.ownership import SYSTEM_USER
+from nodes.gateway.base.snapshots import SnapshotUsage
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
@@ -29,6 +30,7 @@ from txstore.protocol.workload import (
     COMMITTING,
     EXECUTING,
     IDLE,
+    ON_SNAPSHOT,
     PLANNING,
     READING,
     ActiveRequest,
@@ -85,22 +87,52 @@ def _running(driver: Driver) -> Workload:
     requests, transactions = driver.gateway.requests, driver.gateway.interactive.open
     running = [_request(driver, each) for each in islice(requests, MAX_LISTED)]
     running += [_transaction(driver, each) for each in islice(transactions.values(), MAX_LISTED)]
+    snapshots = driver.gateway.snapshots.in_long_use()
+    running += [_snapshot(driver, each) for each in snapshots[:MAX_LISTED]]
     locks = []
     for group in driver.groups.values():
         if (participant := participant_of(group.machine)) is not None:
             locks += _locks(group, participant)
-    return Workload(running, locks, omitted=len(requests) + len(transactions) - len(running))
+    return Workload(running, locks, omitted=len(requests) + len(transactions) + len(snapshots) - len(running))
 
 
 def _cancel(driver: Driver, query: CancelRequest) -> Workload:
     """Returns the request that was cancelled here, if any."""
+    decoded = ids.from_text(f"t{query.id[1:]}")
+    user, ts = ids.owner_of(decoded), ids.time_of(decoded)
+    if query.id == _snapshot_id(driver, user, ts):
+        return _cancel_snapshot(driver, user, ts)
     for each in driver.gateway.requests:
         if query.id in (each.id, each.read_id):
             found = _request(driver, each)
-            message = "its user or an operator cancelled the request; nothing happened"
-            each.cancel(TransactionAborted(message, sqlstate="57014"), is_awaited=True)
+            _cancel_request(each)
             return Workload([found])
     return Workload()
+
+
+def _cancel_request(request: OneShotRequest) -> None:
+    message = "its user or an operator cancelled the request; nothing happened"
+    request.cancel(TransactionAborted(message, sqlstate="57014"), is_awaited=True)
+
+
+def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
+    usage = driver.gateway.snapshots.cancel(user, ts)
+    for each in list(driver.gateway.requests):
+        if ts and (each.user, each.snapshot_ts) == (user, ts):
+            _cancel_request(each)
+    return Workload([] if usage is None else [_snapshot(driver, usage)])
+
+
+def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
+    """The id names no node, so all nodes give a snapshot the same one."""
+    return f"r{ids.to_text(ids.new_txn_id(ts, 0, 0, 0, DEFAULT_COMMIT_GROUP, driver.cluster_id, user))[1:]}"
+
+
+def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
+    id, age_ms = _snapshot_id(driver, usage.user, usage.ts), (driver.now - usage.begun_at) * TICK_MS
+    return ActiveRequest(
+        id, driver.node, usage.user, ON_SNAPSHOT, age_ms, [usage.sql], usage.rows_read, usage.bytes_read
+    )
 
 
 def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
@@ -113,12 +145,17 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(DEFAULT_COMMIT_GROUP, request.user))[1:]}"
     age_ms, texts = (driver.now - request.begun_at) * TICK_MS, _texts(request.request.statements)
-    return ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
+    found = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
+    found.rows_read = request.changer.rows_read if request.changer else 0
+    found.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
+    found.rows_written = request.locking.rows_written if request.locking else 0
+    return found
 
 
 def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     state = COMMITTING if txn.txn in driver.gateway.attempts.running else EXECUTING if txn.is_busy else IDLE
-    return ActiveRequest(txn.id, driver.node, txn.user, state, (driver.now - txn.begun_at) * TICK_MS, _texts(txn.last))
+    age_ms = (driver.now - txn.begun_at) * TICK_MS
+    return ActiveRequest(txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written)
 
 
 def _texts(statements: list[Statement]) -> list[str]:

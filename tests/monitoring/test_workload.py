@@ -98,6 +98,14 @@ def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.Mon
     assert client.post(f"/admin/running/{A}/end/").status_code == 403
 
 
+def test_the_page_adds_up_the_progress_that_nodes_report(admin_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    listed = [ActiveRequest(f"r{A[1:]}", node, 0, "using a snapshot", 100, [], rows_read=600) for node in (1, 2)]
+    listed.append(ActiveRequest(B, 1, 0, "executing", 100, [], rows_written=7))
+    monkeypatch.setattr(running._running, "get", lambda fresh_s: Workload(listed))
+    page = admin_client.get("/admin/running/").text
+    assert [page.count(each) for each in ("read 1,200 rows", "written 7 rows", "End…")] == [1, 1, 2]
+
+
 @pytest.mark.parametrize("query", ["minutes=0", "minutes=1e99", "until=0001-01-01", "until=x", "order=text"])
 def test_a_wrong_period_is_explained(admin_client: Client, query: str) -> None:
     answer = admin_client.get(f"/admin/statements/?{query}")

@@ -12,6 +12,7 @@ from nodes.constants import Constants
 from nodes.core.oracle import at_ms
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.access import SnapshotAccess
+from nodes.reports.workload import WorkloadReport
 from tests.sim.coverage import counting
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import SqlClient, staged, until, wait_for_response
@@ -19,8 +20,9 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, shard_of
 from txstore.errors import SnapshotTooOld, TransactionAborted
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN
+from txstore.protocol.messages import COMMIT, RUN, ActivityRequest, CancelRequest
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_TIMEOUT_MS, Reply, Statement
+from txstore.protocol.workload import ON_SNAPSHOT, ActiveRequest
 
 SHORT_RETENTION = Constants(
     history_kept_ms=2_000,
@@ -55,7 +57,8 @@ class Store:
         return wait_for_response(self.simulation, self.send(sql, ts, node))
 
     def execute(self, sql: str, ts: int = 0, node: int = 1) -> Any:
-        assert isinstance(reply := self.response(sql, ts, node), Reply), reply
+        reply = self.response(sql, ts, node)
+        assert isinstance(reply, Reply), reply
         return reply
 
     def run(self, seconds: int, node: int = 1) -> None:
@@ -68,6 +71,13 @@ class Store:
         replies: list[Any] = []
         self.client.driver.gateway.rpc.txn_status(id, fence, 2_000, replies.append)
         return str(self.client.wait_for(replies).state)
+
+    def running(self) -> list[ActiveRequest]:
+        return WorkloadReport().respond(self.client.driver, ActivityRequest(0)).running
+
+    def cancel(self, id: str) -> None:
+        for driver in self.cluster.drivers():
+            WorkloadReport().respond(driver, CancelRequest(0, id))
 
     def watermarks(self, group: str) -> Any:
         machine: Any = self.cluster.drivers()[0].groups[ids.group_code(group)].machine
@@ -119,6 +129,7 @@ def test_reading_one_shard_keeps_the_snapshot_on_all_even_if_its_gateway_and_a_l
 def test_a_statement_keeps_its_snapshot_between_two_rounds(store: Store, gate: Future[None]) -> None:
     join = store.send("SELECT count(*) FROM t x JOIN t y ON y.id = x.a WHERE x.id < 99")
     until(store.simulation, lambda: gate.waiter)
+    assert store.running()[0].bytes_read
     store.execute("DELETE FROM t")
     store.run(4)
     gate.resolve()
@@ -142,6 +153,7 @@ def test_an_old_transaction_reaches_new_shards_and_its_outcome_is_kept_for_a_per
     id = store.client.begin(f"UPDATE t SET a = a + 1 WHERE id = {store.first}")
     store.run(5, node=2)
     store.client.call(id, RUN, Statement("UPDATE t SET a = a + 1"))
+    assert [each.rows_written for each in store.running()] == [21]
     assert isinstance(store.client.call(id, COMMIT), Reply)
     assert store.execute(SUM).results[0].rows == [[231]]
     store.run(2)
@@ -187,4 +199,28 @@ def test_the_operator_limits_the_age_of_all_transactions(store: Store, gate: Fut
     id, change = store.client.begin("UPDATE traffic SET a = 0"), store.send(INDEX)
     for error in (wait_for_response(store.simulation, change), store.client.call(id, COMMIT)):
         assert (error.info.sqlstate, error.info.retryable, "txn_timeout_ms" in str(error)) == ("25P04", False, True)
+    until(store.simulation, lambda: not staged(store.client.driver))
+
+
+# -- progress and cancelling
+
+
+def test_a_snapshot_is_listed_between_its_reads_and_is_cancelled_at_all_nodes(store: Store) -> None:
+    ts = store.execute(SUM).ts
+    for _ in range(3):
+        assert not store.running()
+        store.run(1)
+        store.execute("SELECT * FROM t", ts)
+    (listed,) = store.running()
+    assert (listed.state, listed.rows_read, listed.statements) == (ON_SNAPSHOT, 60, ["SELECT * FROM t"])
+    store.cancel(listed.id)
+    assert [store.response(SUM, ts, node).info.sqlstate for node in (1, 2)] == ["57014", "57014"]
+    assert not store.running()
+
+
+def test_an_index_shows_its_progress_and_can_be_cancelled(store: Store) -> None:
+    change = store.send(INDEX)
+    until(store.simulation, lambda: any(0 < each.rows_read < 20 for each in store.running()))
+    store.cancel(store.running()[0].id)
+    assert wait_for_response(store.simulation, change).info.sqlstate == "57014"
     until(store.simulation, lambda: not staged(store.client.driver))

@@ -13,7 +13,7 @@ from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.reads import ReadRouter
-from nodes.gateway.execution.statements import Rows
+from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.constraints import ConstraintCheck, merge_check
 from nodes.sql.gather.reads import FragmentsByShard
@@ -40,6 +40,7 @@ class SnapshotAccess:
         self, reads: ReadRouter, user: int, as_of: AsOf | None = None, staleness: StalenessBound | None = None
     ) -> None:
         self.ts = 0
+        self.bytes_read = 0
         self.shards: set[str] = set()
         self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
 
@@ -49,6 +50,8 @@ class SnapshotAccess:
             as_of, staleness = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None), None
         self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user)
         self.shards.update(rows)
+        for encoded in rows.values():
+            self.bytes_read += len(encoded)
         return rows
 
 
@@ -57,6 +60,7 @@ class LockingAccess:
 
     def __init__(self, session: TxnSession, record: AttemptRecord | None) -> None:
         self.session = session
+        self.rows_written = 0
         self._record = record
         # These two are replaced, never modified, so that a savepoint can keep them.
         self.deferred: list[ConstraintCheck] = []
@@ -74,10 +78,17 @@ class LockingAccess:
         rows, refusal = await response
         if refusal is None:
             self.session.keep()
+            self._count_written(parts, rows)
             return rows
         if refusal.version < 0 and refusal.error is not None:
             raise StoreError.of(refusal.error)
         raise StalePlan(refusal.version)
+
+    def _count_written(self, parts: FragmentsByShard, rows: Rows) -> None:
+        for shard, fragments in parts.items():
+            for number, result in enumerate(decoded(rows[shard])):
+                if fragments[number].writes:
+                    self.rows_written += result.row_count
 
     async def with_verified_errors(self, work: Awaitable[T], deadline: int) -> T:
         """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,

@@ -56,6 +56,7 @@ class SchemaChanger:
         self._request.is_qualified = first.is_qualified
         self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
+        self.rows_read = 0
         self._has_staged = False
         self._begun: set[int] = set()  # the tables that backfills have begun to write
         self._done: list[TablePass] = []
@@ -176,6 +177,7 @@ class SchemaChanger:
                     await self._backfill_page(backfill, page, seq_states, access) if page.packed else seq_states
                 )
                 pages.advance(page)
+                self.rows_read += sum([batch.found for batch in page.batches])
             except TooLarge as error:
                 pages.shrink(error)
         self._request.seq_states |= {

@@ -32,6 +32,9 @@ class RunningWork(Struct):
     statements: list[str]
     locks: list[ShardLocks]
     blocks: Annotated[Count, doc("How many transactions wait behind it, directly or not.")]
+    rows_read: Annotated[Count, doc("The rows returned from a snapshot, or those that a schema change has read.")]
+    bytes_read: Annotated[Count, doc("What the shards have sent from a snapshot.")]
+    rows_written: Annotated[Count, doc("This includes index entries.")]
 
     @classmethod
     def of(cls, work: running.WaitNode) -> Self:
