@@ -28,6 +28,7 @@ from benchmarks import (
     contended,
     drivers,
     footprint,
+    large_tables,
     loadgen,
     loading,
     machine,
@@ -89,6 +90,7 @@ METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "queries": queries.measure,
     "up": footprint.measure,
     "loading": loading.measure,
+    "large-tables": large_tables.measure,
     "connections": drivers.measure,
 }
 NAMES = [*SUBJECTS, *METRICS]

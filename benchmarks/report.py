@@ -53,6 +53,8 @@ LIMIT_TARGETS = (
     LimitTarget("up", "ready_s", 12.0, "s", "make up on an installed data directory, until /readyz is 200"),
     LimitTarget("loading", "load_s", 5.0, "s", "loading a CSV file, with three replicas"),
     LimitTarget("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),
+    LimitTarget("large-tables", "first_ratio", 5.0, "x", "a first large query, over PostgreSQL's COPY of its table"),
+    LimitTarget("large-tables", "repeated_ratio", 3.0, "x", "a repeated large query, over PostgreSQL's time"),
     LimitTarget("connections", "idle_kb", 100.0, "kB", "an idle connection to the SQL server"),
 )
 BASELINES = {each.subject: each.baseline for each in RATIO_TARGETS} | {

@@ -14,10 +14,11 @@ from typing import Any
 from nodes.core.host import GATEWAY
 from nodes.core.txn.gateway.attempt import CLIENT_DISCONNECTED
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import InDoubt, InDoubtResponse, Refused, StepResponse
+from nodes.core.txn.messages import InDoubt, InDoubtResponse, Refused, SchemaChangeHeartbeat, StepResponse
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.tasks import MAX_TIMEOUT_MS, Canceller, Deadlines, Task
+from nodes.gateway.base.snapshots import SnapshotRegistry
+from nodes.gateway.base.tasks import Canceller, Deadlines, Task
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
@@ -28,6 +29,7 @@ from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
 from nodes.gateway.feeds import FeedServer
+from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.messages import (
@@ -48,7 +50,7 @@ from txstore.errors import (
     internal_error,
 )
 from txstore.protocol import ids
-from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, UNDECIDED, Reply, Request
+from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
 
 MAX_STATEMENTS = 1_000
 MAX_TEXT = 1_000_000  # characters of different statements
@@ -72,11 +74,13 @@ class Gateway(Services):
         self.statistics = self.statements.statistics
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
         self.sequences = SequenceAllocator(host, attempts, self._deadlines)
+        self.snapshots = SnapshotRegistry(host)
         self.spool = Spool(host, self.rpc, self.statements)
-        self.table_cache = TableCache(host, catalog, self.reads, self.statements)
+        self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.interactive = InteractiveTxns(self)
         self.feeds = FeedServer(self)
         self._sweeper = StagedEntrySweeper(self)
+        self._heartbeats = HeartbeatSender(self)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
             **dict.fromkeys(RESPONSES, self.rpc.receive),
@@ -87,6 +91,7 @@ class Gateway(Services):
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
             LockWaited: lambda sender, message: self.statistics.record_wait(message),
             SpoolRequest: self.spool.on_request,
+            SchemaChangeHeartbeat: lambda sender, message: self._sweeper.on_heartbeat(message.job_ids),
             InDoubt: self._on_in_doubt,
             GatewayStatusRequest: self._on_status_request,
         }
@@ -171,6 +176,7 @@ class Gateway(Services):
         self._sweeper.tick()
         self.spool.tick()
         self.table_cache.tick()
+        self._heartbeats.tick(self.requests, self.interactive.open)
         self.statistics.tick(self.host.now)
 
     def _on_refused(self, sender: int, message: Refused) -> None:

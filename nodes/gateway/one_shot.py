@@ -99,6 +99,9 @@ class OneShotRequest:
         self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
+        self.changer: SchemaChanger | None = None
+        self.locking: LockingAccess | None = None
+        self.snapshot: SnapshotAccess | None = None
         self._idempotency_key = idempotency_key_of(request, user)
         self._as_of = parse_request(request)
         self._gateway = gateway
@@ -112,6 +115,13 @@ class OneShotRequest:
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None
 
+    @property
+    def snapshot_ts(self) -> int:
+        """Returns the timestamp that the request reads at, or 0 if it is unknown so far or the request takes locks."""
+        if self._as_of is not None:
+            return self._as_of.ts
+        return 0 if self.snapshot is None else self.snapshot.ts
+
     async def run(self) -> Reply:
         """Returns the reply, or raises the error for the client."""
         try:
@@ -123,6 +133,7 @@ class OneShotRequest:
             if self._as_of is not None:
                 newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
                 self._as_of = AsOf(ts=self._as_of.at(newest))
+                self._gateway.snapshots.refuse_cancelled(self.user, self._as_of.ts)
             reply = await self._execute()
         except StoreError as error:
             failure = error
@@ -203,7 +214,9 @@ class OneShotRequest:
     async def _fetch_spooled(self, page: PageRequest) -> Reply:
         self.kind = "read"
         result: Results = await self._gateway.spool.fetch(page, self.user, self._deadline)
-        ts = self._as_of.ts if self._as_of else 0
+        ts = self.snapshot_ts
+        if ts:  # the client may go on with its snapshot afterwards
+            self._gateway.snapshots.hold(ts)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=[], results=[result], ts=ts)
 
     async def _plan_as_of(self, ts: int, now_us: int) -> int:
@@ -238,7 +251,7 @@ class OneShotRequest:
         staleness = (
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )
-        snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
+        self.snapshot = snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         snapshot.is_single_statement = len(self.bounds) == 1
         try:
             results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
@@ -247,6 +260,9 @@ class OneShotRequest:
             raise
         self._refuse_older_schema(snapshot.ts)
         self._host.counts.add(activity.READ)
+        if self._as_of is not None:
+            rows = sum([each.row_count for each in self.bounds])
+            gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0].sql, rows, snapshot.bytes_read)
         ts = self._as_of.ts if self._as_of else snapshot.ts or max(gateway.attempts.newest_ts, request.session_token)
         return Reply("", COMMITTED, commit_ts=0, attempts=0, shards=sorted(snapshot.shards), results=results, ts=ts)
 
@@ -285,6 +301,7 @@ class OneShotRequest:
             return await self._attempt(parts_of(self.bounds), None)
 
         async def work(access: LockingAccess) -> None:
+            self.locking = access
             execution = Executor(self._gateway, access, self.user, self._deadline)
             on_planned = partial(self._on_planned, access.session.txn)
             results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
@@ -300,6 +317,7 @@ class OneShotRequest:
 
     async def _change_schema(self, now_us: int) -> AttemptOutcome:
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
+        self.changer = changer
         change = await changer.plan()
         if not change.needs_staging and not change.passes and not change.narrowed_sequences:
             outcome = await self._attempt(change.commit.parts, None)

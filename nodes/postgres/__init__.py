@@ -1,5 +1,5 @@
-"""Each node runs an embedded PostgreSQL that stores no rows. It holds a copy of the schema, analyses statements, and
-evaluates those that the shards cannot (docs/architecture/8-sql.md).
+"""Each node runs an embedded PostgreSQL without data of its own. It holds a copy of the schema, analyses statements,
+and evaluates those that the shards cannot (docs/architecture/8-sql.md).
 
 | file | what it does |
 |---|---|

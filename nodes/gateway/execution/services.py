@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.statistics import StatementStatistics
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
@@ -28,6 +29,7 @@ class Services(ABC):
     sequences: SequenceAllocator
     spool: Spool
     table_cache: TableCache
+    snapshots: SnapshotRegistry
     statements: StatementProcessor
     statistics: StatementStatistics
 

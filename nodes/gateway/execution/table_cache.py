@@ -14,6 +14,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.tasks import Task
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import SnapshotAccess
@@ -51,10 +52,18 @@ class TableCopy:
 
 
 class TableCache:
-    def __init__(self, host: GatewayHost, catalog: Catalog, router: ReadRouter, statements: StatementProcessor) -> None:
+    def __init__(
+        self,
+        host: GatewayHost,
+        catalog: Catalog,
+        router: ReadRouter,
+        statements: StatementProcessor,
+        snapshots: SnapshotRegistry,
+    ) -> None:
         self._host, self._catalog, self._router, self._statements = host, catalog, router, statements
         self._copies: dict[tuple[int, int], TableCopy] = {}  # by id and version
         self._texts: dict[int, None] = {}  # the hashes of the texts of large reads, oldest first
+        self._snapshots = snapshots
         self._due_at = 0
         self._is_busy = self._may_hold_rows = False
 
@@ -165,6 +174,7 @@ class TableCache:
             while not scan.is_done:
                 reads.deadline = host.now + STEP_TICKS
                 page = await scan.next_page()
+                self._snapshots.hold(snapshot.ts)
                 await reads.compute(FillCopy(copy.table, snapshot.ts, number, page.packed, scan.is_done))
                 number += 1
             copy.ts = snapshot.ts

@@ -159,23 +159,18 @@ def test_no_statement_leaves_memory_behind_for_the_next(local_cluster: LocalClus
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("ending", ["by itself", "by a kill"])
-def test_no_statement_fills_the_disk(local_cluster: LocalCluster, client: Cluster, ending: str) -> None:
+def test_a_killed_statement_frees_its_disk_space(local_cluster: LocalCluster, client: Cluster) -> None:
     def used() -> int:
         listed = subprocess.run(["du", "-sb", *directory_of(local_cluster).glob("data*/base")], capture_output=True)
         return int(listed.stdout.split()[0])
 
     client.execute("CREATE TABLE IF NOT EXISTS filled (id INT, t TEXT)")
     before, endless = used(), "EXPLAIN INSERT INTO filled SELECT generate_series(1, 1000000000), repeat('x', 1900)"
-    if ending == "by itself":
-        with pytest.raises(TooLarge, match="too many rows"):
-            client.execute(endless)
-    else:
-        with ThreadPoolExecutor(1) as thread:
-            running = thread.submit(client.execute, endless, timeout=TIMEOUT_S)
-            eventually(lambda: used() > before + (50 << 20))
-            kill_all(pids_of(local_cluster, "txstore-worker"))
-            assert isinstance(running.exception(), StoreError)
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(client.execute, endless, timeout=TIMEOUT_S)
+        eventually(lambda: used() > before + (50 << 20))
+        kill_all(pids_of(local_cluster, "txstore-worker"))
+        assert isinstance(running.exception(), StoreError)
     eventually(lambda: client.query(JOIN) and used() < before + (40 << 20))
 
 

@@ -173,9 +173,7 @@ class TransactionManager:
         function."""
 
         def request(rows: int, after: bytes) -> Request:
-            return Request(
-                [Statement("FETCH", page=PageRequest(rows, after))], self._settings.timeout_ms, read_only=True
-            )
+            return self._read_request([Statement("FETCH", page=PageRequest(rows, after))])
 
         async def next_page(after: bytes) -> Result:
             try:
