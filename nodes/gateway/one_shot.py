@@ -168,6 +168,9 @@ class OneShotRequest:
             try:
                 if self._needs_locks():
                     return await self._write(now_us)
+                if self._prefers_cache():
+                    self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
+                    continue
                 return await self._read(catalog_ts)
             except StalePlan as stale:
                 version = stale.version
@@ -205,6 +208,10 @@ class OneShotRequest:
         return needs_locks
 
     # -- reading
+
+    def _prefers_cache(self) -> bool:
+        is_fresh = len(self.bounds) == 1 and self._as_of is None and not self.request.statements[0].in_pages
+        return is_fresh and self._gateway.table_cache.replaces_pushdown(self.bounds[0])
 
     def _will_ask_for_pages(self) -> bool:
         """The SQL server does that for a large read, so that a dump needs no temporary files."""
@@ -363,6 +370,9 @@ class OneShotRequest:
         del self._gateway.statistics.current[txn]
         if self._checking is not None and not isinstance(outcome, Committed):
             self._checking.cancel(Unavailable("the attempt has ended"))  # its rows must not reach the next attempt
+        if self.locking is not None and not isinstance(outcome, Committed):
+            for directory in self.locking.spools:
+                self._gateway.spool.delete(directory)
         self._record_outcome(record, outcome)
         return outcome
 

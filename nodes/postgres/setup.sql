@@ -342,10 +342,11 @@ CREATE FUNCTION pg_catalog.txstore_indexed(index pg_index) RETURNS SETOF int2 ST
         AND (attnum = ANY(index.indkey)
             OR concat(index.indexprs, index.indpred) ~ (':varattno (0|' || attnum || ') ')) $$;
 
--- Returns all indexes of a table but its B-trees over these columns.
-CREATE FUNCTION pg_catalog.txstore_other_indexes(target regclass, columns int2[]) RETURNS oid[] STABLE LANGUAGE sql AS $$
+-- Returns all indexes of a table but those over these columns that are B-trees, or of `any_kind`.
+CREATE FUNCTION pg_catalog.txstore_other_indexes(target regclass, columns int2[], any_kind bool) RETURNS oid[]
+    STABLE LANGUAGE sql AS $$
     SELECT ARRAY(SELECT indexrelid FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam
-        WHERE indrelid = target AND NOT (amname = 'btree' AND columns @> ARRAY(SELECT txstore_indexed(i)))) $$;
+        WHERE indrelid = target AND NOT ((any_kind OR amname = 'btree') AND columns @> ARRAY(SELECT txstore_indexed(i)))) $$;
 
 -- Lets all but the `loaded` columns of a table be NULL, until the rollback.
 CREATE PROCEDURE pg_catalog.txstore_allow_nulls(target regclass, loaded int2[]) SECURITY DEFINER LANGUAGE sql

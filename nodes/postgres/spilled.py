@@ -26,6 +26,7 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 4 << 20  # of changed rows
+SMALL_FILES = 8  # a table with more files gets only its B-trees, because other indexes take long to build
 _SIZES = "SELECT t.ctid, octet_length(ROW(t.*)::text) FROM {} AS t"
 
 
@@ -66,9 +67,10 @@ class _SpilledEvaluation(Evaluation):
         for at, table in enumerate(tables):
             name, loaded = quote_literal(table.sql_name), plan.projections.get(at, table.visible)
             numbers = [number for number, column in enumerate(table.visible, 1) if column in loaded]
-            if at not in plan.written:  # a single scan gains nothing from an index
+            if at not in plan.written:
                 script.append(f"CALL txstore_allow_nulls({name}, ARRAY{numbers}::int2[])")
-                skipped.append(f"txstore_other_indexes({name}, ARRAY{numbers if plan.scans[1:] else []}::int2[])")
+                is_small = len(self._task.files[at]) <= SMALL_FILES
+                skipped.append(f"txstore_other_indexes({name}, ARRAY{numbers}::int2[], {is_small})")
             script += [loader.copy_in(table, [])[0], f"ANALYZE {table.sql_name}"]
         script.append(self._resume_sql(" || ".join(skipped)))
         for at, each in enumerate(self._written):

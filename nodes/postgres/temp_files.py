@@ -33,6 +33,9 @@ class TempSpace:
     def write(self, name: str, content: bytes) -> None:
         """`name` is "directory/file". Raises TooLarge or Unavailable."""
         self._check(len(content))
+        user = name.partition("-")[0]
+        if _bytes_in(self._glob(f"temp/{user}-*")) + len(content) > self.constants.temp_bytes // 2:
+            raise self._exceeded("this user's spilled rows and unread results exceed half of")
         path = self.root / "temp" / name
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -62,16 +65,16 @@ class TempSpace:
 
     def _check(self, added: int) -> None:
         databases = [each for each in self._glob("data*/base/*") if each.name != str(CACHE_DATABASE_ID)]
-        used, quota = (
-            _bytes_in(self._glob("temp/*")) + _bytes_in(databases, MIN_COUNTED_BYTES),
-            self.constants.temp_bytes,
-        )
-        if used + added > quota:
-            message = f"this node's temporary files exceed temp_bytes ({quota} bytes); the statement had no effect"
-            raise TooLarge(f"{message}. Ask for fewer rows or columns, or raise that setting", sqlstate="53400")
+        used = _bytes_in(self._glob("temp/*")) + _bytes_in(databases, MIN_COUNTED_BYTES)
+        if used + added > self.constants.temp_bytes:
+            raise self._exceeded("this node's temporary files exceed")
         if self.is_disk_low():
             message = "the disk for this node's temporary files is almost full; the statement had no effect"
             raise TooLarge(f"{message}. Free some space, or set TMPDIR to another disk", sqlstate="53100")
+
+    def _exceeded(self, subject: str) -> TooLarge:
+        message = f"{subject} temp_bytes ({self.constants.temp_bytes} bytes); the statement had no effect"
+        return TooLarge(f"{message}. Ask for fewer rows or columns, or raise that setting", sqlstate="53400")
 
     def _glob(self, pattern: str) -> list[Path]:
         try:
@@ -81,6 +84,10 @@ class TempSpace:
 
 
 space = TempSpace()
+
+
+def directory_of(user: int, seed: bytes) -> str:
+    return f"{user}-{seed.hex()}"
 
 
 def _bytes_in(directories: Iterable[Path], min_bytes: int = 0) -> int:

@@ -13,7 +13,7 @@ from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import eventually
-from txstore.errors import BadRequest
+from txstore.errors import BadRequest, TooLarge
 
 LIMITS = (
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
@@ -109,6 +109,28 @@ def test_a_large_write_whose_last_row_breaks_a_constraint_changes_nothing(both, 
     assert answer(ours, "TABLE purchase") == answer(theirs, "TABLE purchase")
 
 
+def test_a_write_that_overflows_takes_its_sequence_values_once(connection):
+    connection.execute("CREATE TABLE numbered (id serial PRIMARY KEY, n int)")
+    connection.execute("INSERT INTO numbered (n) SELECT generate_series(1, 200)")
+    connection.execute(f"INSERT INTO numbered (n) VALUES {', '.join(['(0)'] * 200)}")
+    assert connection.execute("SELECT min(id), max(id) FROM numbered").fetchall() == [(1, 400)]
+
+
+def test_lookups_in_a_spilled_table_use_its_key(both):
+    ours, _ = both
+    with ours.transaction():
+        _, lines = answer(ours, "EXPLAIN SELECT (SELECT p FROM purchase p WHERE id = n) FROM generate_series(1, 9) n")
+    assert "temporary files" in str(lines)
+    assert "using purchase_pkey" in str(lines)
+
+
+def test_the_spooled_result_of_a_write_that_cannot_commit_is_deleted(server, connection):
+    connection.execute("CREATE TABLE orphan (id int PRIMARY KEY, parent int REFERENCES orphan INITIALLY DEFERRED)")
+    with pytest.raises(psycopg.errors.ForeignKeyViolation):
+        connection.execute("INSERT INTO orphan SELECT generate_series(1, 200), 0 RETURNING id")
+    eventually(lambda: not temp_files(server))
+
+
 def test_a_spooled_cursor_ignores_later_writes_and_its_files_go_when_it_is_closed(server, both):
     ours, _ = both
     with ours.transaction(force_rollback=True), ours.cursor("large") as cursor:
@@ -147,6 +169,16 @@ def test_any_node_continues_a_spooled_result_but_only_for_its_user(server):
         with pytest.raises(BadRequest, match="is gone"):
             second.on_behalf_of(7).page(sql, cursor=page.next)
         assert [n for (n,) in [*page, *second.page(sql, cursor=page.next)]] == list(range(1, 201))
+
+
+def test_unread_results_of_one_user_leave_room_for_others(server):
+    sql = "SELECT generate_series(1, 1000), repeat('x', 10000)"
+    with server.cluster.client(3) as client:
+        assert client.on_behalf_of(7).page(sql).next
+        with pytest.raises(TooLarge, match="this user's"):
+            client.on_behalf_of(7).page(sql)
+        eventually(lambda: len(list(directory_of(server.cluster, 3).glob("temp/*"))) == 1)
+        assert client.on_behalf_of(8).page(sql).next
 
 
 # -- cached tables

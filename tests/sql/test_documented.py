@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from nodes.storage.sqlite.connection import RESULT_ROWS
 from tests.sql.differential import REFUSED
 from tests.support.embedded_postgres import Schema
-from txstore.errors import TooLarge
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference/sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql( refused)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
@@ -53,15 +53,14 @@ def test_each_limit_is_as_documented(store, pattern):
     assert store.query(*BOUNDS[pattern](count + 1)).error[:2] in ("54", "0A")
 
 
-def test_the_limit_on_result_rows_is_as_documented_even_if_each_shard_is_within_it(store):
-    count = documented_number(r"also ([\d,]+) rows, on each shard")
+def test_a_result_may_have_more_rows_than_the_shards_can_merge(store):
+    count = RESULT_ROWS
     store.execute(TABLE)
     store.execute("INSERT INTO t SELECT b, b FROM generate_series(0, $1::int) AS b", [count])
     assert store.execute("SELECT a FROM t WHERE a > 0").row_count == count
     assert store.execute("SELECT a FROM t ORDER BY a LIMIT $1", [count]).row_count == count
     for sql in ("SELECT a FROM t", "SELECT a FROM t ORDER BY a", "SELECT a, count(*) FROM t GROUP BY a"):
-        with pytest.raises(TooLarge, match=f"{count} rows"):
-            store.execute(sql)
+        assert sorted(row[0] for row in store.execute(sql).rows) == list(range(count + 1))
 
 
 def test_the_limit_on_row_locks_is_as_documented():

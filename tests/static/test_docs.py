@@ -109,13 +109,13 @@ def test_the_documented_limits_match_the_code() -> None:
     bounds = {
         ("reference/errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,
         ("reference/errors.md", r"the statements of a request \(([\d,]+)\)"): gateway.MAX_STATEMENTS,
-        ("reference/errors.md", r"changes on one shard \(([\d,]+)\)"): limits.MAX_IMAGES,
-        ("reference/errors.md", r"of a result \(([\d,]+) on each shard"): connection.RESULT_ROWS,
-        ("reference/errors.md", r"reads on one shard \(([\d,]+) MiB\)"): limits.MAX_BYTES >> 20,
+        ("reference/limits.md", r"takes several \| ([\d,]+) /"): limits.MAX_IMAGES,
+        ("reference/limits.md", r"is gathered instead \| ([\d,]+) /"): connection.RESULT_ROWS,
+        ("reference/errors.md", r"result in one reply \(([\d,]+) MiB\)"): limits.MAX_BYTES >> 20,
         ("reference/errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
         ("reference/sql.md", r"\| a row \| ([\d,]+) MiB"): MAX_ROW_BYTES >> 20,
         ("reference/sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
-        ("reference/sql.md", r"\| result \| ([\d,]+) MiB"): connection.RESULT_BYTES >> 20,
+        ("reference/sql.md", r"the Python client \| ([\d,]+) MiB"): connection.RESULT_BYTES >> 20,
     }
     for (page, pattern), bound in bounds.items():
         (documented,) = re.findall(pattern, " ".join((DOCS / page).read_text().split()))

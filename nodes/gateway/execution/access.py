@@ -70,6 +70,7 @@ class LockingAccess:
     def __init__(self, session: TxnSession, record: AttemptRecord | None) -> None:
         self.session = session
         self.rows_written = 0
+        self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
         # These two are replaced, never modified, so that a savepoint can keep them.
         self.deferred: list[ConstraintCheck] = []

@@ -36,7 +36,7 @@ from nodes.gateway.execution.shard_reads import (
 )
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.spilled import EvaluateSpilled
-from nodes.postgres.temp_files import ReadTempFile, WriteTempFile
+from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan
@@ -87,6 +87,7 @@ class GatherExecutor:
         )
         max_rows = gateway.host.constants.spill_rows if self._may_spill and gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
+        self._ranges: SequenceRanges | None = None
         self._spools: list[str] = []  # the directories that may hold results
         self._checks: list[ConstraintCheck] = []
         self._needed = 0  # the rows that LIMIT and OFFSET take together
@@ -97,6 +98,9 @@ class GatherExecutor:
         try:
             found = await self._run_and_check()
             if found.spooled_pages:
+                access = self._reads.access
+                if isinstance(access, LockingAccess):
+                    access.spools.append(self._spools[-1])
                 self._gateway.spool.keep(self._spools.pop(), self._reads.user, found.spooled_pages)
             return found.result
         finally:
@@ -279,14 +283,13 @@ class GatherExecutor:
         self, scans: dict[int, Fetched], is_last: bool, explains: bool = False, prior_result: bytes = b""
     ) -> GatherResult:
         """Has PostgreSQL run the statement until it has seen every row that matters. It writes no row."""
-        plan, bound, reads = self._plan, self._bound, self._reads
+        plan = self._plan
         rows: list[dict[bytes, None]] = [{} for _ in plan.tables]
         for at, fetched in scans.items():
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
         work = self._work(is_last, explains, prior_result)
         work.scanned = [len(table_rows) for table_rows in rows]
-        ranges = SequenceRanges(self._gateway.sequences, self._gathered, reads.deadline, is_dry_run=bound.is_explained)
-        await ranges.begin(reads if self._catalog_ts else None, self._context)
+        ranges = await self._sequence_ranges()
         has_files = False
         while True:
             work.seq_states = ranges.starts
@@ -294,6 +297,8 @@ class GatherExecutor:
             has_files = has_files or found.spooled_pages > 0
             if found.is_stale:
                 raise StalePlan(0)
+            if found.error is not None and is_overflow(found.error):
+                raise StoreError.of(found.error)
             if await ranges.extend_if_exhausted(found.seq_states):
                 continue
             if found.locked:
@@ -304,11 +309,20 @@ class GatherExecutor:
             self._spools.pop()
         if found.error is not None and plan.skip_locked_scans and plan.top_n and scans[plan.top_n.scan].is_truncated:
             raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
-        if found.error is None or not is_overflow(found.error):
-            await ranges.store_setval(found.seq_states)
+        self._ranges = None
+        await ranges.store_setval(found.seq_states)
         if found.error is not None:
             raise StoreError.of(found.error)
         return found
+
+    async def _sequence_ranges(self) -> SequenceRanges:
+        """An evaluation that was given up leaves its values to the next one."""
+        if self._ranges is not None:
+            return self._ranges
+        reads, sequences = self._reads, self._gateway.sequences
+        self._ranges = ranges = SequenceRanges(sequences, self._gathered, reads.deadline, self._bound.is_explained)
+        await ranges.begin(reads if self._catalog_ts else None, self._context)
+        return ranges
 
     def _work(self, is_last: bool, explains: bool, prior_result: bytes) -> EvaluateGathered:
         """Returns the task for a worker, still without rows."""
@@ -321,7 +335,7 @@ class GatherExecutor:
         work.is_dry_run, work.explains = bound.is_explained, explains
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
         if self._gathered.may_spool and bound.columns and is_last and not prior_result and not explains:
-            work.spool = SpoolCursor(self._gateway.host.node, seed.hex())
+            work.spool = SpoolCursor(self._gateway.host.node, directory_of(work.user, seed))
             self._spools.append(work.spool.directory)
         return work
 
@@ -368,8 +382,8 @@ class SpillingExecutor(GatherExecutor):
         super().__init__(
             parent._gateway, parent._reads, parent._context.statement, parent._bound, gathered, parent._catalog_ts
         )
-        self._checks, self._spools = parent._checks, parent._spools
-        self._directory = self._gateway.statements.seed().hex()
+        self._checks, self._spools, self._ranges = parent._checks, parent._spools, parent._ranges
+        self._directory = directory_of(self._reads.user, self._gateway.statements.seed())
         self._files: list[list[str]] = [[] for _ in self._plan.tables]
         self._complete: set[int] = set()  # the tables whose files have all their rows
 

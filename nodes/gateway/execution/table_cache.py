@@ -25,7 +25,7 @@ from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.steps import PlanRead
-from nodes.sql.plan import GatherPlan, IndexedTable, Scan
+from nodes.sql.plan import BoundStatement, GatherPlan, IndexedTable, Scan
 from nodes.sql.schema import ALL_CHANGES, CATALOG_TABLE, FeedScan, Fragment, Lock, TableDef
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES
@@ -71,6 +71,13 @@ class TableCache:
 
     def was_large(self, text: str) -> bool:
         return hash(text) in self._texts
+
+    def replaces_pushdown(self, bound: BoundStatement) -> bool:
+        """Returns whether this SELECT was too large for the shards before, and its table has a copy."""
+        if not self._copies or not bound.is_direct or not self.was_large(bound.text):
+            return False
+        tables = next(iter(bound.fragments.values())).tables
+        return any(each in self._copies and self._copies[each].ts > 0 for each in tables)
 
     def record_large_read(self, text: str, plan: GatherPlan, user: int) -> None:
         tables = [each.table for each in plan.tables]
