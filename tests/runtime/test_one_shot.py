@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from nodes.constants import Constants
 from nodes.core.txn.gateway.attempt import Aborted, Committed, Unknown
 from nodes.core.txn.messages import ENDED, Refused
 from nodes.gateway.base.catalog import Catalog
@@ -26,6 +27,7 @@ def new_gateway() -> Gateway:
         node=1,
         now=0,
         boot=1,
+        constants=Constants(),
         env=SimpleNamespace(clock_us=int),
         counts=RequestCounters(),
         trace=TraceRecorder(1, lambda: 0),
