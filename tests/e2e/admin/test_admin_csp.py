@@ -66,7 +66,12 @@ def test_no_page_breaks_its_policy_or_has_a_script_error(window: Window, local_c
             window.page.wait_for_load_state("networkidle" if path == "/api/docs/" else "load")
             assert (window.errors, window.external_urls) == ([], []), path
             visited.append(path)
-    for path in ("/api/docs/", "/docs/errors", f"/admin/transactions/{id}/", "/admin/monitoring/selfcheck/1/change/"):
+    for path in (
+        "/api/docs/",
+        "/docs/reference/errors",
+        f"/admin/transactions/{id}/",
+        "/admin/monitoring/selfcheck/1/change/",
+    ):
         assert path in visited
     assert len(visited) > 60
 
