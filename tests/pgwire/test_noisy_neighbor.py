@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 from txstore.server.pgwire.wire.messages import framed
 
 ARRAY = "SELECT string_to_array(repeat('::,', 100000) || '::', ',')::inet[]"
-WIDE = "SELECT chr(128512) || repeat('x', 1000000) FROM generate_series(1, 8)"
+WIDE = "SELECT chr(128512) || repeat('x', 8000000)"  # further rows would wait on a node's disk
 LONG = f"SELECT /* \U0001f600 {chr(1) * 900_000} */ 1"
 FLOODS = {
     "skipped messages": execute("none") + framed(b"d") * 500_000 + SYNC,
