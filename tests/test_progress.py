@@ -83,3 +83,7 @@ def test_a_failed_installation_says_why(tmp_path: Path) -> None:
     assert "pip failed" in failed.stdout
     assert "\x1b" not in failed.stdout
     assert "\r" not in failed.stdout
+
+
+def test_the_installer_needs_no_installed_package() -> None:
+    subprocess.run([sys.executable, "-S", "-c", "import txstore.server.launcher.install"], cwd=ROOT, check=True)

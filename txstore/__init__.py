@@ -1,32 +1,12 @@
 """Applications import everything from here, as in `from txstore import Cluster`. The servers are in `txstore.server`.
 
-Nodes import this package too, and must not load Django. So each name except the errors is imported at its first use.
+Each name is imported at its first use, because nodes must not load Django, and the installer has no packages yet.
 """
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import TYPE_CHECKING
-
-from txstore.errors import AuthenticationFailed as AuthenticationFailed
-from txstore.errors import BadRequest as BadRequest
-from txstore.errors import Conflict as Conflict
-from txstore.errors import ConstraintViolation as ConstraintViolation
-from txstore.errors import ExpectationFailed as ExpectationFailed
-from txstore.errors import Forbidden as Forbidden
-from txstore.errors import KeyReused as KeyReused
-from txstore.errors import LockLost as LockLost
-from txstore.errors import LockNotAvailable as LockNotAvailable
-from txstore.errors import NotFound as NotFound
-from txstore.errors import NotSupported as NotSupported
-from txstore.errors import OutcomeUnknown as OutcomeUnknown
-from txstore.errors import ResultsLost as ResultsLost
-from txstore.errors import SnapshotTooOld as SnapshotTooOld
-from txstore.errors import StoreError as StoreError
-from txstore.errors import TooLarge as TooLarge
-from txstore.errors import TooManyRequests as TooManyRequests
-from txstore.errors import TransactionAborted as TransactionAborted
-from txstore.errors import Unavailable as Unavailable
 
 _EXPORTS = {
     "atomic": ["distributed_atomic", "distributed_snapshot"],
@@ -37,11 +17,16 @@ _EXPORTS = {
     "client.transaction": ["AsyncTransaction"],
     "conf": ["get_cluster"],
     "drf": ["exception_handler"],
+    "errors": [
+        "AuthenticationFailed", "BadRequest", "Conflict", "ConstraintViolation", "ExpectationFailed", "Forbidden",
+        "KeyReused", "LockLost", "LockNotAvailable", "NotFound", "NotSupported", "OutcomeUnknown", "ResultsLost",
+        "SnapshotTooOld", "StoreError", "TooLarge", "TooManyRequests", "TransactionAborted", "Unavailable",
+    ],
     "locks": ["locked"],
     "mapreduce.jobs": ["JobFailed", "map_reduce"],
     "problems": ["problem_response"],
     "transactions": ["current_transaction", "on_commit", "transactional"],
-}
+}  # fmt: skip
 
 if TYPE_CHECKING:
     from txstore.atomic import distributed_atomic as distributed_atomic
@@ -57,6 +42,25 @@ if TYPE_CHECKING:
     from txstore.client.transaction import AsyncTransaction as AsyncTransaction
     from txstore.conf import get_cluster as get_cluster
     from txstore.drf import exception_handler as exception_handler
+    from txstore.errors import AuthenticationFailed as AuthenticationFailed
+    from txstore.errors import BadRequest as BadRequest
+    from txstore.errors import Conflict as Conflict
+    from txstore.errors import ConstraintViolation as ConstraintViolation
+    from txstore.errors import ExpectationFailed as ExpectationFailed
+    from txstore.errors import Forbidden as Forbidden
+    from txstore.errors import KeyReused as KeyReused
+    from txstore.errors import LockLost as LockLost
+    from txstore.errors import LockNotAvailable as LockNotAvailable
+    from txstore.errors import NotFound as NotFound
+    from txstore.errors import NotSupported as NotSupported
+    from txstore.errors import OutcomeUnknown as OutcomeUnknown
+    from txstore.errors import ResultsLost as ResultsLost
+    from txstore.errors import SnapshotTooOld as SnapshotTooOld
+    from txstore.errors import StoreError as StoreError
+    from txstore.errors import TooLarge as TooLarge
+    from txstore.errors import TooManyRequests as TooManyRequests
+    from txstore.errors import TransactionAborted as TransactionAborted
+    from txstore.errors import Unavailable as Unavailable
     from txstore.locks import locked as locked
     from txstore.mapreduce.jobs import JobFailed as JobFailed
     from txstore.mapreduce.jobs import map_reduce as map_reduce
