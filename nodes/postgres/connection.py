@@ -96,6 +96,7 @@ class PostgresConnection:
         self._database_id = int(self.rows(_DATABASE_ID)[0][0])
 
     def close(self) -> None:
+        """Stops a running statement, and leaves the database to `shrink_abandoned` or to the next connection."""
         self._connection.finish()
         self._slot.close()
 
@@ -131,12 +132,12 @@ class PostgresConnection:
             rows += chunk
             size += sum(map(size_of, chunk))
             if 0 < max_bytes < size:
-                self.abort()
+                self.close()
                 raise result_too_large()
         return rows, self.row_count
 
     def stream(self, sql: str, params: Sequence[str | None], chunk_rows: int = CHUNK_ROWS) -> Iterator[Cells]:
-        """Runs a client's statement, and yields its rows in chunks. A caller that stops early must `abort`."""
+        """Runs a client's statement, and yields its rows in chunks. A caller that stops early must `close`."""
         values = [None if value is None else value.encode() for value in params]
         self._begin(self._connection.send_query_params, sql.encode(), values)
         self._connection.set_chunked_rows_mode(chunk_rows)
@@ -147,12 +148,8 @@ class PostgresConnection:
                 self.row_count = max(result.command_tuples or 0, count)
                 yield cells(result)
         except MemoryError:
-            self.abort()
+            self.close()
             raise overflow(str(result_too_large())) from None
-
-    def abort(self) -> None:
-        """Stops the running statement by closing the connection."""
-        self._connection.finish()
 
     @property
     def is_open(self) -> bool:
@@ -211,7 +208,7 @@ class PostgresConnection:
                 self._connection.put_copy_data(part)
                 self._check_space()
         except BaseException:
-            self.abort()
+            self.close()
             raise
         self._connection.put_copy_end()
 
@@ -220,7 +217,7 @@ class PostgresConnection:
             try:
                 space.check_backend(self._database_id, self.pid)
             except TooLarge:
-                self.abort()
+                self.close()
                 raise
             self._check_at = time.monotonic() + SPACE_CHECK_S
 

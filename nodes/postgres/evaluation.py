@@ -307,7 +307,7 @@ class Evaluation:
                 encoded = self._encode(page, len(page), number + 1 if is_followed else 0).result
                 space.write(msgspec.structs.replace(spool, page=number).file, bytes(encoded))
             except BaseException:
-                connection.abort()
+                connection.close()
                 raise
         count = len(first) if has_more and not self._plan.written else connection.row_count
         found = self._encode(first, count, int(has_more))
@@ -327,7 +327,7 @@ class Evaluation:
             page.append(row)
             total += size
             if total > MAX_BYTES:
-                connection.abort()
+                connection.close()
                 raise self._too_large()
         yield page, False
 
