@@ -13,7 +13,7 @@ The caller names the first segment that it still needs (`release`). The next seg
 once it is durable the older segments are deleted. A new segment starts early if that frees several old ones, because
 startup reads them all.
 
-The older segments cannot show that the newest one, and the promises in it, are lost. So an empty file `newest-N` names
+The older segments cannot show that the newest one, and the promises in it, are lost. So an empty file `begun-N` names
 the newest segment. It is created when that segment is durable, before its first batch.
 """
 

@@ -113,7 +113,9 @@ def test_a_node_without_its_newest_journal_segment_names_it_and_takes_part_when_
 ) -> None:
     cluster.kill(2)
     cluster.processes[2].wait()
-    newest = max((cluster.data_dir(2) / "data").glob("segment-*"))
+    # The kill may have left a newer file without a marker. That has no records yet, so the node would not miss it.
+    marker = max((cluster.data_dir(2) / "data").glob("begun-*"))
+    newest = marker.with_name(marker.name.replace("begun", "segment"))
     shutil.move(newest, tmp_path)
     cluster.start(2)
     assert cluster.wait_exit(2) == JOURNAL_FAILED
