@@ -23,7 +23,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-head
 
 .PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench analytics coordination leases django-suite sql-random sql-logic sql-django \
-	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump psycopg-suite sql-suites
+	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites
 
 help:
 	@echo "Every day:"
@@ -47,6 +47,7 @@ help:
 	@echo "make sim            run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
 	@echo "make protocol-fuzz  send malformed messages to the SQL server (ROUNDS=100000)"
 	@echo "make large-dump     move a million rows in and out with pg_dump and pg_restore (ARGS=\"--rows 100000\")"
+	@echo "make large-cluster  measure restart, replacement, backup and restore with ten million rows (ARGS=\"--rows 100000\")"
 	@echo "make fresh          run make up and make test in a new Debian root; needs root and debootstrap"
 	@echo "make image          build and run the files in docker/ without Docker; needs root and debootstrap"
 	@echo
@@ -182,6 +183,9 @@ protocol-fuzz: venv
 
 large-dump: compiled
 	$(PYTHON) -m tests.pgwire.large_dump $(ARGS)
+
+large-cluster: compiled
+	$(PYTHON) -m tests.e2e.large_cluster $(ARGS)
 
 tpcc: venv
 	$(PYTHON) -m tests.sql.tpc.c $(ARGS)

@@ -37,6 +37,7 @@ from benchmarks import (
     queries,
     report,
     rest,
+    shop,
     startup,
     store,
 )
@@ -86,6 +87,7 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
 }
 # These measurements return named figures instead of a rate.
 METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
+    "shop": shop.measure,
     "nodes": startup.measure,
     "queries": queries.measure,
     "up": footprint.measure,

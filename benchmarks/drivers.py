@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import argparse
 import resource
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -80,6 +81,17 @@ class StandbySubject(contended.PostgresSubject):
     def stop(self) -> None:
         super().stop()
         self.standby.stop()
+
+
+@contextmanager
+def side_by_side(directory: Path) -> Iterator[list[str]]:
+    """Yields the connection strings of an empty store and of an empty PostgreSQL."""
+    subjects = PgwireSubject(directory / "store", READS), StandbySubject(directory, READS)
+    with ExitStack() as stack:
+        for subject in subjects:
+            stack.callback(subject.stop)
+            subject.start()
+        yield [subject.arguments()["dsn"] for subject in subjects]
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[contended.SqlClient]:

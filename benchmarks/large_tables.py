@@ -11,7 +11,7 @@ from typing import Any
 
 import psycopg
 
-from benchmarks.drivers import READS, PgwireSubject, StandbySubject
+from benchmarks.drivers import side_by_side
 
 SCHEMA = """CREATE TABLE customers (id int PRIMARY KEY, country int);
     CREATE TABLE orders (id int PRIMARY KEY, customer int, total numeric, note text, data jsonb)"""
@@ -56,12 +56,8 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns the time of each query's `first` run over that of PostgreSQL's COPY, and the median time of its
     `repeated` runs over PostgreSQL's. `first_ratio` and `repeated_ratio` are the largest ones. `copy_ratio` compares
     the loads."""
-    with ExitStack() as stack:
-        connections = []
-        for subject in (PgwireSubject(directory / "store", READS), StandbySubject(directory, READS)):
-            stack.callback(subject.stop)
-            subject.start()
-            connections.append(stack.enter_context(psycopg.connect(subject.arguments()["dsn"], autocommit=True)))
+    with side_by_side(directory) as dsns, ExitStack() as stack:
+        connections = [stack.enter_context(psycopg.connect(each, autocommit=True)) for each in dsns]
         our_copy_s, copy_s = (load(each, options.rows) for each in connections)
         connections[1].execute("VACUUM ANALYZE")
         first_run, *runs = (

@@ -134,6 +134,8 @@ class OneShotRequest:
                 newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
                 self._as_of = AsOf(ts=self._as_of.at(newest))
                 self._gateway.snapshots.refuse_cancelled(self.user, self._as_of.ts)
+            if self.request.load_ts:
+                self._gateway.snapshots.refuse_cancelled(self.user, self.request.load_ts)
             reply = await self._execute()
         except StoreError as error:
             failure = error
@@ -169,8 +171,11 @@ class OneShotRequest:
                 if self._needs_locks():
                     return await self._write(now_us)
                 if self._prefers_cache():
-                    self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
-                    continue
+                    (bound,) = await statements.plan(
+                        in_pages(self.request.statements), now_us, self.user, self._deadline
+                    )
+                    if bound.entry_ids[:1] == self.bounds[0].entry_ids[:1]:
+                        bound.fragments, self.bounds = self.bounds[0].fragments, [bound]  # in case the copy is lost
                 return await self._read(catalog_ts)
             except StalePlan as stale:
                 version = stale.version
@@ -210,13 +215,13 @@ class OneShotRequest:
     # -- reading
 
     def _prefers_cache(self) -> bool:
-        is_fresh = len(self.bounds) == 1 and self._as_of is None and not self.request.statements[0].in_pages
+        is_fresh = len(self.bounds) == 1 and self._as_of is None
         return is_fresh and self._gateway.table_cache.replaces_pushdown(self.bounds[0])
 
     def _will_ask_for_pages(self) -> bool:
         """The SQL server does that for a large read, so that a dump needs no temporary files."""
         first = self.request.statements[0]
-        return self.kind == "read" and first.may_spool and first.page is None
+        return self.kind == "read" and len(self.bounds) == 1 and first.may_spool and first.page is None
 
     async def _fetch_spooled(self, page: PageRequest) -> Reply:
         self.kind = "read"
@@ -457,6 +462,10 @@ class OneShotRequest:
             reply.results = self._results
         except StoreError:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
+        if load_ts := self.request.load_ts:
+            self._gateway.snapshots.on_batch(
+                self.user, load_ts, self.request.statements[0].sql, self.bounds[0].row_count
+            )
         return reply
 
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:

@@ -70,7 +70,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, i
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
-    if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table):
+    if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table, query):
         _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
@@ -181,7 +181,9 @@ def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, q
         database.roll_back({})
 
 
-def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | None) -> bool:
+def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | None, query: Node) -> bool:
+    if query["hasAggs"] == "true" and not query["jointree"]["quals"] and not query["groupClause"]:
+        return True  # for min and max
     pushdown = plan.pushdown
     if (
         not isinstance(pushdown, SearchPlan)

@@ -29,9 +29,9 @@ from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import SpoolCursor
-from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import GatherStatement, IndexedTable
+from nodes.sql.plan import GatherStatement, IndexedTable, Scan
 from nodes.sql.schema import TEXT, TableDef
 from nodes.sql.sequences import SequenceState, definition_of
 from nodes.sql.values import types
@@ -67,6 +67,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     spooled_pages: int = 0  # that follow the `result`, or that were written before the `error`
     change_files: list[str] = []  # each has a GatherResult with further `steps` and `checks`
     needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
+    locked_files: list[str] = []  # each has ChosenRows, in place of `locked`
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
@@ -195,7 +196,7 @@ class Evaluation:
         free = self._unlocked()
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
         found = self._result(sql)
-        found.locked = self._locked(free)
+        self._add_locked(found, free)
         if self._written:
             loader.reset_times(connection, self._plan.times)
             self._add_changes(found, before)
@@ -212,27 +213,28 @@ class Evaluation:
         plan = self._plan
         if not plan.skip_locked_scans:
             return []
-        # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
-        script = ["SET LOCAL enable_nestloop = off", loader.time_settings_sql(loader.STORED_TIMES)]
+        script = [loader.time_settings_sql(loader.STORED_TIMES)]
         script += [
             f"{loader.select_all_sql(plan.tables[each.table].table, [])} WHERE xmax = '0'"
             for each in plan.skip_locked_scans
         ]
         return self._database.connection.run("; ".join([*script, loader.time_settings_sql(plan.times)]))
 
-    def _locked(self, free: list[Result]) -> dict[int, tuple[int, ReadPlan]]:
-        found = {}
+    def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
         for scan, before, after in zip(self._plan.skip_locked_scans, free, self._unlocked(), strict=True):
             table = self._plan.tables[scan.table].table
             locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
                 loader.restore_hidden_keys(table, locked, self._rows[scan.table])
-            context = msgspec.structs.replace(self._work.context, writes=scan.writes, wait=scan.wait)
             peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
             chosen = {rows.key_of(table, each.row) for each in locked}
             keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
-            found[scan.table] = len(keys), ReadPlan(context, table, by_keys(context, table, keys), "by key")
-        return found
+            found.locked[scan.table] = len(keys), self._locking_read(scan, keys)
+
+    def _locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:
+        table = self._plan.tables[scan.table].table
+        context = msgspec.structs.replace(self._work.context, writes=scan.writes, wait=scan.wait)
+        return ReadPlan(context, table, by_keys(context, table, keys), "by key")
 
     def _fill(self) -> list[Result]:
         """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
@@ -292,6 +294,8 @@ class Evaluation:
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
         script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
+        # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
+        script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
         return "; ".join([*script, loader.time_settings_sql(plan.times)])
 
@@ -398,6 +402,8 @@ class Evaluation:
 def _as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
     table = stored.table
     found = {table.id: TableDelta(table, [each.row for each in removed], [each.row for each in added])}
+    if not stored.indexes:
+        return found
     old, new = ([each.entries(table, stored.indexes) for each in group] for group in (removed, added))
     for at, index in enumerate(stored.indexes):
         deleted, inserted = (

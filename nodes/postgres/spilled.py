@@ -22,6 +22,7 @@ from nodes.postgres.temp_files import space
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable
 
@@ -42,6 +43,13 @@ class EvaluateSpilled(msgspec.Struct, array_like=True, tag="spilled"):
         return with_database(evaluator, self.work.catalog_ts, lambda database: _SpilledEvaluation(database, self).run())
 
 
+class ChosenRows(msgspec.Struct, array_like=True):
+    """Holds rows that SKIP LOCKED has chosen, and the read that locks them."""
+
+    read: ReadPlan
+    packed: bytes
+
+
 class _SpilledEvaluation(Evaluation):
     chunk_rows = 8  # libpq holds this many rows of the result, however wide they are
 
@@ -54,7 +62,8 @@ class _SpilledEvaluation(Evaluation):
     def _batches(self, at: int) -> Iterator[list[Row]]:
         yield from super()._batches(at)
         for name in self._task.files[at]:
-            yield rows.unpack(self._plan.tables[at].table, msgspec.msgpack.decode(space.read(name)))
+            if batch := rows.unpack(self._plan.tables[at].table, msgspec.msgpack.decode(space.read(name))):
+                yield batch
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         """Always suspends the rules, because building an index afterwards is faster. A table that the transaction has
@@ -78,6 +87,10 @@ class _SpilledEvaluation(Evaluation):
             script.append(
                 f"DECLARE old_rows{at} NO SCROLL CURSOR FOR {loader.select_all_sql(each.table, each.indexes)}"
             )
+        for scan in plan.skip_locked_scans:
+            script.append(
+                f"DECLARE peeked{scan.table} NO SCROLL CURSOR FOR SELECT ctid FROM {tables[scan.table].sql_name}"
+            )
         self._connection.run("; ".join([*script, self._session_sql()]), list(map(self._copy_data, range(len(tables)))))
         return []
 
@@ -90,6 +103,22 @@ class _SpilledEvaluation(Evaluation):
 
     def _find_conflicts(self, found: GatherResult, filled: dict[str, int]) -> None:
         found.needed_tables = {each.table.id for each in self._written}
+
+    def _unlocked(self) -> list[Result]:
+        return []
+
+    def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
+        for scan in self._plan.skip_locked_scans:
+            table = self._plan.tables[scan.table].table
+            for batch in self._batches(scan.table):
+                ctids = [ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM peeked{scan.table}")]
+                query = f"SELECT ctid FROM {table.sql_name} WHERE ctid = ANY({_array(ctids)}) AND xmax = '0'"
+                untouched = {ctid for (ctid,) in self._connection.rows(f"SET LOCAL enable_seqscan = off; {query}")}
+                chosen = [row for row, ctid in zip(batch, ctids, strict=True) if ctid not in untouched]
+                for part in [chosen[at : at + BATCH_ROWS] for at in range(0, len(chosen), BATCH_ROWS)]:
+                    read = self._locking_read(scan, [rows.key_of(table, row) for row in part])
+                    found.locked_files.append(f"{self._task.directory}/locked{len(found.locked_files)}")
+                    space.write(found.locked_files[-1], msgspec.msgpack.encode(ChosenRows(read, rows.pack(part))))
 
     def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
         self._connection.run("SET LOCAL enable_seqscan = off; SET LOCAL cursor_tuple_fraction = 1")

@@ -65,21 +65,18 @@ class LockedCache:
                 self.connection.run(f"TRUNCATE {name}; DELETE FROM txstore_cached WHERE id = {state.id}")
                 del self._states[name]
 
-    def write(self, table: TableDef, state: CopyState, deleted: list[tuple[Any, ...]], added: list[Row]) -> None:
-        """Deletes the rows with these keys, adds rows, and sets the state, all at once."""
+    def write(self, table: TableDef, state: CopyState, deleted: list[Row], added: list[Row]) -> None:
+        """Deletes rows, adds rows, and sets the state, all at once."""
         script, copies = [], []
         if deleted:
-            columns = [table.columns[at] for at in table.primary_key]
-            arrays = map(_unnest, columns, zip(*deleted, strict=True))
-            key = ", ".join([quote(each.name) for each in columns])
-            script.append(f"DELETE FROM {table.sql_name} WHERE ({key}) IN (SELECT {', '.join(arrays)})")
+            script.append((_delete_by_values_sql if table.has_hidden_key else _delete_by_key_sql)(table, deleted))
         if added:
             script.append(loader.copy_in(table, [])[0])
             copies.append(loader.copy_in(table, added)[1])
         script.append(
             f"INSERT INTO txstore_cached AS c VALUES ({quote_literal(table.sql_name)}, {', '.join(map(str, state))}, 0)"
             f" ON CONFLICT (id) DO UPDATE SET (changed_ts, ts, pages) = {state[2:]},"
-            f" changes = c.changes + {len(deleted)}"
+            f" changes = c.changes + {max(len(deleted), len(added))}"
         )
         self.connection.run("; ".join(script), copies)
 
@@ -92,7 +89,30 @@ def _locked(evaluator: Evaluator) -> Iterator[LockedCache]:
             yield LockedCache(database, lock)
 
 
-def _unnest(column: ColumnDef, values: tuple[Any, ...]) -> str:
+def _delete_by_key_sql(table: TableDef, deleted: list[Row]) -> str:
+    arrays = [_unnest(table.columns[at], [row[at] for row in deleted]) for at in table.primary_key]
+    key = ", ".join([quote(table.columns[at].name) for at in table.primary_key])
+    return f"DELETE FROM {table.sql_name} WHERE ({key}) IN (SELECT {', '.join(arrays)})"
+
+
+def _delete_by_values_sql(table: TableDef, deleted: list[Row]) -> str:
+    """The copy lacks the hidden keys, so this scans it for as many equal rows. It fails unless it finds them all."""
+    name, records = table.sql_name, ", ".join([quote_literal(_record(table, row)) for row in deleted])
+    wanted = f"SELECT r::{name}::text AS r, count(*) FROM unnest(ARRAY[{records}]) AS r GROUP BY 1"
+    found = (
+        f"SELECT unnest((array_agg(t.ctid))[:w.count]) FROM {name} AS t JOIN ({wanted}) AS w ON w.r = ROW(t.*)::text"
+    )
+    delete = f"DELETE FROM {name} WHERE ctid = ANY(ARRAY({found} GROUP BY w.r, w.count)) RETURNING 1"
+    return f"WITH gone AS ({delete}) SELECT 1 / (count(*) = {len(deleted)})::int FROM gone"
+
+
+def _record(table: TableDef, row: Row) -> str:
+    """Returns the row as the text of a composite value."""
+    texts = [None if row[at] is None else types.printer(table.columns[at].type)(row[at]) for at in table.visible]
+    return "(" + ",".join(["" if each is None else quote(each.replace("\\", "\\\\")) for each in texts]) + ")"
+
+
+def _unnest(column: ColumnDef, values: list[Any]) -> str:
     return f"unnest(ARRAY[{', '.join(map(quote_literal, map(types.printer(column.type), values)))}]::{column.type}[])"
 
 
@@ -182,10 +202,11 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
         if state.ts >= until:
             return state
         changes = [each for page, _ in feeds for each in page if state.ts < each[0] <= until]
+        oldest = {tuple(key): before for _, key, before, _, _ in reversed(changes)}
         newest = {tuple(key): after for _, key, _, after, _ in changes}
         state = state._replace(changed_ts=max([state.changed_ts, *(each[0] for each in changes)]), ts=until)
         try:
-            cache.write(table, state, list(newest), [row for row in newest.values() if row is not None])
+            cache.write(table, state, list(filter(None, oldest.values())), list(filter(None, newest.values())))
         except (BadRequest, ConstraintViolation, NotSupported, TooLarge):  # a stored row may break a rule (loader.py)
             return CopyState()
         return state

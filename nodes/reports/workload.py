@@ -30,6 +30,7 @@ from txstore.protocol.workload import (
     COMMITTING,
     EXECUTING,
     IDLE,
+    LOADING,
     ON_SNAPSHOT,
     PLANNING,
     READING,
@@ -130,8 +131,9 @@ def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
 
 def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
     id, age_ms = _snapshot_id(driver, usage.user, usage.ts), (driver.now - usage.begun_at) * TICK_MS
+    state = LOADING if usage.rows_written else ON_SNAPSHOT
     return ActiveRequest(
-        id, driver.node, usage.user, ON_SNAPSHOT, age_ms, [usage.sql], usage.rows_read, usage.bytes_read
+        id, driver.node, usage.user, state, age_ms, [usage.sql], usage.rows_read, usage.bytes_read, usage.rows_written
     )
 
 

@@ -118,7 +118,8 @@ class Scan(msgspec.Struct, array_like=True):
     """Describes the rows that one scan of PostgreSQL's plan needs from `tables[table]`.
 
     They satisfy all `equal` and all `conjuncts`, which include the `ranges`. A scan that `writes` finds rows that may
-    be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or SKIP_LOCKED.
+    be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or SKIP_LOCKED. If `first_by` is not
+    None, the first row in that order is enough.
     """
 
     table: int
@@ -127,6 +128,7 @@ class Scan(msgspec.Struct, array_like=True):
     ranges: list[RangeFilter] = []
     writes: bool = False
     wait: int = WAIT
+    first_by: list[SortKey] | None = None
 
 
 class TopN(msgspec.Struct, array_like=True):

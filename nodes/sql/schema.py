@@ -284,6 +284,7 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     The last `keys` values of a row are its key, and the shard strips them. If `keys` is 0, the plan's locks suffice.
     NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
     means all); it returns no rows if the fragment's own `locks` are not free. If it `peeks`, it locks no row.
+    A peek that `is_page` returns its rows like any other page of a gathered read.
     """
 
     mode: str
@@ -291,6 +292,7 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     keys: int
     limit: int = -1
     peeks: bool = False
+    is_page: bool = False
 
 
 ALL_CHANGES, DELETES, UPSERTS, FIRST_ROWS, LAST_ROWS = range(5)
@@ -349,7 +351,9 @@ class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
 
 class ShardRows(msgspec.Struct, array_like=True):
-    """Holds a fragment's rows (from SELECT or RETURNING), and the number of rows that it changed or returned."""
+    """Holds a fragment's rows (from SELECT or RETURNING), and the number of rows that it changed or returned. A
+    snapshot read also estimates how many rows it has `scanned`."""
 
     rows: list[list[Any]]
     row_count: int
+    scanned: int = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import socket
@@ -23,6 +24,7 @@ MAX_SQLITE_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement
 MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
 MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
 MAX_OPEN_STORES = 8
+GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -30,6 +32,7 @@ _encode = msgspec.msgpack.Encoder().encode
 def serve(channel: socket.socket) -> None:
     apsw.hard_heap_limit(MAX_SQLITE_BYTES)
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_PROCESS_BYTES, MAX_PROCESS_BYTES))
+    gc.set_threshold(GC_THRESHOLD)
     runner = TaskRunner()
 
     def send(reply: WorkerReady | BackendConnected | Maintenance | TaskResult) -> None:

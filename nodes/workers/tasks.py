@@ -19,7 +19,7 @@ from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows
-from nodes.sql.gather.steps import ComputeValues, IndexLookup, PlanRead, RereadRows, TakeTopN
+from nodes.sql.gather.steps import ComputeValues, IndexLookup, PlanRead, RereadRows, SameRows, TakeTopN
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import TABLE, ShardRows
 from nodes.storage.merge import results_of
@@ -85,7 +85,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
-        | FillCopy | ReadCache | CleanCache
+        | FillCopy | ReadCache | CleanCache | SameRows
     )  # fmt: skip
 
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count, takewhile
+from threading import Event
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -13,12 +17,15 @@ from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import eventually
-from txstore.errors import BadRequest, TooLarge
+from txstore.errors import BadRequest, TooLarge, TransactionAborted
+from txstore.protocol.workload import LOADING
 
 LIMITS = (
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
     "nodes.postgres.evaluation:SPOOL_ROWS=150",
     "nodes.postgres.evaluation:MAX_CHANGED_ROWS=150",
+    "nodes.gateway.execution.gathering:MAX_GATHERED_BYTES=9000",
+    "nodes.gateway.execution.gathering:MAX_UNSPILLED_BYTES=4000",
     "nodes.postgres.spilled:BATCH_ROWS=70",
 )
 CONSTANTS = {"spill_rows": 80, "table_cache_rows": 300, "temp_bytes": 30 << 20}
@@ -51,6 +58,7 @@ WRITES = (
     "UPDATE keyless SET n = n + (SELECT count(*) FROM keyless) WHERE n > 1",
     """WITH gone AS (DELETE FROM purchase RETURNING *)
         INSERT INTO purchase SELECT 401 - id, customer, total, note FROM gone ORDER BY note""",
+    "UPDATE purchase SET total = 0 WHERE id IN (SELECT id FROM purchase WHERE data <> '1' FOR UPDATE SKIP LOCKED)",
     long("UPDATE customer SET id = id + 10"),
     long("SELECT id FROM purchase FOR UPDATE"),
 )
@@ -116,6 +124,53 @@ def test_a_write_that_overflows_takes_its_sequence_values_once(connection):
     assert connection.execute("SELECT min(id), max(id) FROM numbered").fetchall() == [(1, 400)]
 
 
+def test_skip_locked_looks_at_any_number_of_rows_and_locks_only_those_that_it_returns(server, both):
+    def take(connection, rest):
+        return sorted(id for (id,) in connection.execute(f"SELECT id FROM purchase {rest} FOR UPDATE SKIP LOCKED"))
+
+    first = both[0]
+    with server.connect() as second, first.transaction(), second.transaction():
+        assert take(first, "ORDER BY data DESC LIMIT 2") == [399, 400]
+        assert take(second, "WHERE id NOT IN (390, 391)") == [id for id in range(1, 399) if id not in (390, 391)]
+        assert take(first, "ORDER BY id LIMIT 1") == [390]
+        assert take(second, "WHERE id BETWEEN 390 AND 391") == [391]
+
+
+def test_a_query_of_the_catalogs_and_a_batch_of_writes_return_results_of_several_pages(both):
+    ours, _ = both
+    assert len(ours.execute("SELECT proname FROM pg_proc LIMIT 400").fetchall()) == 400
+    cursor = ours.execute("UPDATE keyless SET n = n RETURNING n; UPDATE keyless SET t = t RETURNING t")
+    assert (len(cursor.fetchall()), cursor.nextset(), cursor.fetchall()) == (400, True, [("same",)] * 400)
+
+
+def test_a_large_locking_cursor_notices_a_change_of_its_last_row(both):
+    ours, _ = both
+    with ours.transaction(force_rollback=True), ours.cursor("locking") as cursor:
+        cursor.execute("SELECT id, total FROM purchase ORDER BY id FOR UPDATE")
+        ours.execute("UPDATE purchase SET total = 0 WHERE id = %s", cursor.fetchone()[:1])
+        assert cursor.fetchone()[0] == 2
+        ours.execute("UPDATE purchase SET total = 0 WHERE id = 400")
+        with pytest.raises(psycopg.NotSupportedError, match="remaining rows have changed"):
+            cursor.fetchone()
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT min(id), max(id) FROM purchase",
+        "SELECT EXISTS (SELECT FROM purchase)",
+        "SELECT note FROM purchase WHERE id = (SELECT max(id) FROM purchase HAVING min(customer) = 0)",
+    ],
+    ids=["min and max", "exists", "subquery"],
+)
+def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql):
+    ours, theirs = both
+    assert answer(ours, sql) == answer(theirs, sql)
+    with ours.transaction():
+        counts = re.findall(r"Read purchase.*?rows=(\d+)", str(answer(ours, f"EXPLAIN {sql}")))
+    assert max(map(int, counts)) == 2
+
+
 def test_lookups_in_a_spilled_table_use_its_key(both):
     ours, _ = both
     with ours.transaction():
@@ -169,6 +224,29 @@ def test_any_node_continues_a_spooled_result_but_only_for_its_user(server):
         with pytest.raises(BadRequest, match="is gone"):
             second.on_behalf_of(7).page(sql, cursor=page.next)
         assert [n for (n,) in [*page, *second.page(sql, cursor=page.next)]] == list(range(1, 201))
+
+
+def test_a_later_page_whose_row_joins_too_many_others_is_spooled(server, both):
+    sql = "SELECT c.id, p.id FROM customer AS c LEFT JOIN purchase AS p ON p.customer = c.id ORDER BY c.id"
+    with server.cluster.client() as client:
+        assert all(customer < 2 for customer, _ in client.page(sql, page_rows=1))
+        rows = [tuple(row) for row in client.stream(sql, page_rows=1)]
+    assert sorted(rows) == sorted(both[1].execute(sql))
+    assert [row[0] for row in rows] == sorted(row[0] for row in rows)
+
+
+def test_a_load_shows_its_progress_and_can_be_cancelled(server):
+    def cancel_if_listed(rows):
+        for each in client.running().running:
+            if each.state == LOADING:
+                assert each.rows_written == rows - 10  # the first batch only names the load
+                client.cancel(each.id)
+
+    with server.cluster.operator(1) as client:
+        client.execute("CREATE TABLE loaded (id int PRIMARY KEY)")
+        with pytest.raises(TransactionAborted, match="cancelled") as raised:
+            client.load("loaded", ({"id": id} for id in count()), batch_rows=10, progress=cancel_if_listed)
+        assert list(client.query("SELECT count(*) FROM loaded")) == [[raised.value.info.detail["committed_rows"]]]
 
 
 def test_unread_results_of_one_user_leave_room_for_others(server):
@@ -241,6 +319,61 @@ def test_a_table_is_cached_again_after_a_schema_change_and_after_a_crash(server,
     client.execute("DELETE FROM account WHERE id = 1")
     assert_cache_is_right(client)
     wait_for_cache(client)
+    assert_cache_is_right(client)
+
+
+def test_a_scan_that_the_shards_could_run_uses_the_cache_when_it_is_repeated(client):
+    sql = "SELECT sum(n + id * 2), count(*) FROM account WHERE id % 2 = 0"
+    assert "The shards run" in explain(client, sql)
+    assert "cached tables" in explain(client, sql)
+    for step in (1, 2):
+        client.execute("UPDATE account SET n = n + 1 WHERE id = 2")
+        assert list(client.query(sql)) == [[80_400 + step, 200]]
+
+
+def test_a_cached_table_without_a_key_loses_only_as_many_equal_rows_as_were_deleted(client):
+    client.execute("ALTER TABLE account DROP CONSTRAINT account_pkey")
+    client.execute("UPDATE account SET id = 0, data = $1, bytes = '\\x5c22' WHERE id < 9", [['"\\', "(,)"]])
+    wait_for_cache(client)
+    for sql in (
+        "DELETE FROM account WHERE ctid IN (SELECT ctid FROM account WHERE id = 0 LIMIT 3)",
+        "UPDATE account SET f = '-0' WHERE id < 12",
+    ):
+        client.execute(sql)
+        assert "cached tables" in explain(client, SUMMARY)
+        assert_cache_is_right(client)
+
+
+def test_cached_reads_equal_uncached_ones_beside_writes_schema_changes_and_a_killed_node(server, client):
+    def write():
+        for step in takewhile(lambda _: not is_done.is_set(), count()):
+            move = "UPDATE account SET n = n + sign(200 - id) WHERE id IN ($1, $1 + 300)", [step % 99 + 1]
+            client.execute_many([move], idempotency_key=uuid4())
+
+    def compare_until_cached():
+        cached = client.query(SUMMARY)
+        client.execute_many([("UPDATE account SET f = coalesce(f, 0) + 1 WHERE id = 200", [])], idempotency_key=uuid4())
+        is_cached = "cached tables" in explain(client, SUMMARY)  # this moves the copy past the first snapshot
+        assert list(client.query(SUMMARY, as_of=cached.session_token)) == list(cached)
+        assert int(cached[0][0]) == 0
+        return is_cached
+
+    is_done = Event()
+    with ThreadPoolExecutor(2) as threads:
+        writing = threads.submit(write)
+        try:
+            for fault in (
+                lambda: client.execute("ALTER TABLE account ALTER n TYPE bigint, ADD added int DEFAULT 3"),
+                lambda: server.cluster.kill(2),
+            ):
+                running = threads.submit(fault)
+                eventually(lambda done=running.done: compare_until_cached() and done())
+                running.result()
+                eventually(compare_until_cached)
+        finally:
+            is_done.set()
+        writing.result()
+    server.cluster.stabilize()
     assert_cache_is_right(client)
 
 

@@ -225,8 +225,12 @@ class BulkMixin(ABC):
         with _open_source(source, format) as records:
             try:
                 layout, _ = await self._layout(table, timeout)
+                load_ts = 0
                 for batch in batches(layout, records, skip, batch_rows):
-                    await self._commit(batch._replace(is_restore=is_restore), batch_key(key, committed), timeout)
+                    reply = await self._commit(
+                        batch._replace(is_restore=is_restore), batch_key(key, committed), load_ts, timeout
+                    )
+                    load_ts = load_ts or reply.commit_ts
                     committed += len(batch.records)
                     if progress is not None:
                         progress(committed)
@@ -265,9 +269,9 @@ class BulkMixin(ABC):
         reply = await self.submit(request)
         return TableLayout(table, reply.results[0].rows), reply.ts
 
-    async def _commit(self, batch: LoadBatch, key: UUID, timeout: float | None) -> None:
+    async def _commit(self, batch: LoadBatch, key: UUID, load_ts: int, timeout: float | None) -> Reply:
         try:
-            await self.submit(self._request(batch.statements(), timeout, key))
+            return await self.submit(replace(self._request(batch.statements(), timeout, key), load_ts=load_ts))
         except StoreError as error:
             if is_row_error(error):
                 raise await locate_bad_row(error, batch, self.transaction(timeout)) from None

@@ -52,6 +52,7 @@ class PageRequest(msgspec.Struct, array_like=True, frozen=True):
     rows: int
     after: bytes = b""
     shard: str = ""
+    will_close: bool = False  # a spooled result stays after its last page, until the client deletes it
 
 
 END_OF_SHARD = b"\0"
@@ -128,6 +129,7 @@ class Request(msgspec.Struct, array_like=True):
     max_staleness_ms: int = 0  # lets a request of SELECTs see data this old, so that nearby replicas can answer
     session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
     conditions: list[Statement] = []
+    load_ts: int = 0  # names the load that this batch belongs to, by the commit timestamp of its first batch
 
 
 class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -12,14 +12,14 @@ CANARY_TABLE = "txstore_canary"
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"
 PLANNING, READING, EXECUTING, COMMITTING, IDLE = "planning", "reading", "executing", "committing", "idle in transaction"
-ON_SNAPSHOT = "using a snapshot"
+ON_SNAPSHOT, LOADING = "using a snapshot", "loading"
 
 
 class ActiveRequest(msgspec.Struct, array_like=True):
     """A request or an open transaction at the gateway `node`. `statements` are its current or last ones, shortened.
 
     `id` is a transaction id. A request without one, such as a read, has an id of the same form that begins with "r".
-    So has a snapshot that a client reads in many requests. Each node that has served some of them lists it.
+    So has a snapshot or a load of many requests. Each node that has served some of them lists it.
 
     `rows_read` counts the rows that these requests have returned, or that a schema change has passed over.
     `bytes_read` came from snapshots of the shards. `rows_written` includes index entries, and writes that were undone.

@@ -1,6 +1,7 @@
 """Tracks the snapshots that clients read in several requests, as dumps, paged reads and READ ONLY blocks do.
 
-Clients never close a snapshot. They name it with `as_of`, at any node, until they need it no more.
+Clients never close a snapshot. They name it with `as_of`, at any node, until they need it no more. A load or a
+restore also consists of many requests that name one timestamp, so it is listed and cancelled in the same way.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class SnapshotUsage:
         self.user = user
         self.ts = ts
         self.begun_at = self.used_at = now
-        self.rows_read = self.bytes_read = 0
+        self.rows_read = self.bytes_read = self.rows_written = 0
         self.sql = ""
 
 
@@ -39,14 +40,22 @@ class SnapshotRegistry:
     def on_read(self, user: int, ts: int, sql: str, rows_read: int, bytes_read: int) -> None:
         """Records a successful request with `as_of`."""
         self.hold(ts)
+        usage = self._use(user, ts, sql)
+        usage.rows_read += rows_read
+        usage.bytes_read += bytes_read
+
+    def on_batch(self, user: int, load_ts: int, sql: str, rows_written: int) -> None:
+        """Records a committed batch of a load."""
+        self._use(user, load_ts, sql).rows_written += rows_written
+
+    def _use(self, user: int, ts: int, sql: str) -> SnapshotUsage:
         usage = self._usages.pop((user, ts), None) or SnapshotUsage(user, ts, self._host.now)
         usage.used_at = self._host.now
         usage.sql = sql[:SQL_CHARACTERS]
-        usage.rows_read += rows_read
-        usage.bytes_read += bytes_read
         self._usages[user, ts] = usage
         if len(self._usages) > MAX_SNAPSHOTS:
             del self._usages[next(iter(self._usages))]
+        return usage
 
     def hold(self, ts: int) -> None:
         """Makes the next heartbeats cover this snapshot."""
@@ -70,4 +79,4 @@ class SnapshotRegistry:
 
     def refuse_cancelled(self, user: int, ts: int) -> None:
         if (user, ts) in self._cancelled:
-            raise TransactionAborted("its user or an operator cancelled the reading of this snapshot", sqlstate="57014")
+            raise TransactionAborted("its user or an operator cancelled this dump, load or read", sqlstate="57014")

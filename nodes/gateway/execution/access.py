@@ -55,10 +55,14 @@ class SnapshotAccess:
             self.bytes_read += len(encoded)
         return rows
 
+    @property
+    def can_restart(self) -> bool:
+        """Returns False if the client or another statement needs this snapshot."""
+        return self._as_of is None and self.is_single_statement
+
     def restart(self) -> bool:
-        """Lets the next round take a fresh snapshot. Returns False if the client or another statement needs this
-        one."""
-        if self._as_of is not None or not self.is_single_statement:
+        """Lets the next round take a fresh snapshot, and returns whether it can."""
+        if not self.can_restart:
             return False
         self.ts, self._staleness = 0, None
         return True

@@ -12,11 +12,11 @@ from nodes.core.limits import MAX_BYTES
 from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.execution import explain
-from nodes.gateway.execution.access import LockingAccess, ShardAccess
+from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
-from nodes.gateway.execution.statements import parts_of
+from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.sql.plan import BoundStatement
 from nodes.workers.tasks import results_too_large
 from txstore.errors import LockLost, StoreError, TooLarge
@@ -58,8 +58,13 @@ class Executor:
         return results
 
     async def _direct(self, bounds: list[BoundStatement]) -> Results:
+        return await self._gateway.statements.merge(bounds, await self._on_shards(bounds), self._user, self._deadline)
+
+    async def _on_shards(self, bounds: list[BoundStatement]) -> Rows:
         rows = await self._access.run(parts_of(bounds), self._deadline)
-        return await self._gateway.statements.merge(bounds, rows, self._user, self._deadline)
+        if len(bounds) == 1 and isinstance(self._access, SnapshotAccess) and self._access.can_restart:
+            self._gateway.table_cache.record_pushdown(bounds[0], rows, self._user)
+        return rows
 
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
         if bound.description is not None:
@@ -80,7 +85,7 @@ class Executor:
                 return [explain.gathered(reads, result) if bound.is_explained else result]
             self._gateway.statistics.record_access(bound.fragments.items())
         if bound.is_explained:
-            return [await explain.direct(reads, bound)]
+            return [await explain.direct(reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]
 
     async def run_with_locks(

@@ -5,10 +5,12 @@ EXPLAIN runs a SELECT. For a write it gathers the rows and evaluates the stateme
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import msgspec
 
 from nodes.gateway.execution.shard_reads import ShardReads
-from nodes.gateway.execution.statements import decoded, parts_of
+from nodes.gateway.execution.statements import Rows, decoded
 from nodes.sql.plan import EXPLAIN_COLUMNS, BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol.requests import Result
@@ -30,12 +32,14 @@ def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
     return _result([*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}", *(f"  {line}" for (line,) in rows)])
 
 
-async def direct(reads: ShardReads, bound: BoundStatement) -> Result:
+async def direct(
+    reads: ShardReads, bound: BoundStatement, run: Callable[[list[BoundStatement]], Awaitable[Rows]]
+) -> Result:
     """Explains a statement that the shards run themselves."""
     counts, title = {}, f"The shards run the {bound.kind.upper()}"
     if all(fragment.snapshot_sql for fragment in bound.fragments.values()):
         begun = reads.statements.clock_us()
-        rows = await reads.access.run(parts_of([bound]), reads.deadline)
+        rows = await run([bound])
         counts = {shard: f" (rows={decoded(each)[0].row_count})" for shard, each in rows.items()}
         title += f" (time={(reads.statements.clock_us() - begun) / 1000:.3f} ms)"
     lines = [

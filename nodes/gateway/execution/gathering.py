@@ -15,7 +15,7 @@ that it has locked are then locked on their shards, before any write. If one is 
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 import msgspec
@@ -35,13 +35,13 @@ from nodes.gateway.execution.shard_reads import (
     too_many_rows,
 )
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
-from nodes.postgres.spilled import EvaluateSpilled
+from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
 from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows
+from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
@@ -82,10 +82,7 @@ class GatherExecutor:
             catalog_ts,
         )
         self._plan = gathered.plan
-        self._may_spill = not self._plan.skip_locked_scans and not (
-            gathered.page and (gathered.page.after or gathered.page.shard)
-        )
-        max_rows = gateway.host.constants.spill_rows if self._may_spill and gathered.page is None else 0
+        max_rows = gateway.host.constants.spill_rows if gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
         self._ranges: SequenceRanges | None = None
         self._spools: list[str] = []  # the directories that may hold results
@@ -138,11 +135,11 @@ class GatherExecutor:
                 found = await self._on_cached_tables()
             if found is None:
                 self._checks.clear()
-                found = await SpillingExecutor(self).run_spilled()
+                found = await self._spilled()
             return found
         finally:
             if is_large and may_use_cache:
-                cache.record_large_read(bound.text, self._plan, reads.user)
+                cache.record_large_read(bound.text, [each.table for each in self._plan.tables], reads.user)
 
     async def _in_memory(self) -> GatherResult | None:
         """Returns None after an overflow, which leaves no writes behind."""
@@ -153,11 +150,16 @@ class GatherExecutor:
             with access.atomic(PAGES_SAVEPOINT):
                 return await self._in_pages()
         except TooLarge as error:
-            if not is_overflow(error.info) or not self._may_spill:
+            if not is_overflow(error.info):
                 raise
         if self._bound.fragments:
             raise IndexUnusable
         return None
+
+    async def _spilled(self) -> GatherResult:
+        while True:
+            with suppress(_RetrySkipLocked):
+                return await SpillingExecutor(self).run_spilled({})
 
     def _may_use_cache(self) -> bool:
         plan = self._plan
@@ -259,6 +261,8 @@ class GatherExecutor:
                     locate.stored = locate.stored if pages.is_first_try else IndexedTable(locate.stored.table)
                 elif at == limited and plan.top_n is not None:
                     locate.limit, locate.order, locate.is_full_order = limit, plan.top_n.order, plan.top_n.is_full_order
+                elif (order := plan.scans[at].first_by) is not None:
+                    locate.limit, locate.order = 1, order
                 plans.append(await self._reads.compute(locate))
             found.update(zip(scans, await self._reads.fetch(plans, may_scan=not self._bound.fragments), strict=True))
             if sum([each.size for each in found.values()]) > 2 * MAX_GATHERED_BYTES:  # scans may share their rows
@@ -301,13 +305,14 @@ class GatherExecutor:
                 raise StoreError.of(found.error)
             if await ranges.extend_if_exhausted(found.seq_states):
                 continue
-            if found.locked:
+            if found.locked or found.locked_files:
                 await self._lock_chosen(found, scans)
             if not await self._add_dependent_rows(found, rows):
                 break
         if work.spool is not None and not has_files:
             self._spools.pop()
-        if found.error is not None and plan.skip_locked_scans and plan.top_n and scans[plan.top_n.scan].is_truncated:
+        is_truncated = plan.top_n is not None and scans.get(plan.top_n.scan, Fetched([])).is_truncated
+        if found.error is not None and plan.skip_locked_scans and is_truncated:
             raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
         self._ranges = None
         await ranges.store_setval(found.seq_states)
@@ -334,10 +339,13 @@ class GatherExecutor:
         work.as_text, work.is_qualified = bound.as_text, bound.is_qualified
         work.is_dry_run, work.explains = bound.is_explained, explains
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
-        if self._gathered.may_spool and bound.columns and is_last and not prior_result and not explains:
+        if self._may_spool(prior_result) and bound.columns and is_last and not explains:
             work.spool = SpoolCursor(self._gateway.host.node, directory_of(work.user, seed))
             self._spools.append(work.spool.directory)
         return work
+
+    def _may_spool(self, prior_result: bytes) -> bool:
+        return self._gathered.may_spool and not prior_result
 
     async def _compute(self, work: EvaluateGathered, rows: list[dict[bytes, None]]) -> GatherResult:
         found: GatherResult = await self._reads.compute(msgspec.structs.replace(work, rows=self._bounded(rows)))
@@ -387,34 +395,37 @@ class SpillingExecutor(GatherExecutor):
         self._files: list[list[str]] = [[] for _ in self._plan.tables]
         self._complete: set[int] = set()  # the tables whose files have all their rows
 
-    async def run_spilled(self) -> GatherResult:
+    async def run_spilled(self, scans: dict[int, Fetched], empty_result: bytes = b"") -> GatherResult:
+        """A page brings the rows of one of its `scans`, and an `empty_result` with the cursor that follows it."""
         self._reads.start_over()
         self._reads.source = "the gathered rows, from temporary files"
         try:
-            scans = await self._read_scans()
-            found = await self._evaluate(scans, is_last=True, explains=self._bound.is_explained)
+            await self._read_scans(scans)
+            found = await self._evaluate(scans, True, self._bound.is_explained, empty_result)
             await self._write(found)
             return found
         finally:
             self._gateway.spool.delete(self._directory)
 
-    async def _read_scans(self) -> dict[int, Fetched]:
-        """Returns the rows of the small scans, which restrict later ones."""
+    def _may_spool(self, prior_result: bytes) -> bool:
+        return self._gathered.may_spool
+
+    async def _read_scans(self, found: dict[int, Fetched]) -> None:
+        """Adds the rows of the small scans, which restrict later ones."""
         plan = self._plan
-        found: dict[int, Fetched] = {}
-        for at in [each for scans in plan.rounds for each in scans]:
+        order = [each for scans in plan.rounds for each in scans]
+        for at in order:
             table = plan.scans[at].table
-            if table in self._complete:
+            if at in found or table in self._complete:
                 continue
             scan = self._scan(self._locate(at, found))
             page = await scan.next_page()
             if scan.is_done and page.size + sum([each.size for each in found.values()]) <= MAX_UNSPILLED_BYTES:
                 found[at] = page
-            elif [each.table for each in plan.scans].count(table) == 1:
+            elif [plan.scans[each].table for each in order].count(table) == 1:
                 await self._spill(table, scan, page)
             else:
                 await self._spill_table(table)
-        return found
 
     def _scan(self, read: PlanRead) -> TableScan:
         read.projection = self._plan.projections.get(read.scan.table, ())
@@ -448,6 +459,17 @@ class SpillingExecutor(GatherExecutor):
         found: GatherResult = await self._reads.compute(task)
         return found
 
+    async def _lock_chosen(self, found: GatherResult, scans: dict[int, Fetched]) -> None:
+        """It goes on after a row that has changed, so that fewer can change before the next try."""
+        has_changed = False
+        for name in () if self._bound.is_explained else found.locked_files:
+            chosen = msgspec.msgpack.decode(await self._reads.compute(ReadTempFile(name)), type=ChosenRows)
+            (locked,) = await self._reads.fetch([chosen.read])
+            if not await self._reads.compute(SameRows(chosen.read.table, [chosen.packed], locked.packed)):
+                has_changed = True
+        if has_changed:
+            raise _RetrySkipLocked(1)
+
     async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
         has_more = False
         for table, stored in enumerate(self._plan.tables):
@@ -478,9 +500,18 @@ class PageExecutor(GatherExecutor):
     """Runs a SELECT for one page of its result.
 
     A page that is too large is tried again with fewer rows, and the following pages grow back. The smallest one
-    finds its row by the keys of each shard's next row, so that only one wide row moves."""
+    finds its row by the keys of each shard's next row, so that only one wide row moves. If even that row joins too
+    many others, the page goes through temporary files."""
 
     async def _run_unpaged(self) -> GatherResult:
+        return await self._fitting_page(spills=False)
+
+    async def _spilled(self) -> GatherResult:
+        if self._last or self._shard:
+            return await self._fitting_page(spills=True)
+        return await SpillingExecutor(self).run_spilled({})  # the whole result, or each page might spill a table
+
+    async def _fitting_page(self, spills: bool) -> GatherResult:
         page, stream = self._gathered.page, self._plan.stream
         assert page is not None, "the statement asks for a page"
         assert stream is not None, "its result can be split"
@@ -496,14 +527,20 @@ class PageExecutor(GatherExecutor):
             )
         while True:
             try:
-                return await self._page()
+                return await self._page(spills)
             except TooLarge:
                 if self._is_smallest:
                     raise
                 self._rows, self._may_use_index = max(1, self._rows // GROWTH), False
 
-    async def _page(self) -> GatherResult:
-        stream, scans = self._stream, await self._gather(-1, 0)
+    async def _page(self, spills: bool) -> GatherResult:
+        stream = self._stream
+        if spills:
+            read_plan: ReadPlan = await self._reads.compute(self._locate(stream.scan, {}))
+            (fetched,) = await self._reads.fetch([read_plan])
+            scans = {stream.scan: fetched}
+        else:
+            scans = await self._gather(-1, 0)
         work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._rows_per_shard)
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([RowBatch("", 1, packed, None)])
@@ -513,6 +550,8 @@ class PageExecutor(GatherExecutor):
         cursor = PageCursor(self._table.id, stream.order, last, self._rows, self._gathered.values[-1])
         end = END_OF_SHARD if self._shard else b""
         empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else end)
+        if spills:
+            return await SpillingExecutor(self).run_spilled(scans, msgspec.msgpack.encode(empty))
         return await self._evaluate(scans, is_last=True, prior_result=msgspec.msgpack.encode(empty))
 
     @property

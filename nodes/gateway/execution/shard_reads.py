@@ -187,7 +187,7 @@ class ShardReads:
             answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
             batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
             counts = [batch.found for batch in batches]
-            self.row_count += sum(counts)
+            self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
             if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
                 raise too_many_rows([plan.table])
             if self.log is not None:
@@ -197,7 +197,8 @@ class ShardReads:
 
     async def _truncate(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
-        counts = [len(batches)] if plan.context.peeks else [batch.found for batch in batches]
+        counts = [batch.found for batch in batches]
+        counts = [sum(counts)] if plan.context.peeks else counts
         fetched = Fetched(batches, any(0 < plan.limit <= count for count in counts))
         if not plan.order or not (fetched.is_truncated or 0 < plan.limit < sum(batch.found for batch in batches)):
             return fetched
@@ -245,7 +246,7 @@ class TableScan:
                 continue
             pages.advance(page)
             pages.rows = min(pages.rows, max(1, read.limit * SCAN_BYTES // max(1, page.size)))
-            return page
+            return Fetched(page.batches)
 
 
 class IndexUnusable(Exception):
@@ -254,6 +255,4 @@ class IndexUnusable(Exception):
 
 def too_many_rows(tables: list[TableDef]) -> TooLarge:
     names = ", ".join(dict.fromkeys(table.name for table in tables))
-    message = f"this statement needs too many rows of {names} in one place; nothing happened. Restrict these tables by"
-    advice = "comparisons with their columns, or join them by an indexed column to a table that is restricted"
-    return overflow(f"{message} {advice}. EXPLAIN shows what is read")
+    return overflow(f"this step needs too many rows of {names} at once; nothing happened. Split the statement")

@@ -61,7 +61,7 @@ class Spool:
             return msgspec.msgpack.encode([])
         self.keep(cursor.directory, user, last_page)
         content: bytes = await self._statements.compute(ReadTempFile(cursor.file), user, deadline)
-        if cursor.page == last_page:
+        if cursor.page == last_page and not page.will_close:
             self._expires_at[cursor.directory] = self._host.now + REPEAT_TICKS
         return content
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+import msgspec
+
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.errors import StalePlan
@@ -19,7 +21,7 @@ from nodes.gateway.base.tasks import Task
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
-from nodes.gateway.execution.statements import StatementProcessor
+from nodes.gateway.execution.statements import Rows, StatementProcessor
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.sql.feed import PAGE_BYTES
@@ -38,6 +40,7 @@ REFRESH_TICKS = 30_000 // TICK_MS
 STEP_TICKS = 600_000 // TICK_MS  # the timeout of each step in the background
 
 log = logging.getLogger("txstore.node")
+_decode_counts = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, int, int]]).decode  # of ShardRows
 
 
 class TableCopy:
@@ -73,15 +76,24 @@ class TableCache:
         return hash(text) in self._texts
 
     def replaces_pushdown(self, bound: BoundStatement) -> bool:
-        """Returns whether this SELECT was too large for the shards before, and its table has a copy."""
-        if not self._copies or not bound.is_direct or not self.was_large(bound.text):
+        """Returns whether this SELECT was a large read before, and its table has a copy."""
+        if not self._copies or not bound.fragments or bound.gathered is not None or not self.was_large(bound.text):
             return False
         tables = next(iter(bound.fragments.values())).tables
         return any(each in self._copies and self._copies[each].ts > 0 for each in tables)
 
-    def record_large_read(self, text: str, plan: GatherPlan, user: int) -> None:
-        tables = [each.table for each in plan.tables]
-        if any(each.has_hidden_key or each.id == CATALOG_TABLE for each in tables):
+    def record_pushdown(self, bound: BoundStatement, rows: Rows, user: int) -> None:
+        """Counts a SELECT that the shards have run as a large read if they have scanned many rows."""
+        fragment = next(iter(bound.fragments.values()), None)
+        if fragment is None or fragment.point or fragment.is_narrow or not fragment.tables:
+            return
+        scanned = sum([_decode_counts(each)[0][2] for each in rows.values() if isinstance(each, msgspec.Raw)])
+        table = self._catalog.table_of(fragment.tables[0][0])
+        if table is not None and scanned >= self._host.constants.table_cache_rows:
+            self.record_large_read(bound.text, [table], user)
+
+    def record_large_read(self, text: str, tables: list[TableDef], user: int) -> None:
+        if any(each.id == CATALOG_TABLE for each in tables):
             return
         self._texts[hash(text)] = None
         if len(self._texts) > MAX_TEXTS:

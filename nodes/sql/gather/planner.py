@@ -10,7 +10,7 @@ from nodes.sql import tree
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import ScanCollector
-from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan
+from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey
 from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
@@ -70,6 +70,8 @@ class GatherPlanner:
             if (entry := self._entry_of(each["relid"])) is not None and entry.name in self._positions:
                 numbers = [bit + _FIRST_ATTRIBUTE for bit in tree.numbers(each["selectedCols"])]
                 selected.setdefault(self._positions[entry.name], set()).update(numbers)
+        for scan in self.plan.skip_locked_scans:  # its rows are compared when they are locked
+            selected.pop(scan.table, None)
         for at, used in selected.items():
             table = self.plan.tables[at].table
             if at not in self.plan.written and 0 not in used and not any(each.is_generated for each in table.columns):
@@ -227,13 +229,13 @@ def _rounds(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
 
 
 def _rank(plan: GatherPlan, at: int) -> int:
-    """Returns 0 for a scan by a unique key, 1 for one by another key, and more for the others."""
+    """Returns 0 for a scan of one row, 1 for one by another key, and more for the others."""
     scan = plan.scans[at]
     stored, fixed = plan.tables[scan.table], _fixed_exprs(scan)
     table = stored.table
     keys = [([table.columns[each].sql for each in table.primary_key], True)]
     keys += [([key.compared for key in each.keys], each.is_unique) for each in map(indexes.detail_of, stored.indexes)]
-    if any(is_unique and fixed.issuperset(compared) for compared, is_unique in keys):
+    if scan.first_by is not None or any(is_unique and fixed.issuperset(compared) for compared, is_unique in keys):
         return 0
     if any(compared[0] in fixed for compared, _ in keys):
         return 1
@@ -245,8 +247,16 @@ def _fixed_exprs(scan: Scan) -> set[str]:
     return {each.compared for each in scan.equal if each.source is None}
 
 
+def _has_ordered_key(stored: IndexedTable, order: list[SortKey]) -> bool:
+    index = reads.best_index(stored, reads.RowFilter(order=order, limit=1))
+    return index is not None or order[0].column == stored.table.primary_key[0]
+
+
 def uses_index(plan: GatherPlan) -> bool:
-    """Returns whether an index may find the rows of the plan's only scan better than the primary key."""
+    """Returns whether an index may find the rows of the plan's only scan better than the primary key, or
+    whether keys lead to the rows of all its min and max."""
+    if plan.scans and all(each.first_by for each in plan.scans):
+        return all(_has_ordered_key(plan.tables[each.table], each.first_by or []) for each in plan.scans)
     if len(plan.scans) != 1:
         return False
     (scan,), top_n = plan.scans, plan.top_n

@@ -245,7 +245,10 @@ def _fragment(
         head = f"SELECT 1, CAST(json_array({rows.pack_row_sql(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
         tail += f" LIMIT ?{len(params) + 1} OFFSET ?{len(params) + 2}"
         params += [row_filter.limit or -1, 0]
-        row_locks = RowLocks(mode, SKIP_LOCKED, len(names), row_filter.limit or -1, context.peeks)
+        is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
+        row_locks = RowLocks(
+            mode, SKIP_LOCKED, len(names), -1 if is_page else row_filter.limit or -1, context.peeks, is_page
+        )
     else:
         pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
         last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")

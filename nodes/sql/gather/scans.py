@@ -7,7 +7,8 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 2. A join on `x.a = y.b` needs only those rows of x whose `a` is among the gathered `y.b`, if it discards the rows of
    x's side that match nothing. No LIMIT, window or DISTINCT ON may lie between the join and x.
 3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop.
-4. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
+4. EXISTS, min and max over a whole table each need one row.
+5. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT
 _PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_EXISTS = "0"
 _VALUE_SUBLINKS = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
 
 
@@ -64,6 +66,7 @@ class ScanCollector:
     _positions: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
     _rt_indexes: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
     _visited: set[int] = field(default_factory=set)
+    _extremes: dict[int, ColumnSource] = field(default_factory=dict)  # by the identity of a min or max
 
     def collect(self) -> None:
         self._visit(self.statement["planTree"], {})
@@ -75,6 +78,8 @@ class ScanCollector:
         """`params` holds the origins of the parameters that the node can see."""
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, params)
+            if initial["subLinkType"] == _EXISTS and self._is_unfiltered(plan):
+                self.scans[self._positions[id(plan)]].first_by = []
             if initial["subLinkType"] in _VALUE_SUBLINKS:
                 origins = [self._origin(plan, each["expr"]) for each in plan["targetlist"]]
                 params = _bind_params(params, initial["setParam"], origins)
@@ -87,6 +92,8 @@ class ScanCollector:
                 self._visit(child, params)
         if node[""] in JOINS:
             self._add_join(node)
+        if node[""] == "AGG" and node["numCols"] == "0" and not node["groupingSets"]:
+            self._add_extremes(node)
         exprs = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
         for sub in [each for each in tree.walk(exprs) if each[""] == "SUBPLAN"] if self.statement["subplans"] else ():
             origins = [self._origin(node, each) for each in sub["args"] or ()]
@@ -102,7 +109,7 @@ class ScanCollector:
         """Follows a variable of `node` down to its scan."""
         variable = _strip_relabel(expression)
         if variable[""] != "VAR" or int(variable["varattno"]) < 1:
-            return None
+            return self._extremes.get(id(variable))
         position = int(variable["varattno"]) - 1
         if node[""] == "SEQSCAN" and id(node) in self._positions:
             number = self._positions[id(node)]
@@ -200,6 +207,36 @@ class ScanCollector:
             scan.equal.append(
                 EqualityFilter(item.compared, item.type, item.column, source=(source.scan, source.column))
             )
+
+    # -- rule 4
+
+    def _is_unfiltered(self, node: Node) -> bool:
+        return node[""] == "SEQSCAN" and id(node) in self._positions and not node["qual"]
+
+    def _add_extremes(self, node: Node) -> None:
+        """Gives each aggregate a scan of one row, if all of them are a min or a max of an integer or a time."""
+        calls = [each for each in tree.walk([node["targetlist"], node["qual"]]) if each[""] == "AGGREF"]
+        keys = [key for each in calls if (key := self._extreme_key(node, each))]
+        if not self._is_unfiltered(node["lefttree"]) or len(keys) < len(calls):
+            return
+        at = self._positions[id(node["lefttree"])]
+        for call, key in zip(calls, keys, strict=True):
+            if self.scans[at].first_by not in (None, [key]):
+                self.scans.append(Scan(self.scans[at].table))
+                self._tables.append(self._tables[at])
+                self._rt_indexes.append(self._rt_indexes[at])
+                at = len(self.scans) - 1
+            self.scans[at].first_by = [key]
+            self._extremes[id(call)] = ColumnSource(at, key.column, may_restrict=False)
+
+    def _extreme_key(self, node: Node, call: Node) -> SortKey | None:
+        name = self.names.function(call["aggfnoid"])
+        if name not in ("min", "max") or call["aggfilter"] or len(call["args"]) != 1:
+            return None
+        origin = self._origin(node, call["args"][0]["expr"])
+        if origin is None or self._tables[origin.scan].columns[origin.column].type not in types.STORED_AS_INTEGERS:
+            return None
+        return SortKey(origin.column, name == "max", False)
 
     # -- scans that need not be read whole
 

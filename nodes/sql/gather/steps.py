@@ -142,6 +142,19 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
         )
 
 
+class SameRows(msgspec.Struct, array_like=True, tag="same"):
+    """Returns whether two reads have found the same rows with the same values."""
+
+    result_type: ClassVar[Any] = bool
+
+    table: TableDef
+    first: PackedRows
+    second: PackedRows
+
+    def run(self, _: object = None) -> bool:
+        return rows.pack(rows.unpack(self.table, self.first)) == rows.pack(rows.unpack(self.table, self.second))
+
+
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
     """Keeps only the rows that certainly come first, when each shard has sent its first `limit` rows. Unless the order
     `is_full_order`, the rows that equal the last one are dropped too, because others like them may be missing."""

@@ -38,6 +38,8 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 USER_TEXT = apsw.SQLITE_PREPARE_PERSISTENT
 PROGRESS_STEPS = 500  # SQLite's virtual machine runs several million steps per second
 
+STEPS_PER_ROW = 10  # in a typical scan
+
 NO_TABLES: Sequence[tuple[int, int]] = ()
 
 _CURRENT = re.compile(r"t(\d+)_\d+")
@@ -50,19 +52,25 @@ _ALWAYS_ALLOWED = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQL
 class Sandbox:
     """Acts as a connection's authorizer, and interrupts a statement when `budget` runs out."""
 
-    __slots__ = ("_writable", "closed", "budget")
+    __slots__ = ("_writable", "closed", "budget", "steps")
 
     def __init__(self, connection: apsw.Connection, budget: TimeBudget) -> None:
         self.budget = budget
         self._writable = NO_TABLES
         self.closed = False
-        connection.set_progress_handler(budget.is_exhausted, PROGRESS_STEPS)
+        self.steps = 0  # of SQLite's virtual machine, since `close`
+        connection.set_progress_handler(self._on_progress, PROGRESS_STEPS)
         connection.authorizer = self._authorize
+
+    def _on_progress(self) -> bool:
+        self.steps += PROGRESS_STEPS
+        return self.budget.is_exhausted()
 
     def close(self, writable: Sequence[tuple[int, int]]) -> None:
         """Restricts the next statements. They may write only the `writable` tables, given as (id, version)."""
         self._writable = writable
         self.closed = True
+        self.steps = -PROGRESS_STEPS  # SQLite also counts the earlier runs of a statement towards its first report
 
     def open(self) -> None:
         """Lifts the restrictions for the engine's own statements."""

@@ -24,7 +24,7 @@ from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Waterma
 from nodes.sql.schema import Ddl, FeedScan, Fragment, Image, ShardRows, TableDef, TableLifetime, as_change
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
-from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection, open_file
+from nodes.storage.sqlite.connection import NO_TABLES, STEPS_PER_ROW, SqliteConnection, open_file
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.feed import ChangeScanner
@@ -356,7 +356,7 @@ def read_at(
         source = connection if all_exist else connection_for(fragment, connection)
         with source.budget.limited_to(budget_ms):
             rows = source.run(fragment.snapshot_sql, params, NO_TABLES)
-        return ShardRows(rows, len(rows))
+        return ShardRows(rows, len(rows), max(0, source.sandbox.steps) // STEPS_PER_ROW)
     finally:
         if connection.db.in_transaction:
             connection.execute("COMMIT")

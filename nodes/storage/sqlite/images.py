@@ -29,6 +29,7 @@ from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped, StoreError
 
 WIDE_BYTES = 64 << 10
+MANY_IMAGES = 20
 
 Row = tuple[Any, ...]
 PreUpdate = tuple[str, Row | None, Row | None]
@@ -118,7 +119,7 @@ def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images
             raise  # the image is not at fault
         except _IMAGE_ERRORS as error:
             raise _mismatch_error(connection, layouts[image.table], image, str(error)) from error
-    for image in images:
+    for image in _insert_batches(connection, layouts, images, at) if len(images) >= MANY_IMAGES else images:
         try:
             if image.row is not None:
                 _write(connection, layouts[image.table], image, image.row, at)
@@ -126,6 +127,37 @@ def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images
             raise  # the image is not at fault
         except _IMAGE_ERRORS as error:
             raise _mismatch_error(connection, layouts[image.table], image, str(error)) from error
+
+
+def _insert_batches(
+    connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int
+) -> list[Image]:
+    """Inserts as many new rows as fill whole batches, and returns the other images."""
+    others: list[Image] = []
+    inserts: dict[int, list[Image]] = {}
+    for image in images:
+        (inserts.setdefault(image.table, []) if image.old_key is None else others).append(image)
+    for table, added in inserts.items():
+        layout, count = layouts[table], layouts[table].batch_rows
+        end = len(added) - len(added) % count
+        for start in range(0, end, count):
+            _insert_batch(connection, layout, added[start : start + count], at)
+        others += added[end:]
+    return others
+
+
+def _insert_batch(connection: SqliteConnection, layout: Layout, batch: list[Image], at: int) -> None:
+    values: list[Any] = [at]
+    for image in batch:
+        values += image.row or []
+    try:
+        connection.execute(layout.insert_many, values)
+        if connection.db.changes() != len(batch):
+            raise ValueError(f"its history reaches past {at}")
+    except STORAGE_ERRORS:
+        raise  # the images are not at fault
+    except _IMAGE_ERRORS as error:
+        raise ReplicaStopped(f"table {layout.table.name}, one of {len(batch)} new rows: {error}") from error
 
 
 def stage(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image]) -> None:

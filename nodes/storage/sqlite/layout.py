@@ -24,6 +24,7 @@ from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
 
 RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
 COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
+BATCH_VALUES = 100  # measured: one INSERT for these takes half as long as one for each row
 # A layout takes a few times the bytes of its definition.
 SMALL_BYTES, SMALL_CACHE_SIZE, LARGE_CACHE_SIZE = 4 << 10, 10_000, 50
 
@@ -36,7 +37,7 @@ class Layout:
     extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_ts_index", "create_end_index",
-                 "create_history", "find", "insert", "key_of", "prune", "remove", "replace", "restore", "stage",
+                 "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace", "restore", "stage",
                  "stored_key_of", "table", "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
@@ -56,6 +57,7 @@ class Layout:
         - `archive` takes (commit_ts, *key, old_ts), `remove` takes (*key, old_ts), and `find` takes (*key).
         - `replace` takes (*row, commit_ts, old_ts), and uses the row's own key.
         - `insert` takes (*row, commit_ts), and inserts nothing if the row's history reaches past commit_ts.
+        - `insert_many` does the same for `batch_rows` rows, whose values follow commit_ts.
         - `restore` and `unarchive` take the `_end` of the versions that they move back from the history.
         - `prune`, and `clear` for a dropped table, take (horizon, row limit), as do the queries for the rows' sizes.
         OR FAIL saves SQLite a statement journal, which is safe because a failed install is rolled back completely.
@@ -89,7 +91,18 @@ class Layout:
         last_end = f"(SELECT _end FROM {history} WHERE {by_row_key} ORDER BY _ts DESC LIMIT 1)"
         row = ", ".join(f"?{at + 1}" for at in range(width))
         self.stage = f"INSERT INTO {current} SELECT ?{width + 1}, {row}"
-        self.insert = f"INSERT INTO {current} SELECT ?{width + 1}, {row} WHERE coalesce({last_end}, 0) <= ?{width + 1}"
+        is_new = f"coalesce({last_end}, 0) <= ?{width + 1}"
+        self.insert = f"INSERT OR FAIL INTO {current} SELECT ?{width + 1}, {row} WHERE {is_new}"
+        by_value = " AND ".join(f"{names[at]} = added.column{at + 1}" for at in table.primary_key)
+        rows = ", ".join([f"({','.join('?' * width)})"] * self.batch_rows)
+        self.insert_many = (
+            f"INSERT OR FAIL INTO {current} SELECT ?1, * FROM (VALUES {rows}) AS added"
+            f" WHERE coalesce((SELECT _end FROM {history} WHERE {by_value} ORDER BY _ts DESC LIMIT 1), 0) <= ?1"
+        )
+
+    @property
+    def batch_rows(self) -> int:
+        return max(1, BATCH_VALUES // len(self.table.columns))
 
     def _current_ddl(self) -> str:
         table = self.table

@@ -72,6 +72,7 @@ def test_a_figure_is_evaluated_by_its_worst_round() -> None:
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
         ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("queries", "new_text_ms"): 2, ("queries", "join_ms"): 5,
         ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
+        ("shop", "report"): 3, ("shop", "bulk_create"): 3, ("shop", "pgbench_init"): 10,
         ("large-tables", "first_ratio"): 5, ("large-tables", "repeated_ratio"): 3,
     }  # fmt: skip
     for (subject, figure), target in targets.items():

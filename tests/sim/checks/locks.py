@@ -113,7 +113,7 @@ class LockMonitor:
                     count("written beside a prefix that is locked")
 
     def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn) -> None:
-        wanted = planned_locks(active.fragments).items()
+        wanted = planned_locks(active.fragments, {}).items()
         message = f"{name}: {active.txn.hex()} is evaluated without the locks of its plan"
         require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 

@@ -7,6 +7,7 @@ from django.shortcuts import redirect
 from django.views.decorators.http import require_http_methods
 
 from monitoring.pages.views import render_page
+from monitoring.workload.running import WaitNode, wait_trees
 from txstore.errors import StoreError
 from txstore.protocol.workload import owner_of
 from txstore.server.models import OPERATE
@@ -24,12 +25,19 @@ def end(request: HttpRequest, id: str) -> HttpResponse:
     except ValueError as error:
         raise Http404("there is no such transaction") from error
     if request.method != "POST":
-        return render_page(request, "txstore/running_end", "End", {"id": id})
+        return render_page(request, "txstore/running_end", "End", {"id": id, "work": _listed(id)})
     try:
         if audit.cancel(id, request.user.get_username(), "admin"):
-            messages.success(request, "It was ended, and changed nothing.")
+            messages.success(request, "It was ended, and commits nothing more.")
         else:
             messages.warning(request, "It had already finished.")
     except StoreError as error:
         messages.error(request, str(error))
     return redirect("monitoring:running")
+
+
+def _listed(id: str) -> WaitNode | None:
+    try:
+        return next((work for tree in wait_trees()[0] for work in tree if work.id == id), None)
+    except StoreError:
+        return None

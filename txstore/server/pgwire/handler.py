@@ -175,7 +175,7 @@ class ProtocolHandler:
         return await self._session.user.offload(len(text), split)
 
     def _can_batch(self, parsed: Sequence[SqlCommand]) -> bool:
-        """Returns whether these last statements of a query can be one request. Its results cannot come in pages, so
+        """Returns whether these last statements of a query can be one request. It takes locks, so
         reads take part only if an idempotency key requires that."""
         kinds = {each.kind for each in parsed}
         has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""

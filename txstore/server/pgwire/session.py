@@ -241,9 +241,8 @@ class SqlSession:
         if (rows := portal.rows) is None:
             return
         rows.on_page = partial(self._update_portal_size, name)
-        command = portal.statement.command
         portal.write_count = self.transactions.write_count
-        if rows.tag == "FETCH" or rows.can_scroll or (command is not None and command.locks_rows):
+        if rows.tag == "FETCH" or rows.can_scroll:
             try:
                 await rows.load()
             except StoreError:

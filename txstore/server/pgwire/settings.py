@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 
 from txstore.client import arguments
@@ -186,6 +187,17 @@ class SessionSettings:
         self.statement_timeout_ms = timeout_ms if is_explicit else 0
         self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
         self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MAX_TIMEOUT_MS)
+
+    @contextmanager
+    def without_default_timeout(self) -> Iterator[None]:
+        """Lets a schema change take as long as its tables need, unless the client has set a timeout."""
+        saved = self.request_timeout_ms, self.timeout_ms
+        if not self.statement_timeout_ms:
+            self.request_timeout_ms = self.timeout_ms = MAX_TIMEOUT_MS
+        try:
+            yield
+        finally:
+            self.request_timeout_ms, self.timeout_ms = saved
 
     def __contains__(self, name: str) -> bool:
         return name in _SETTABLE or name in _FIXED or name in self.server_values

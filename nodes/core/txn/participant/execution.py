@@ -66,7 +66,7 @@ from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.work import Evaluate
-from nodes.sql.schema import Fragment
+from nodes.sql.schema import Fragment, Image
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol import ids
@@ -152,8 +152,10 @@ class Participant:
             version = self.state.engine.catalog_version
             self.fail_statement(active, Refused(active.txn, self.host.group, STALE, version=version))
         else:
-            planned = lock_planning.planned_locks(active.fragments)
-            self.acquire(active, lock_planning.locks_to_acquire(self.locks.held_by(active.txn), planned))
+            held = self.locks.held_by(active.txn)
+            self.acquire(
+                active, lock_planning.locks_to_acquire(held, lock_planning.planned_locks(active.fragments, held))
+            )
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -465,7 +467,10 @@ class StatementRunner:
         self._participant.row_locker.evaluate(active, run, callback)
 
     def _run(self, active: ActiveTxn, fragments: Sequence[Fragment], callback: Callable[[Evaluation], None]) -> None:
-        inline = self._try_inline(active, fragments)
+        staged = active.staged
+        if staged and _reads_other_tables(fragments, staged):  # restoring the images would cost more than the read
+            staged, callback = [], partial(_with_images, staged, callback)
+        inline = self._try_inline(fragments, staged)
         if inline is not None:
             callback(inline)
             return
@@ -478,15 +483,15 @@ class StatementRunner:
 
         active.transition(EVALUATING)
         remaining_ms = (active.deadline - self._host.now) * TICK_MS
-        work = Evaluate(list(fragments), list(active.staged))
+        work = Evaluate(list(fragments), list(staged))
         active.stop = self._host.work(work, ids.owner_of(active.txn), remaining_ms, on_result)
 
-    def _try_inline(self, active: ActiveTxn, fragments: Sequence[Fragment]) -> Evaluation | None:
+    def _try_inline(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> Evaluation | None:
         """Tries the event loop. If a worker is needed, flushes the store for it and returns None."""
         try:
             if limits.may_run_inline(fragments):
                 with suppress(BudgetExceeded):
-                    return self._state.evaluate(fragments, active.staged, limits.INLINE_BUDGET_MS)
+                    return self._state.evaluate(fragments, staged, limits.INLINE_BUDGET_MS)
             self._state.flush()
         except StoreBlocked as error:
             return Evaluation([], [], error.info)
@@ -503,7 +508,8 @@ class StatementRunner:
             return
         active.rows, active.images = evaluation.rows, evaluation.images
         held = participant.locks.held_by(active.txn)
-        required = row_locks + lock_planning.image_locks(self._state.engine, held, active.images)
+        changed = [] if active.images == active.staged else active.images  # the earlier steps have locked theirs
+        required = row_locks + lock_planning.image_locks(self._state.engine, held, changed)
         if active.finish == KEEP_OPEN:
             required += participant.spiller.table_locks(active.txn, active.images)
         if required and not participant.locks.request(active.txn, active.priority, required):
@@ -518,6 +524,17 @@ class StatementRunner:
         return limits.check_limits((), evaluation.rows) or self._participant.spiller.check_limits(
             active, evaluation.images
         )
+
+
+def _reads_other_tables(fragments: Sequence[Fragment], staged: Sequence[Image]) -> bool:
+    if any(each.writes or each.ddl is not None for each in fragments):
+        return False
+    tables = {table for each in fragments for table, _ in each.tables}
+    return not any(image.table in tables for image in staged)
+
+
+def _with_images(images: Sequence[Image], callback: Callable[[Evaluation], None], found: Evaluation) -> None:
+    callback(found if found.error is not None else Evaluation(found.rows, list(images)))
 
 
 class StepRunner:

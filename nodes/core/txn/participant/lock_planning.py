@@ -15,13 +15,15 @@ from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
 
 
-def planned_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
-    """Returns the locks to take before the evaluation."""
+def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -> dict[Resource, int]:
+    """Returns the locks to take before the evaluation. X on a table covers all its rows."""
     required: dict[Resource, int] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
         for lock in fragment.locks:
+            if held and held.get((lock.table, b"")) == X:
+                continue
             resource = (lock.table, lock.key)
             mode = MODES[lock.mode]
             required[resource] = mode if resource not in required else JOIN[required[resource]][mode]
@@ -64,6 +66,8 @@ def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[I
     """Returns the missing locks among X on each image's old and new key, and IX on the nodes above them."""
     required: dict[Resource, int] = {}
     for image in images:
+        if held.get((image.table, b"")) == X:
+            continue
         table = engine.table(image.table)
         assert table is not None, "an image names a table that this shard does not have"
         path_of = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))

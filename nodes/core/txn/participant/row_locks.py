@@ -18,7 +18,7 @@ fragment only peeks at the free rows (nodes/gateway/execution/gathering.py).
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -33,6 +33,7 @@ from txstore.protocol import ids
 
 NOT_AVAILABLE, HELP = "not_available", "try again when the other transaction has ended, or without NOWAIT"
 PREPARED_WAIT_TICKS = 10  # half a second
+MAX_ROW_LOCKS = 50_000  # far above MAX_LOCKS, because the other workers of a queue skip all rows of a locked table
 SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
 
 
@@ -154,13 +155,16 @@ class RowLocker:
             if rows is None or not rows.keys:
                 continue
             returned = free[index] if index in free else found.rows[index].rows
+            if rows.is_page:
+                found.rows[index] = _page_of(found.rows[index].rows, returned)
+                continue
             if 0 <= fragment.expect_rows != len(returned):
                 error = ExpectationFailed.of_rows(fragment.expect_rows, len(returned), statement=fragment.statement)
                 return Evaluation([], [], error.info), []
             required = [one for row in returned for one in self._locks_for(fragment, rows, row)]
             if rows.wait == WAIT:
                 blocking += required
-            elif not rows.peeks and not self._try_lock(active, required):
+            elif not rows.peeks and not self._try_escalation(active, required) and not self._try_lock(active, required):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
         return found, blocking
@@ -203,6 +207,13 @@ class RowLocker:
             active.txn, active.priority, required
         )
 
+    def _try_escalation(self, active: ActiveTxn, required: LockList) -> bool:
+        """Locks the whole table instead of very many rows, if it is free."""
+        if not required or len(self._locks.held_by(active.txn)) < MAX_ROW_LOCKS:
+            return False
+        (table, _), mode = required[-1]
+        return self._try_lock(active, [((table, b""), mode)])
+
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""
         winner, table = ids.to_text(blocker[0]), self._state.engine.table(blocker[1][0])
@@ -221,6 +232,13 @@ class RowLocker:
         conflict = ConflictInfo(winner, name, [], 0, NOT_AVAILABLE, HELP)
         message = f'could not obtain lock on row in relation "{name}"'
         return LockNotAvailable(message, statement=fragment.statement, conflict=conflict).info
+
+
+def _page_of(scanned: list[list[Any]], free: list[list[Any]]) -> ShardRows:
+    """Packs the free rows together. The count and the last row, from which the next page follows, include the
+    others."""
+    packed = b"[" + b",".join([row[1][1:-1] for row in free]) + b"]"
+    return ShardRows([[len(scanned), packed, scanned[-1][1] if scanned else None]], 1)
 
 
 def _planned(fragment: Fragment) -> LockList:

@@ -1,7 +1,7 @@
 """Runs DECLARE, FETCH, MOVE and CLOSE.
 
 A cursor's position is 0 before its first row, and one more than the number of its rows after the last. A SCROLL cursor
-keeps all its rows. Any other one reads them in pages, and so can only go forward.
+keeps its first rows, and remembers where its later pages begin. Any other one can only go forward.
 """
 
 from collections import Counter
@@ -18,6 +18,7 @@ from txstore.server.pgwire.store.result_sets import ResultSet
 from txstore.server.pgwire.wire.messages import Row
 
 ALL = 2**62
+MAX_HASHES = 250_000
 STEPS, RELATIVE, ABSOLUTE = "steps", "relative", "absolute"
 
 
@@ -111,15 +112,29 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     ):
         return
     current = await session.execute(Portal(cursor.statement, cursor.params))
-    await current.load()
-    if not await session.user.offload(rows.size + current.size, partial(_contains, current.unfetched, rows.unfetched)):
+    if not await _contains(session, current, rows):
         message = "a cursor with FOR UPDATE or FOR SHARE whose remaining rows have changed within its transaction"
         raise NotSupported(f"{message}: fetch the rows before you change them, or leave out that clause")
     cursor.write_count = transactions.write_count
 
 
-def _contains(rows: list[Row], part: list[Row]) -> bool:
-    return Counter(map(tuple, part)) <= Counter(map(tuple, rows))
+async def _contains(session: SqlSession, whole: ResultSet, part: ResultSet) -> bool:
+    """Compares the hashes of the unfetched rows, in as many passes as a bounded memory needs."""
+    passes = 1 + sum([len(page) async for page in part.unfetched()]) // MAX_HASHES
+
+    def hashes(page: list[Row], remainder: int) -> list[int]:
+        return [each for each in map(hash, map(repr, page)) if each % passes == remainder]
+
+    for remainder in range(passes):
+        missing = Counter[int]()
+        async for page in part.unfetched():
+            missing.update(await session.user.offload(part.size, partial(hashes, page, remainder)))
+        async for page in whole.unfetched():
+            found = await session.user.offload(whole.size, partial(hashes, page, remainder))
+            missing.subtract(filter(missing.__contains__, found))
+        if max(missing.values(), default=0) > 0:
+            return False
+    return True
 
 
 def parse_fetch(session: SqlSession, tokens: TokenStream) -> tuple[Portal, FetchDirection]:

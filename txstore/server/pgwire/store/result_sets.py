@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from sys import getsizeof
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from txstore.errors import ResultsLost, TooLarge
+from txstore.errors import BadRequest, ResultsLost, TooLarge
 from txstore.protocol.classifier import WRITE
 from txstore.protocol.requests import (
     ASK_FOR_PAGES,
@@ -31,16 +33,23 @@ Fetch = Callable[[Statement], Awaitable[Result]]
 
 CELL_BYTES = 64  # the memory of a value besides its text
 COLUMN_BYTES = 250
-MAX_LOADED_BYTES = 128 << 20
+MAX_LOADED_BYTES = 128 << 20  # of a FETCH that the client suspends
+SCROLL_BYTES = 16 << 20  # a SCROLL cursor keeps about this much of its first rows
 BATCH_ROWS = 500
+
+
+class LaterPage(NamedTuple):
+    """A SCROLL cursor reads this page again whenever it needs a row with one of the `indexes`."""
+
+    indexes: range
+    read: Callable[[], Awaitable[Result]]
 
 
 class ResultSet:
     """Holds a result. `columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it
     `is_counted`, the number of delivered rows belongs at its end. `next_page` reads the pages that follow the first
     `result`, and `on_page` is called after each. `size` estimates the memory that this holds, in bytes. If it
-    `can_scroll`, it keeps the rows that it has delivered, and must `load` them all first. `between_batches` may raise
-    to cancel it."""
+    `can_scroll`, it must `load` first, and can then deliver any row again. `between_batches` may raise to cancel it."""
 
     def __init__(
         self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
@@ -53,6 +62,8 @@ class ResultSet:
         self.between_batches: Callable[[], None] = lambda: None
         self._set_rows([] if result is None else result.rows)
         self._cursor, self._next_page = b"" if result is None else result.next, next_page
+        self._later_pages: list[LaterPage] = []
+        self._later_indexes, self._later_rows = range(0), list[Row]()  # the one of them that is in memory
 
     @classmethod
     def of_texts(cls, tag: str, names: list[str], values: Row) -> ResultSet:
@@ -60,7 +71,7 @@ class ResultSet:
 
     @property
     def is_exhausted(self) -> bool:
-        return self._at >= len(self._rows) and not self._cursor
+        return self._at >= self.total and not self._cursor
 
     @property
     def position(self) -> int:
@@ -71,10 +82,14 @@ class ResultSet:
     def is_on_a_row(self) -> bool:
         return self._fetched > 0 and not self._is_after_last
 
-    @property
-    def unfetched(self) -> list[Row]:
-        """Returns the rest of the rows, after `load`."""
-        return self._rows[self._at :]
+    async def unfetched(self) -> AsyncIterator[list[Row]]:
+        """Yields the rest of the rows in pages, and does not move."""
+        yield self._rows[self._at :]
+        cursor = self._cursor
+        while cursor and self._next_page is not None:
+            page = await self._next_page(cursor)
+            cursor = page.next
+            yield page.rows
 
     def _set_rows(self, rows: list[Row]) -> None:
         self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
@@ -83,10 +98,11 @@ class ResultSet:
         """Yields the next `max_rows` rows, or all."""
         left = max_rows or float("inf")
         while left and not self.is_exhausted:
-            if self._at >= len(self._rows):
+            if self._at >= self.total:
                 self._set_rows(await self._page())
                 self.on_page()
-            batch = self._rows[self._at : self._at + min(left, BATCH_ROWS)]
+            held, rows = await self._page_with(self._at) if self._later_pages else (range(0), self._rows)
+            batch = rows[self._at - held.start : self._at - held.start + min(left, BATCH_ROWS)]
             self._at, left = self._at + len(batch), left - len(batch)
             self._fetched += len(batch)
             yield batch
@@ -116,7 +132,7 @@ class ResultSet:
 
     @property
     def total(self) -> int:
-        return len(self._rows)
+        return self._later_pages[-1].indexes.stop if self._later_pages else len(self._rows)
 
     def seek(self, position: int) -> None:
         self._at = self._fetched = min(position, self.total)
@@ -127,22 +143,43 @@ class ResultSet:
 
         async def next_page(_: bytes) -> Result:
             nonlocal indexes
-            batch, indexes = indexes[:BATCH_ROWS], indexes[BATCH_ROWS:]
-            return Result(rows=[self._rows[at] for at in batch], next=b"more" if indexes else b"")
+            held, rows = await self._page_with(indexes[0]) if indexes else (range(0), [])
+            batch = [rows[at - held.start] for at in indexes[:BATCH_ROWS] if at in held]
+            indexes = indexes[len(batch) :]
+            return Result(rows=batch, next=b"more" if indexes else b"")
 
         return self._fetch(next_page)
+
+    async def _page_with(self, index: int) -> tuple[range, list[Row]]:
+        """Returns the indexes and the rows of the page that has this row."""
+        if index < len(self._rows):
+            return range(len(self._rows)), self._rows
+        if index not in self._later_indexes:
+            page = next(each for each in self._later_pages if index in each.indexes)
+            rows = (await page.read()).rows
+            if len(rows) != len(page.indexes):
+                raise BadRequest("the rows of this cursor cannot be read again: declare it again", sqlstate="24000")
+            self.size += size_of(rows) - size_of(self._later_rows)
+            self._later_indexes, self._later_rows = page.indexes, rows
+            self.on_page()
+        return self._later_indexes, self._later_rows
 
     # -- pages
 
     async def load(self) -> None:
         """Reads all pages now. Raises TooLarge."""
-        while self._cursor:
+        while self._cursor and self._next_page is not None:
+            read = partial(self._next_page, self._cursor)
             page = await self._page()
+            if self.can_scroll and self.size > SCROLL_BYTES:
+                self._later_pages.append(LaterPage(range(self.total, self.total + len(page)), read))
+                continue
             self._rows += page
             self.size += size_of(page)
-            if self.size > MAX_LOADED_BYTES:
-                message = f"this cursor has over {MAX_LOADED_BYTES >> 20} MiB"
-                raise TooLarge(f"{message}: declare it without SCROLL and FOR UPDATE")
+            if self.size > MAX_LOADED_BYTES and not self.can_scroll:
+                raise TooLarge(
+                    f"the rest of this FETCH has over {MAX_LOADED_BYTES >> 20} MiB: fetch fewer rows at once"
+                )
             self.on_page()
 
     async def _page(self) -> list[Row]:
@@ -167,7 +204,6 @@ async def fetch_rows(command: SqlCommand, statement: Statement, fetch: Fetch, sp
     def next_page(after: bytes) -> Awaitable[Result]:
         return fetch(replace(statement, page=PageRequest(PAGE_ROWS, after), in_pages=True))
 
-    statement.may_spool = True
     try:
         result = await fetch(statement)
     except TooLarge as error:
@@ -186,7 +222,7 @@ async def fetch_shard_rows(command: SqlCommand, statement: Statement, fetch: Fet
     """Returns the part of a SELECT's result that the rows of one shard give."""
 
     async def next_page(after: bytes) -> Result:
-        page = await fetch(replace(statement, page=PageRequest(PAGE_ROWS, after, shard)))
+        page = await fetch(replace(statement, page=PageRequest(PAGE_ROWS, after, shard), may_spool=False))
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
     return rows_of(command, await next_page(b""), next_page)

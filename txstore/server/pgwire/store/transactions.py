@@ -15,7 +15,7 @@ import asyncio
 import time
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -150,7 +150,7 @@ class TransactionManager:
         block = None if is_autocommit and not self.has_begun else self.current_block()
         statement = self._statement(command, params)
         if command.may_read_catalogs and (described := await self.describe(command)).description.reads_catalogs:
-            return result_sets.rows_of(command, await self._read_catalogs(block, command, statement, described))
+            return self._rows_of(command, await self._read_catalogs(block, command, statement, described))
         if block is not None and not block.is_read_only:
             block.has_written |= command.kind == WRITE
             self.write_count += command.kind == WRITE
@@ -168,12 +168,16 @@ class TransactionManager:
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
 
+    def _rows_of(self, command: SqlCommand, result: Result, is_committed: bool = False) -> ResultSet:
+        next_page = self._spool_reader(is_committed, result.next) if result.next else None
+        return result_sets.rows_of(command, result, next_page)
+
     def _spool_reader(self, is_committed: bool, cursor: bytes) -> result_sets.NextPage:
         """Returns the function that reads a spooled result. The node deletes the result once nobody has that
         function."""
 
         def request(rows: int, after: bytes) -> Request:
-            return self._read_request([Statement("FETCH", page=PageRequest(rows, after))])
+            return self._read_request([Statement("FETCH", page=PageRequest(rows, after, will_close=True))])
 
         async def next_page(after: bytes) -> Result:
             try:
@@ -224,15 +228,18 @@ class TransactionManager:
         self.check_writable(commands[0])
         if commands[0].kind == DDL and (self.has_begun or not is_autocommit):
             await self._prepare_for_ddl(self.current_block(), commands)
-        request = Request([self._statement(each, ()) for each in commands], self._settings.timeout_ms)
-        results = await self._write(request, commands)
-        return [result_sets.rows_of(command, result) for command, result in zip(commands, results, strict=True)]
+        with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
+            request = Request([self._statement(each, ()) for each in commands], self._settings.timeout_ms)
+            results = await self._write(request, commands)
+        return [
+            self._rows_of(command, result, is_committed=True) for command, result in zip(commands, results, strict=True)
+        ]
 
     def _statement(self, command: SqlCommand, params: Params) -> Statement:
         """A block may consist of several requests, so it keeps the time of its transaction itself."""
         settings, block = self._settings, self.block
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
-        statement.is_qualified = settings.hides_public
+        statement.is_qualified, statement.may_spool = settings.hides_public, True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = settings.identities[self._user.account.may_write]
         if command.reads_settings:

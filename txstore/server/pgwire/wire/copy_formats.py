@@ -68,11 +68,21 @@ class _LineFormat(CopyFormat):
         self._delimiter, self._null = options.delimiter or delimiter, null if options.null is None else options.null
         self._line, self._skip_header = re.compile(line, re.S), options.has_header
         self._encoding = options.encoding
+        self._special = [b"\\", b"\r", *([options.quote.encode()] if options.format == "csv" else [])]
+
+    def _plain_fields(self, line: str) -> Row:
+        """Splits a line that has no special characters."""
+        texts = line.split(self._delimiter, MAX_FIELDS)
+        return [None if each == self._null else each for each in texts] if self._null in texts else texts
 
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         if is_last and data and not data.endswith(b"\n"):
             data += b"\n"
         rows, at, text = [], 0, bytes(data[: data.rfind(b"\n") + 1])
+        if self._encoding.is_unicode and not (
+            self._skip_header or self.is_finished or any(each in text for each in self._special)
+        ):
+            rows, at = [self._plain_fields(each) for each in UTF8.decode(text).split("\n")[:-1]], len(text)
         while not self.is_finished and (found := self._line.match(text, at)):
             at, line = found.end(), found[1]
             self.is_finished = line == END
@@ -103,8 +113,7 @@ class TextFormat(_LineFormat):
 
     def _fields(self, line: bytes) -> Row:
         if b"\\" not in line:
-            texts = UTF8.decode(line).split(self._delimiter, MAX_FIELDS)
-            return [None if each == self._null else each for each in texts]
+            return self._plain_fields(UTF8.decode(line))
         null, fields = self._null.encode(), _split_fields(self._field, line + self._delimiter.encode())
         return [None if each == null else UTF8.decode(_ESCAPE.sub(_unescaped, each)) for each in fields]
 

@@ -1,0 +1,62 @@
+"""Runs the shop on two databases, and prints the seconds of each step as JSON. Django can be set up only once in a
+process, so this has its own. Its arguments are the two connection strings and the number of orders."""
+
+from __future__ import annotations
+
+import json
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+import django
+from django.conf import settings
+from django.db import connections
+from psycopg.conninfo import conninfo_to_dict
+
+ENGINES = {"default": "txstore.backend", "postgres": "django.db.backends.postgresql"}
+REPORTS = 15
+
+
+def configure(dsns: list[str]) -> None:
+    databases = {
+        db: {"ENGINE": engine} | {key.upper().removeprefix("DB"): value for key, value in conninfo_to_dict(dsn).items()}
+        for (db, engine), dsn in zip(ENGINES.items(), dsns, strict=True)
+    }
+    auto_field = "django.db.models.BigAutoField"
+    settings.configure(
+        DATABASES=databases, INSTALLED_APPS=[__package__], TIME_ZONE="UTC", DEFAULT_AUTO_FIELD=auto_field
+    )
+    django.setup()
+
+
+def on_both(operation: Callable[..., Any], *arguments: Any) -> list[float]:
+    """Returns the seconds of each side. Raises RuntimeError if their results differ."""
+    seconds, results = [], []
+    for db in ENGINES:
+        started = time.monotonic()
+        results.append(operation(db, *arguments))
+        seconds.append(round(time.monotonic() - started, 4))
+    if results[0] != results[1]:
+        raise RuntimeError(f"the results of {operation.__name__} differ")
+    return seconds
+
+
+def main() -> None:
+    configure(sys.argv[1:3])
+    from benchmarks.shop import operations
+
+    on_both(operations.create_tables)
+    seconds = {"bulk_create": on_both(operations.bulk_create, int(sys.argv[3]))}
+    connections["postgres"].cursor().execute("ANALYZE")
+    reports = []
+    for _ in range(REPORTS):
+        on_both(operations.raise_a_price)
+        reports.append(on_both(operations.report))
+    seconds["report"] = [statistics.median(side) for side in zip(*reports, strict=True)]
+    print(json.dumps(seconds))
+
+
+if __name__ == "__main__":
+    main()
