@@ -135,6 +135,8 @@ class OneShotRequest:
                 self._as_of = AsOf(ts=self._as_of.at(newest))
                 self._gateway.snapshots.refuse_cancelled(self.user, self._as_of.ts)
             if self.request.load_ts:
+                if not 0 < self.request.load_ts < 1 << 63:
+                    raise BadRequest("load_ts is not a timestamp; nothing happened")
                 self._gateway.snapshots.refuse_cancelled(self.user, self.request.load_ts)
             reply = await self._execute()
         except StoreError as error:

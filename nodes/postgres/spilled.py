@@ -60,9 +60,13 @@ class _SpilledEvaluation(Evaluation):
         self._insertions: list[str] = []
 
     def _batches(self, at: int) -> Iterator[list[Row]]:
+        """Dependent rows come in memory, and take the place of their copies in the files."""
         yield from super()._batches(at)
+        table = self._plan.tables[at].table
+        known = {rows.key_of(table, row) for row in self._rows[at]}
         for name in self._task.files[at]:
-            if batch := rows.unpack(self._plan.tables[at].table, msgspec.msgpack.decode(space.read(name))):
+            batch = rows.unpack(table, msgspec.msgpack.decode(space.read(name)))
+            if batch := [row for row in batch if rows.key_of(table, row) not in known] if known else batch:
                 yield batch
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:

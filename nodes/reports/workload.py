@@ -119,7 +119,7 @@ def _cancel_request(request: OneShotRequest) -> None:
 def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
     usage = driver.gateway.snapshots.cancel(user, ts)
     for each in list(driver.gateway.requests):
-        if ts and (each.user, each.snapshot_ts) == (user, ts):
+        if ts and each.user == user and ts in (each.snapshot_ts, each.request.load_ts):
             _cancel_request(each)
     return Workload([] if usage is None else [_snapshot(driver, usage)])
 

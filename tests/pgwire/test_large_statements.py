@@ -16,9 +16,11 @@ import pytest
 from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_MS, eventually
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
+from txstore.protocol.requests import ASK_FOR_PAGES, MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.workload import LOADING
+from txstore.server.pgwire.settings import SessionSettings
 
 LIMITS = (
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
@@ -136,6 +138,18 @@ def test_skip_locked_looks_at_any_number_of_rows_and_locks_only_those_that_it_re
         assert take(second, "WHERE id BETWEEN 390 AND 391") == [391]
 
 
+@pytest.mark.parametrize("strength", ["SHARE", "UPDATE"])
+def test_a_large_skip_locked_with_a_small_cascade_waits_for_nobody(server, connection, strength):
+    connection.execute("CREATE TABLE job (id int PRIMARY KEY, parent int UNIQUE REFERENCES job ON DELETE CASCADE)")
+    connection.execute("INSERT INTO job SELECT n, CASE n WHEN 1 THEN 199 END FROM generate_series(1, 300) AS n")
+    with server.connect() as other, other.transaction():
+        other.execute(f"SELECT id FROM job WHERE id = 200 FOR {strength}")
+        nearest = "SELECT id FROM job ORDER BY abs(id - 200), id LIMIT 1 FOR UPDATE SKIP LOCKED"
+        assert connection.execute(f"DELETE FROM job WHERE id IN ({nearest}) RETURNING id").fetchall() == [(199,)]
+    assert connection.execute("SELECT count(*), min(id) FROM job").fetchall() == [(298, 2)]
+    connection.execute("DROP TABLE job")
+
+
 def test_a_query_of_the_catalogs_and_a_batch_of_writes_return_results_of_several_pages(both):
     ours, _ = both
     assert len(ours.execute("SELECT proname FROM pg_proc LIMIT 400").fetchall()) == 400
@@ -160,8 +174,9 @@ def test_a_large_locking_cursor_notices_a_change_of_its_last_row(both):
         "SELECT min(id), max(id) FROM purchase",
         "SELECT EXISTS (SELECT FROM purchase)",
         "SELECT note FROM purchase WHERE id = (SELECT max(id) FROM purchase HAVING min(customer) = 0)",
+        "SELECT count(DISTINCT k), (SELECT max(id) FROM purchase) FROM keyless AS k",
     ],
-    ids=["min and max", "exists", "subquery"],
+    ids=["min and max", "exists", "subquery", "spilled"],
 )
 def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql):
     ours, theirs = both
@@ -169,6 +184,16 @@ def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql):
     with ours.transaction():
         counts = re.findall(r"Read purchase.*?rows=(\d+)", str(answer(ours, f"EXPLAIN {sql}")))
     assert max(map(int, counts)) == 2
+
+
+def test_only_a_timeout_that_the_client_has_set_limits_a_schema_change():
+    settings = SessionSettings("admin", 1)
+    with settings.without_default_timeout():
+        assert settings.request_timeout_ms == MAX_TIMEOUT_MS
+    assert settings.request_timeout_ms == 60_000
+    settings.set("statement_timeout", "2s")
+    with settings.without_default_timeout():
+        assert settings.request_timeout_ms == 2_000
 
 
 def test_lookups_in_a_spilled_table_use_its_key(both):
@@ -227,9 +252,12 @@ def test_any_node_continues_a_spooled_result_but_only_for_its_user(server):
 
 
 def test_a_later_page_whose_row_joins_too_many_others_is_spooled(server, both):
-    sql = "SELECT c.id, p.id FROM customer AS c LEFT JOIN purchase AS p ON p.customer = c.id ORDER BY c.id"
-    with server.cluster.client() as client:
-        assert all(customer < 2 for customer, _ in client.page(sql, page_rows=1))
+    for each in both:
+        each.execute("CREATE TABLE visit (id int PRIMARY KEY, customer int)")
+        each.execute("INSERT INTO visit SELECT n, CASE n WHEN 8 THEN 2 END FROM generate_series(1, 10) AS n")
+    sql = "SELECT v.id, p.id FROM visit AS v LEFT JOIN purchase AS p USING (customer) ORDER BY v.id"
+    with server.cluster.client(1) as client:
+        assert list(client.page(sql, page_rows=1)) == [[1, None]]
         rows = [tuple(row) for row in client.stream(sql, page_rows=1)]
     assert sorted(rows) == sorted(both[1].execute(sql))
     assert [row[0] for row in rows] == sorted(row[0] for row in rows)
@@ -247,6 +275,8 @@ def test_a_load_shows_its_progress_and_can_be_cancelled(server):
         with pytest.raises(TransactionAborted, match="cancelled") as raised:
             client.load("loaded", ({"id": id} for id in count()), batch_rows=10, progress=cancel_if_listed)
         assert list(client.query("SELECT count(*) FROM loaded")) == [[raised.value.info.detail["committed_rows"]]]
+        with pytest.raises(BadRequest, match="load_ts"):
+            client.submit(Request([Statement("DELETE FROM loaded")], load_ts=-1))
 
 
 def test_unread_results_of_one_user_leave_room_for_others(server):
@@ -329,6 +359,16 @@ def test_a_scan_that_the_shards_could_run_uses_the_cache_when_it_is_repeated(cli
     for step in (1, 2):
         client.execute("UPDATE account SET n = n + 1 WHERE id = 2")
         assert list(client.query(sql)) == [[80_400 + step, 200]]
+
+
+def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client):
+    client.execute("UPDATE account SET bytes = repeat('x', 500)::bytea")
+    wait_for_cache(client)
+    sql = f"SELECT {', '.join(['bytes'] * 60)} FROM account WHERE id % 1000 % 999 < $1"
+    assert len(client.query(sql, [2])) == 1
+    with pytest.raises(TooLarge) as raised:
+        client.submit(Request([Statement(sql, [999], may_spool=True)], TIMEOUT_MS))
+    assert ASK_FOR_PAGES in raised.value.info.detail
 
 
 def test_a_cached_table_without_a_key_loses_only_as_many_equal_rows_as_were_deleted(client):

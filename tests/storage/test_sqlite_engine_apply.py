@@ -91,12 +91,13 @@ def test_a_timestamp_that_does_not_rise_stops_the_replica(engine: SqliteEngine, 
     assert f"timestamp {at} is not above" in stop_reason(engine, Image(2, [1], 10, [1, 0, None]), at=at)
 
 
-def test_a_row_does_not_come_back_before_its_last_version_ended() -> None:
+@pytest.mark.parametrize("count", [1, 40])
+def test_a_row_does_not_come_back_before_its_last_version_ended(count: int) -> None:
     engine = with_accounts(SqliteEngine(None), (1, 100))
     apply(engine, [Image(2, [1], 10, None)], 20)
     engine.begin()
     with pytest.raises(ReplicaStopped, match="history reaches past 19"):
-        engine.install([Image(2, None, 0, [1, 0, None])], 19)
+        engine.install([Image(2, None, 0, [id + 1, 0, None]) for id in range(count)], 19)
     engine.rollback()
     apply(engine, [Image(2, None, 0, [1, 0, None])], 20)
     assert [rows_at(engine, ts) for ts in (19, 20)] == [[[1, 100, None]], [[1, 0, None]]]

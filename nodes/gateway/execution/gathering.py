@@ -52,6 +52,7 @@ MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at on
 PAGE_ROWS = 500  # on each shard
 MAX_UNSPILLED_BYTES = 8 << 20  # a spilling statement keeps small tables in memory
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
+OUT_OF_SPACE = ("53100", "53400")
 GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
 
 
@@ -182,6 +183,8 @@ class GatherExecutor:
             return None
         if found is None or (found.error is not None and is_overflow(found.error)):
             return None
+        if found.error is not None and found.error.sqlstate in OUT_OF_SPACE and self._bound.fragments:
+            return None  # the shards may return the result in pages, which need no files
         if found.is_stale:
             raise StalePlan(0)
         reads.source = "this node's cached tables"
@@ -261,8 +264,6 @@ class GatherExecutor:
                     locate.stored = locate.stored if pages.is_first_try else IndexedTable(locate.stored.table)
                 elif at == limited and plan.top_n is not None:
                     locate.limit, locate.order, locate.is_full_order = limit, plan.top_n.order, plan.top_n.is_full_order
-                elif (order := plan.scans[at].first_by) is not None:
-                    locate.limit, locate.order = 1, order
                 plans.append(await self._reads.compute(locate))
             found.update(zip(scans, await self._reads.fetch(plans, may_scan=not self._bound.fragments), strict=True))
             if sum([each.size for each in found.values()]) > 2 * MAX_GATHERED_BYTES:  # scans may share their rows
@@ -281,7 +282,15 @@ class GatherExecutor:
             scan.wait == SKIP_LOCKED,
             self._context.max_rows,
         )
-        return PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
+        locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
+        if scan.first_by is not None:
+            locate.limit, locate.order = 1, scan.first_by
+        return locate
+
+    async def _read_scan(self, at: int) -> Fetched:
+        """Reads a scan that has a limit, without the help of the others."""
+        read_plan: ReadPlan = await self._reads.compute(self._locate(at, {}))
+        return (await self._reads.fetch([read_plan]))[0]
 
     async def _evaluate(
         self, scans: dict[int, Fetched], is_last: bool, explains: bool = False, prior_result: bytes = b""
@@ -418,7 +427,10 @@ class SpillingExecutor(GatherExecutor):
             table = plan.scans[at].table
             if at in found or table in self._complete:
                 continue
-            scan = self._scan(self._locate(at, found))
+            if plan.scans[at].first_by is not None and (first := await self._first_row(at)) is not None:
+                found[at] = first
+                continue
+            scan = self._scan(msgspec.structs.replace(self._locate(at, found), order=[]))
             page = await scan.next_page()
             if scan.is_done and page.size + sum([each.size for each in found.values()]) <= MAX_UNSPILLED_BYTES:
                 found[at] = page
@@ -426,6 +438,11 @@ class SpillingExecutor(GatherExecutor):
                 await self._spill(table, scan, page)
             else:
                 await self._spill_table(table)
+
+    async def _first_row(self, at: int) -> Fetched | None:
+        """Returns None if the row is too wide to stay in memory."""
+        first = await self._read_scan(at)
+        return first if first.size <= MAX_UNSPILLED_BYTES // len(self._plan.scans) else None
 
     def _scan(self, read: PlanRead) -> TableScan:
         read.projection = self._plan.projections.get(read.scan.table, ())
@@ -464,6 +481,8 @@ class SpillingExecutor(GatherExecutor):
         has_changed = False
         for name in () if self._bound.is_explained else found.locked_files:
             chosen = msgspec.msgpack.decode(await self._reads.compute(ReadTempFile(name)), type=ChosenRows)
+            if any(self._plan.tables[at].table.id == chosen.read.table.id for at in self._complete):
+                continue  # a large cascade or upsert has locked the whole table
             (locked,) = await self._reads.fetch([chosen.read])
             if not await self._reads.compute(SameRows(chosen.read.table, [chosen.packed], locked.packed)):
                 has_changed = True
@@ -477,12 +496,11 @@ class SpillingExecutor(GatherExecutor):
             is_needed, count = stored.table.id in found.needed_tables, len(rows[table])
             if table in self._complete or not (plans or is_needed):
                 continue
-            if not is_needed and not self._files[table]:
-                is_needed = not await self._add_if_few(plans, table, rows)
-            if is_needed or self._files[table]:
+            if is_needed or not await self._add_if_few(plans, table, rows):
                 rows[table].clear()
                 await self._spill_table(table)
-            has_more = has_more or bool(self._files[table]) or len(rows[table]) > count
+                has_more = True
+            has_more = has_more or len(rows[table]) > count
         return has_more
 
     async def _add_if_few(self, plans: list[ReadPlan], table: int, rows: list[dict[bytes, None]]) -> bool:
@@ -535,12 +553,7 @@ class PageExecutor(GatherExecutor):
 
     async def _page(self, spills: bool) -> GatherResult:
         stream = self._stream
-        if spills:
-            read_plan: ReadPlan = await self._reads.compute(self._locate(stream.scan, {}))
-            (fetched,) = await self._reads.fetch([read_plan])
-            scans = {stream.scan: fetched}
-        else:
-            scans = await self._gather(-1, 0)
+        scans = {stream.scan: await self._read_scan(stream.scan)} if spills else await self._gather(-1, 0)
         work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._rows_per_shard)
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([RowBatch("", 1, packed, None)])

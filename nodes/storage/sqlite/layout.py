@@ -37,8 +37,8 @@ class Layout:
     extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`."""
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_ts_index", "create_end_index",
-                 "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace", "restore", "stage",
-                 "stored_key_of", "table", "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
+                 "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace", "restore",
+                 "stage", "stored_key_of", "table", "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
         self.table = table

@@ -60,6 +60,7 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
         expect(tree.locator(".tx-depth-2")).to_contain_text("the row (id) = (2) of accounts")
         check_page(window, "running")
         page.get_by_label(f"End {root.id}").click()
+        expect(page.locator("section", has_text="End it")).to_contain_text("FOR UPDATE")
         page.get_by_role("button", name="End it").click()
         expect(page.get_by_text("It was ended")).to_be_visible()
         assert second.result().row_count == 1

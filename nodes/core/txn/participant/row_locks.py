@@ -164,7 +164,7 @@ class RowLocker:
             required = [one for row in returned for one in self._locks_for(fragment, rows, row)]
             if rows.wait == WAIT:
                 blocking += required
-            elif not rows.peeks and not self._try_escalation(active, required) and not self._try_lock(active, required):
+            elif not rows.peeks and not self._try_lock(active, self._escalated(active, required)):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
         return found, blocking
@@ -207,12 +207,13 @@ class RowLocker:
             active.txn, active.priority, required
         )
 
-    def _try_escalation(self, active: ActiveTxn, required: LockList) -> bool:
-        """Locks the whole table instead of very many rows, if it is free."""
+    def _escalated(self, active: ActiveTxn, required: LockList) -> LockList:
+        """Returns a lock on the whole table instead of very many rows, if that is free."""
         if not required or len(self._locks.held_by(active.txn)) < MAX_ROW_LOCKS:
-            return False
+            return required
         (table, _), mode = required[-1]
-        return self._try_lock(active, [((table, b""), mode)])
+        whole = [((table, b""), mode)]
+        return whole if self._locks.is_free(active.txn, active.priority, whole) else required
 
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""

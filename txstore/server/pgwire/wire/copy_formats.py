@@ -68,7 +68,7 @@ class _LineFormat(CopyFormat):
         self._delimiter, self._null = options.delimiter or delimiter, null if options.null is None else options.null
         self._line, self._skip_header = re.compile(line, re.S), options.has_header
         self._encoding = options.encoding
-        self._special = [b"\\", b"\r", *([options.quote.encode()] if options.format == "csv" else [])]
+        self._special_bytes = [b"\\", b"\r", *([options.quote.encode()] if options.format == "csv" else [])]
 
     def _plain_fields(self, line: str) -> Row:
         """Splits a line that has no special characters."""
@@ -80,7 +80,7 @@ class _LineFormat(CopyFormat):
             data += b"\n"
         rows, at, text = [], 0, bytes(data[: data.rfind(b"\n") + 1])
         if self._encoding.is_unicode and not (
-            self._skip_header or self.is_finished or any(each in text for each in self._special)
+            self._skip_header or self.is_finished or any(each in text for each in self._special_bytes)
         ):
             rows, at = [self._plain_fields(each) for each in UTF8.decode(text).split("\n")[:-1]], len(text)
         while not self.is_finished and (found := self._line.match(text, at)):
