@@ -17,6 +17,7 @@ from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually
+from txstore.backend.operations import UNICODE
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.requests import ASK_FOR_PAGES, MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.workload import LOADING
@@ -369,6 +370,12 @@ def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client)
     with pytest.raises(TooLarge) as raised:
         client.submit(Request([Statement(sql, [999], may_spool=True)], TIMEOUT_MS))
     assert ASK_FOR_PAGES in raised.value.info.detail
+
+
+def test_djangos_search_that_ignores_case_uses_the_cache(client):
+    """The name of its collation begins like those of the catalogs."""
+    sql = f"SELECT count(*) FROM account WHERE UPPER(data::text {UNICODE}) LIKE '%7%'"
+    assert "cached tables" in explain(client, sql)
 
 
 def test_a_cached_table_without_a_key_loses_only_as_many_equal_rows_as_were_deleted(client):
