@@ -36,7 +36,7 @@ _STRING = re.compile(
     re.S,
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
-_CATALOG = re.compile(r"pg_|information_schema|regclass|regtype|_description", re.I)
+_CATALOG = re.compile(r"pg_(?!c_utf8)|information_schema|regclass|regtype|_description", re.I)
 _SETTINGS = re.compile("current_setting|current_schema|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
 
 
