@@ -16,7 +16,7 @@ import pytest
 from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
-from tests.support.waiting import TIMEOUT_MS, eventually
+from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.backend.operations import UNICODE
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.requests import ASK_FOR_PAGES, MAX_TIMEOUT_MS, Request, Statement
@@ -24,6 +24,7 @@ from txstore.protocol.workload import LOADING
 from txstore.server.pgwire.settings import SessionSettings
 
 LIMITS = (
+    "nodes.core.txn.participant.row_locks:MAX_ROW_LOCKS=220",
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
     "nodes.postgres.evaluation:SPOOL_ROWS=150",
     "nodes.postgres.evaluation:MAX_CHANGED_ROWS=150",
@@ -149,6 +150,22 @@ def test_a_large_skip_locked_with_a_small_cascade_waits_for_nobody(server, conne
         assert connection.execute(f"DELETE FROM job WHERE id IN ({nearest}) RETURNING id").fetchall() == [(199,)]
     assert connection.execute("SELECT count(*), min(id) FROM job").fetchall() == [(298, 2)]
     connection.execute("DROP TABLE job")
+
+
+def test_skip_locked_takes_a_bounded_number_of_row_locks(server, connection):
+    connection.execute("CREATE TABLE queue (id int PRIMARY KEY)")
+    connection.execute("INSERT INTO queue SELECT generate_series(1, 1200)")
+    sql = "SELECT id FROM queue FOR UPDATE SKIP LOCKED"
+    with server.connect() as other, other.transaction():
+        other.execute("SELECT id FROM queue WHERE id = 1 FOR UPDATE")
+        connection.execute("SET lock_timeout = 100")
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            connection.execute(sql)
+    with server.cluster.operator() as operator:
+        eventually(lambda: not from_all_nodes(operator.running).locks)
+        with connection.transaction():
+            assert len(connection.execute(sql).fetchall()) == 1200
+            assert max(each.count for each in from_all_nodes(operator.running).locks) < 300
 
 
 def test_a_query_of_the_catalogs_and_a_batch_of_writes_return_results_of_several_pages(both):

@@ -2,6 +2,7 @@
 
 NOWAIT and SKIP LOCKED request their locks separately, before any lock that may block, so they never queue or wound.
 SKIP LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table in place.
+Only beyond MAX_ROW_LOCKS does it take the whole table, and beyond twice as many it waits for that.
 
 A prepared transaction may already be reported as committed while it still holds its locks here and its rows are not
 visible. So, like a snapshot read, these statements first wait for the transactions that were prepared on their arrival.
@@ -164,6 +165,8 @@ class RowLocker:
             required = [one for row in returned for one in self._locks_for(fragment, rows, row)]
             if rows.wait == WAIT:
                 blocking += required
+            elif required and _skips(fragment) and not rows.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS:
+                blocking.append((required[0][0], MODES[rows.mode]))  # the whole table, or memory would have no bound
             elif not rows.peeks and not self._try_lock(active, self._escalated(active, required)):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
@@ -207,9 +210,12 @@ class RowLocker:
             active.txn, active.priority, required
         )
 
+    def _lock_count(self, active: ActiveTxn) -> int:
+        return len(self._locks.held_by(active.txn))
+
     def _escalated(self, active: ActiveTxn, required: LockList) -> LockList:
         """Returns a lock on the whole table instead of very many rows, if that is free."""
-        if not required or len(self._locks.held_by(active.txn)) < MAX_ROW_LOCKS:
+        if not required or self._lock_count(active) < MAX_ROW_LOCKS:
             return required
         (table, _), mode = required[-1]
         whole = [((table, b""), mode)]
