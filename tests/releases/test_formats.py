@@ -22,7 +22,15 @@ from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
-PLANNED: dict[str, list[str]] = {"wire": [], "stored": []}  # deliberate changes since the recording
+# These changes since the recording are deliberate. `scanned` is optional and comes last, so older data can still be read.
+PLANNED: dict[str, list[str]] = {
+    "wire": [],
+    "stored": [
+        "CommitTxn.rows: ListType.0: ShardRows.scanned is new",
+        "OutcomeRecord.rows: ListType.0: ShardRows.scanned is new",
+        "PrepareTxn.rows: ListType.0: ShardRows.scanned is new",
+    ],
+}
 A, B = ("a", int), ("b", int, 0)
 
 
