@@ -22,7 +22,7 @@ from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
-# These changes since the recording are deliberate. `scanned` is optional and comes last, so older data can still be read.
+# These changes since the recording are deliberate. `scanned` is optional and comes last, so older data stays readable.
 PLANNED: dict[str, list[str]] = {
     "wire": [],
     "stored": [
