@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 _EXPORTS = {
-    "atomic": ["distributed_atomic", "distributed_snapshot"],
+    "atomic": ["distributed_atomic", "distributed_snapshot", "retrying_atomic"],
     "client": ["Cluster", "Lock", "Rows", "Transaction"],
     "client.aio": ["AsyncCluster"],
     "client.cancellation": ["Cancelled", "CancelScope"],
@@ -31,6 +31,7 @@ _EXPORTS = {
 if TYPE_CHECKING:
     from txstore.atomic import distributed_atomic as distributed_atomic
     from txstore.atomic import distributed_snapshot as distributed_snapshot
+    from txstore.atomic import retrying_atomic as retrying_atomic
     from txstore.client import Cluster as Cluster
     from txstore.client import Lock as Lock
     from txstore.client import Rows as Rows

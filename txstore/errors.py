@@ -2,7 +2,7 @@
 
     StoreError
     ├── BadRequest        400  the request's fault; nothing happened          (sqlstate says what)
-    ├── Conflict          409  aborted: conflict, wounded, constraint, expectation
+    ├── Conflict          409  aborted: conflict, deadlock, constraint, expectation
     ├── LockNotAvailable  409  a row (with NOWAIT) or a named lock is taken; nothing happened
     ├── LockLost          409  the lease of a named lock has ended; nothing happened
     ├── SnapshotTooOld    409  a read below the horizon: that history is gone
@@ -48,7 +48,7 @@ LOCK_TIMED_OUT = "timed_out"  # the cause of a conflict in which a transaction w
 class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):
     """Describes a lost conflict. `transaction` is the winner's id, or "". `key` has the primary key values of a row, a
     prefix of them for a range, or none for the whole `table`. `waited_ms` is the loser's lock wait on that shard.
-    `cause` is wounded, timed_out, table_changed or not_available. `help` is advice for the user."""
+    `cause` is deadlock, wounded, timed_out, table_changed or not_available. `help` is advice for the user."""
 
     transaction: str = ""
     table: str = ""
@@ -115,7 +115,7 @@ class NotSupported(BadRequest):
 
 
 class Conflict(StoreError):
-    """The transaction was wounded by another, or timed out waiting for its lock. A retry can help."""
+    """The transaction was in a deadlock, was wounded, or timed out waiting for a lock. A retry can help."""
 
     status, code, sqlstate, retryable = 409, "conflict", "40001", True
 

@@ -85,6 +85,9 @@ def detail_context(trace: Trace) -> dict[str, Any]:
         "decision": _decision(node_steps, trace.status),
         "shards": shards,
         "databases": _databases([step for step in trace.steps if not step.node], state),
+        "deadlock": list(
+            {each.detail["waiter"]: each.detail for each in trace.steps if each.step == "deadlock"}.values()
+        ),
         "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
         "statements": [
             {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params)}
@@ -218,7 +221,7 @@ def _step(step: TraceStep, first: int) -> dict[str, Any]:
 
 def _text(name: str, value: Any) -> dict[str, str]:
     text = str(value)
-    if name in ("behind", "winner"):
+    if name in ("behind", "winner", "waiter"):
         return {"link": text, "message": short_id(text)}
     if name in ("to_node", "gateway"):
         return {"link": "", "message": node_name(value) if value else "nobody: no leader is known"}

@@ -1,50 +1,64 @@
-"""A shard's leader keeps multi-granularity locks in this table, and prevents deadlocks by wound-wait.
+"""A shard's leader keeps multi-granularity locks in this table.
 
 Locks form a tree of `(table, key)` nodes, where the key b"" means the whole table on this shard. The modes are IS, IX,
-S, SIX and X (Gray, Lorie, Putzolu, Traiger 1976). A request gets all its locks at once, or waits and keeps its earlier
-ones. Every request, including an upgrade, waits only for conflicting holders and for *older* conflicting waiters.
+S, SIX and X (Gray, Lorie, Putzolu, Traiger 1976). A row has two more, which are PostgreSQL's FOR KEY SHARE (KS) and FOR
+NO KEY UPDATE (NX): KS only keeps the key, and NX may change everything else.
 
-*Invariants*: no two transactions hold conflicting modes on a node. An older transaction waits for a younger one only if
-it also wounds it. Waiters get their locks in order of priority.
-*Left out*: the participant decides whether and how a wound aborts a transaction.
+A request gets all its locks at once, or waits and keeps its earlier ones. It waits for conflicting holders, and for
+*older* conflicting waiters unless these wait for it. A transaction that gives way in a deadlock leaves a *reservation*,
+which counts as a waiter until it comes back.
+
+*Invariant*: no two transactions hold conflicting modes on a node.
+*Left out*: wounds, which the participant decides on, and deadlocks (nodes/core/txn/deadlocks.py).
 See docs/architecture/5-shard-transactions.md.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 Resource = tuple[int, bytes]
 
 HIGHEST_PRIORITY = bytes(8)  # nobody wounds a transaction of this priority
 
-IS, IX, S, SIX, X = range(5)
-MODES = {"IS": IS, "IX": IX, "S": S, "SIX": SIX, "X": X}
-MODE_NAMES = ("IS", "IX", "S", "SIX", "X")
-_COMPATIBLE = {(IS, IS), (IS, IX), (IS, S), (IS, SIX), (IX, IS), (IX, IX), (S, IS), (S, S), (SIX, IS)}
-CONFLICT = tuple(tuple((a, b) not in _COMPATIBLE for b in range(5)) for a in range(5))
-_WEAKER = {IS: {IS}, IX: {IS, IX}, S: {IS, S}, SIX: {IS, IX, S, SIX}, X: {IS, IX, S, SIX, X}}
+PRIORITY_BYTES = 20  # a retry keeps these, and has another id after them
+
+IS, IX, S, SIX, X, KS, NX = range(7)
+MODE_NAMES = ("IS", "IX", "S", "SIX", "X", "KS", "NX")
+MODES = {name: mode for mode, name in enumerate(MODE_NAMES)}
+COARSE = (IS, IX, S, SIX, X, S, X)  # the mode that replaces each one on a node above the row
+_COMPATIBLE = {(IS, IS), (IS, IX), (IS, S), (IS, SIX), (IX, IX), (S, S), (KS, KS), (KS, S), (KS, NX)}
+CONFLICT = tuple(tuple(not {(a, b), (b, a)} & _COMPATIBLE for b in range(7)) for a in range(7))
+_WEAKER = {IS: set(), IX: {IS}, S: {IS, KS}, SIX: {IS, IX, S}, X: set(range(7)), KS: set(), NX: {KS, S}}
 
 
 def _join(a: int, b: int) -> int:
-    if b in _WEAKER[a]:
+    if a == b or b in _WEAKER[a]:
         return a
-    return b if a in _WEAKER[b] else SIX
+    return b if a in _WEAKER[b] else SIX if {a, b} == {IX, S} else X
 
 
-JOIN = tuple(tuple(_join(a, b) for b in range(5)) for a in range(5))
+JOIN = tuple(tuple(_join(a, b) for b in range(7)) for a in range(7))
 
 
 class Waiter:
     """A transaction waits for `requested`, a list of (node, mode). A client may begin several transactions with the
     same priority, so the id breaks ties. Otherwise they could wait for each other."""
 
-    __slots__ = ("priority", "requested", "txn")
+    __slots__ = ("priority", "requested", "skips_queue", "txn")
 
     def __init__(self, txn: bytes, priority: bytes, requested: list[tuple[Resource, int]]) -> None:
         self.txn = txn
         self.priority = priority + txn
         self.requested = requested
+        self.skips_queue = False
+
+
+class Reservation(NamedTuple):
+    txn: bytes
+    locks: dict[Resource, int]
+    until: int  # a tick
 
 
 class LockTable:
@@ -54,6 +68,8 @@ class LockTable:
         self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
         self._queues: dict[Resource, dict[bytes, Waiter]] = {}
+        self._checkpoints: dict[bytes, dict[Resource, int | None]] = {}  # the modes that later grants have replaced
+        self.reservations: dict[bytes, Reservation] = {}  # by priority
 
     # -- acquiring and releasing
 
@@ -105,6 +121,40 @@ class LockTable:
         assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
         self._grant(waiter)
 
+    # -- breaking deadlocks; a returned list has the transactions that got their locks
+
+    def checkpoint(self, txn: bytes) -> None:
+        self._checkpoints[txn] = {}
+
+    def roll_back(self, txn: bytes) -> list[bytes]:
+        """Leaves `txn` with the locks of its checkpoint."""
+        replaced = self._checkpoints[txn]
+        earlier = [(resource, replaced.get(resource, mode)) for resource, mode in self.held_by(txn).items()]
+        retained = Waiter(txn, b"", [(resource, mode) for resource, mode in earlier if mode is not None])
+        retained.priority = self._priorities.get(txn, b"")
+        self._drop(txn)
+        self._grant(retained)
+        self.checkpoint(txn)
+        return self._grant_waiters(list(replaced))
+
+    def skip_queue(self, txn: bytes) -> list[bytes]:
+        """Lets the request of `txn` wait only for holders."""
+        self._waiters[txn].skips_queue = True
+        return self._grant_waiters([resource for resource, _ in self._waiters[txn].requested])
+
+    def reserve(self, txn: bytes, priority: bytes, until: int) -> None:
+        """Keeps younger transactions from the locks that `txn` has taken or requested since its checkpoint. Otherwise
+        they could push it into the same deadlock each time."""
+        held = self.held_by(txn)
+        locks = {resource: held[resource] for resource in self._checkpoints.get(txn, held)}
+        for resource, mode in self._waiters[txn].requested if txn in self._waiters else []:
+            locks[resource] = self._target(txn, resource, mode)
+        self.reservations.setdefault(priority[:PRIORITY_BYTES], Reservation(txn, locks, until))
+
+    def unreserve(self, priority: bytes) -> list[bytes]:
+        reservation = self.reservations.pop(priority[:PRIORITY_BYTES], None)
+        return [] if reservation is None else self._grant_waiters(list(reservation.locks))
+
     # -- queries
 
     def held_by(self, txn: bytes) -> dict[Resource, int]:
@@ -127,6 +177,10 @@ class LockTable:
     @property
     def is_any_waiting(self) -> bool:
         return bool(self._waiters)
+
+    @property
+    def waiter_count(self) -> int:
+        return len(self._waiters)
 
     def waiting(self) -> list[bytes]:
         """Returns all waiting transactions, oldest first."""
@@ -153,11 +207,20 @@ class LockTable:
                 if other != txn and CONFLICT[held][target]:
                     return other, resource
         for resource, mode in waiter.requested:
-            others = (other for other in self._queues[resource].values() if other.priority < waiter.priority)
-            older = self._conflicting_waiter(others, resource, self._target(txn, resource, mode))
-            if older is not None:
-                return older.txn, resource
+            if ahead := self._ahead_of(waiter, resource, self._target(txn, resource, mode)):
+                return ahead, resource
         return None
+
+    def holders_against(self, txn: bytes) -> dict[bytes, tuple[Resource, bool]]:
+        """Maps each holder that blocks `txn` to a contested node, and to whether its `roll_back` would end that."""
+        found: dict[bytes, tuple[Resource, bool]] = {}
+        for resource, mode in self._waiters[txn].requested:
+            target = self._target(txn, resource, mode)
+            for other, held in self._holders.get(resource, {}).items():
+                if other != txn and CONFLICT[held][target] and (other not in found or found[other][1]):
+                    earlier = self._checkpoints.get(other, {}).get(resource, held)
+                    found[other] = resource, earlier is None or not CONFLICT[earlier][target]
+        return found
 
     def count_locked(self) -> int:
         """Returns how many rows, key ranges and tables are locked."""
@@ -177,8 +240,8 @@ class LockTable:
         txn = waiter.txn
         for resource, mode in waiter.requested:
             holders = self._holders.get(resource)
-            queue = self._queues.get(resource)
-            if holders is None and queue is None:
+            is_wanted = resource in self._queues or bool(self.reservations)
+            if holders is None and not is_wanted:
                 continue
             target = self._target(txn, resource, mode)
             if holders:
@@ -187,28 +250,42 @@ class LockTable:
                 for other, held in holders.items():
                     if other != txn and CONFLICT[held][target]:
                         return True
-            if queue:
-                older = (other for other in queue.values() if other.priority < waiter.priority)
-                if self._conflicting_waiter(older, resource, target) is not None:
-                    return True
+            if is_wanted and self._ahead_of(waiter, resource, target):
+                return True
         return False
 
-    def _conflicting_waiter(self, others: Iterable[Waiter], resource: Resource, target: int) -> Waiter | None:
-        """Returns one of `others` that waits for `resource` in a mode that conflicts with `target`."""
-        for other in others:
-            for wanted, mode in other.requested:
-                if wanted == resource and CONFLICT[self._target(other.txn, resource, mode)][target]:
-                    return other
-        return None
+    def _ahead_of(self, waiter: Waiter, resource: Resource, target: int) -> bytes:
+        """Returns an older transaction that wants `resource` in a mode that conflicts with `target`, or b""."""
+        held = self.held_by(waiter.txn)
+        if waiter.skips_queue or held.get(resource) == target:
+            return b""
+        for other in self._queues.get(resource, {}).values():
+            is_ahead = other.priority < waiter.priority and self._clashes(other, {resource: target})
+            if is_ahead and not self._clashes(other, held):
+                return other.txn
+        for priority, reservation in self.reservations.items():
+            mode = reservation.locks.get(resource)
+            if mode is not None and CONFLICT[mode][target] and priority < waiter.priority[:PRIORITY_BYTES]:
+                return reservation.txn
+        return b""
+
+    def _clashes(self, waiter: Waiter, locks: dict[Resource, int]) -> bool:
+        for resource, mode in waiter.requested if locks else []:
+            if resource in locks and CONFLICT[locks[resource]][self._target(waiter.txn, resource, mode)]:
+                return True
+        return False
 
     def _grant(self, waiter: Waiter) -> None:
         txn = waiter.txn
         held = self._held.setdefault(txn, {})
         self._priorities[txn] = waiter.priority
+        replaced = self._checkpoints.get(txn)
         for resource, mode in waiter.requested:
             current = held.get(resource)
             target = mode if current is None else JOIN[current][mode]
             held[resource] = target
+            if replaced is not None:
+                replaced.setdefault(resource, current)
             holders = self._holders.get(resource)
             if holders is None:
                 self._holders[resource] = {txn: target}
@@ -225,6 +302,7 @@ class LockTable:
                 del self._holders[resource]
             touched.append(resource)
         self._priorities.pop(txn, None)
+        self._checkpoints.pop(txn, None)
         return touched
 
     def _drop_waiter(self, txn: bytes) -> list[Resource]:

@@ -13,12 +13,20 @@ from typing import Any
 
 from nodes.core.host import GATEWAY
 from nodes.core.txn.gateway.attempt import CLIENT_DISCONNECTED
-from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import InDoubt, InDoubtResponse, Refused, SchemaChangeHeartbeat, StepResponse
+from nodes.core.txn.messages import (
+    Deadlock,
+    InDoubt,
+    InDoubtResponse,
+    Refused,
+    SchemaChangeHeartbeat,
+    StepResponse,
+    WaitGraphRequest,
+)
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.snapshots import SnapshotRegistry
 from nodes.gateway.base.tasks import Canceller, Deadlines, Task
+from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
@@ -79,6 +87,7 @@ class Gateway(Services):
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.interactive = InteractiveTxns(self)
         self.feeds = FeedServer(self)
+        self._deadlocks = DeadlockHandler(self, self.interactive)
         self._sweeper = StagedEntrySweeper(self)
         self._heartbeats = HeartbeatSender(self)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
@@ -92,6 +101,8 @@ class Gateway(Services):
             LockWaited: lambda sender, message: self.statistics.record_wait(message),
             SpoolRequest: self.spool.on_request,
             SchemaChangeHeartbeat: lambda sender, message: self._sweeper.on_heartbeat(message.job_ids),
+            Deadlock: self._deadlocks.on_deadlock,
+            WaitGraphRequest: lambda sender, message: self._deadlocks.report(message.round),
             InDoubt: self._on_in_doubt,
             GatewayStatusRequest: self._on_status_request,
         }
@@ -174,6 +185,7 @@ class Gateway(Services):
         self.interactive.tick()
         self._deadlines.tick()
         self._sweeper.tick()
+        self._deadlocks.report()
         self.spool.tick()
         self.table_cache.tick()
         self._heartbeats.tick(self.requests, self.interactive.open)
@@ -181,21 +193,17 @@ class Gateway(Services):
 
     def _on_refused(self, sender: int, message: Refused) -> None:
         self.attempts.receive(sender, message)
-        if (session := self._session_of(message.txn)) is not None:
+        if (session := self.interactive.session_of(message.txn)) is not None:
             session.on_refused(sender, message)
 
     def _on_step_response(self, sender: int, message: StepResponse) -> None:
-        if (session := self._session_of(message.txn)) is not None:
+        if (session := self.interactive.session_of(message.txn)) is not None:
             session.on_step_response(sender, message)
-
-    def _session_of(self, txn: bytes) -> TxnSession | None:
-        transaction = self.interactive.open.get(txn)
-        return self.attempts.sessions.get(txn) if transaction is None else transaction.session
 
     def _on_in_doubt(self, sender: int, message: InDoubt) -> None:
         if message.txn in self.attempts.running:
             self.attempts.running[message.txn].on_in_doubt(message)
-        elif (session := self._session_of(message.txn)) is not None:
+        elif (session := self.interactive.session_of(message.txn)) is not None:
             session.on_in_doubt(message)
         else:
             self.host.send(message.node, message.shard, InDoubtResponse(message.txn, message.shard, False))

@@ -8,7 +8,7 @@ pay nothing. Followers get the heartbeats too, because they may lead next.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from nodes.constants import SYSTEM_SHARD
@@ -18,6 +18,7 @@ from nodes.core.txn.messages import SchemaChangeHeartbeat, SnapshotHeartbeat, Tx
 from nodes.gateway.base.errors import txn_timed_out
 from nodes.gateway.dispatch.reads import LeaderRead
 from nodes.gateway.execution.services import Services
+from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 
 
@@ -30,17 +31,19 @@ class HeartbeatSender:
         self._earlier_reads: set[int] = set()  # the reads that ran at that tick
         self._earlier_txns: set[bytes] = set()
 
-    def tick(self, requests: Iterable[OneShotRequest], interactive: Iterable[bytes]) -> None:
+    def tick(self, requests: Iterable[OneShotRequest], interactive: Mapping[bytes, InteractiveTxn]) -> None:
         if self._host.now - self._sent_at < self._every_ticks:
             return
         long_requests = [each for each in requests if each.begun_at < self._sent_at]
         self._sent_at = self._host.now
-        self._hold_snapshots(long_requests)
+        self._hold_snapshots(
+            [*long_requests, *[each for txn, each in interactive.items() if txn in self._earlier_txns]]
+        )
         self._hold_txns(interactive)
         self._hold_staged_entries(long_requests)
         self._cancel_overdue(long_requests)
 
-    def _hold_snapshots(self, requests: list[OneShotRequest]) -> None:
+    def _hold_snapshots(self, requests: list[OneShotRequest | InteractiveTxn]) -> None:
         """A request learns its timestamp from its first round. Until then, only the read of that round knows it."""
         snapshots, reads = self._gateway.snapshots, self._gateway.reads.running
         for request in requests:

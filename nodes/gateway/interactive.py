@@ -84,6 +84,7 @@ class InteractiveTxn:
         self.session = TxnSession(
             txn, priority, DEFAULT_COMMIT_GROUP, host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
         )
+        self.session.is_interactive = True
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
         self._access = LockingAccess(self.session, self.record)
         self.begun_at = self.used_at = host.now
@@ -99,6 +100,11 @@ class InteractiveTxn:
     @property
     def rows_written(self) -> int:
         return self._access.rows_written
+
+    @property
+    def snapshot_ts(self) -> int:
+        """Returns the timestamp of the READ COMMITTED query that is running, or 0."""
+        return 0 if self._access.snapshot is None else self._access.snapshot.ts
 
     # -- calls of the client
 
@@ -176,6 +182,7 @@ class InteractiveTxn:
 
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """After a failure, only a rollback can follow, so the statements have changed nothing."""
+        self._access.snapshot = None
         statistics = self._registry.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
         statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
@@ -387,6 +394,11 @@ class InteractiveTxns:
         transaction = self.open.get(txn)
         if transaction is not None and transaction.may_roll_back:
             transaction.end_fenced()
+
+    def session_of(self, txn: bytes) -> TxnSession | None:
+        """Also finds the session of a one-shot request that runs in steps."""
+        transaction = self.open.get(txn)
+        return self.attempts.sessions.get(txn) if transaction is None else transaction.session
 
     def state_of(self, txn: bytes) -> GatewayStatusResponse | None:
         """Returns the state of an open or recent transaction (with request id 0), or None if it is unknown."""

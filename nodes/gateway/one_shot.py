@@ -23,6 +23,7 @@ from msgspec.structs import replace as replace_fields
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import (
+    DEADLOCK,
     ENDED,
     FAILED,
     STALE,
@@ -439,7 +440,7 @@ class OneShotRequest:
             attempts.remember_outcome(record.txn, ABORTED, message)
 
     def _may_retry(self, refusal: Refused) -> bool:
-        is_transient = refusal.cause in (STALE, WOUNDED, TXN_TOO_OLD, ENDED) and not is_fenced(refusal)
+        is_transient = refusal.cause in (STALE, WOUNDED, DEADLOCK, TXN_TOO_OLD, ENDED) and not is_fenced(refusal)
         return is_transient and self._on_started is None and self._host.now < self._deadline
 
     async def _assign_priority(self, deadline: int) -> None:

@@ -233,7 +233,9 @@ class Evaluation:
 
     def _locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:
         table = self._plan.tables[scan.table].table
-        context = msgspec.structs.replace(self._work.context, writes=scan.writes, wait=scan.wait)
+        context = msgspec.structs.replace(
+            self._work.context, writes=scan.writes, wait=scan.wait, row_mode=scan.row_mode
+        )
         return ReadPlan(context, table, by_keys(context, table, keys), "by key")
 
     def _fill(self) -> list[Result]:

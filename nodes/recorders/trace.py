@@ -38,6 +38,7 @@ NOTABLE_AFTER_US = 1_000_000  # this long after its end, the shards have finishe
 CAUSES = {
     messages.NOT_LEADER: "it does not lead",
     messages.WOUNDED: "wounded by an older transaction",
+    messages.DEADLOCK: "deadlock",
     messages.TIMED_OUT: "waited too long for a lock",
     messages.STALE: "planned with other versions of the tables",
     messages.FAILED: "the statement failed",

@@ -117,7 +117,10 @@ def merged(responses: dict[int, Any], nodes: list[int], category: str, limit: in
 def merged_steps(responses: dict[int, Any]) -> list[TraceStep]:
     """Sorts the steps by time and removes duplicates, because a gateway may have copied another node's steps."""
     every = (step for _, response in sorted(responses.items()) for step in response.steps)
-    unique = {(step.at_us, step.node, step.group, step.step, step.detail.get("group")): step for step in every}
+    unique = {
+        (step.at_us, step.node, step.group, step.step, step.detail.get("group"), step.detail.get("waiter")): step
+        for step in every
+    }
     return sorted(unique.values(), key=lambda step: step.at_us)
 
 

@@ -129,6 +129,7 @@ class Scan(msgspec.Struct, array_like=True):
     writes: bool = False
     wait: int = WAIT
     first_by: list[SortKey] | None = None
+    row_mode: str = ""  # see `ReadContext`
 
 
 class TopN(msgspec.Struct, array_like=True):

@@ -272,14 +272,14 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     table: int
     key: bytes
-    mode: str  # IS IX S SIX X
+    mode: str  # IS IX S SIX X, or for a full key also KS NX
 
 
 WAIT, NOWAIT, SKIP_LOCKED = range(3)
 
 
 class RowLocks(msgspec.Struct, array_like=True, frozen=True):
-    """Asks a shard to lock each row that SELECT … FOR UPDATE (`mode` X) or FOR SHARE (S) returns.
+    """Asks a shard to lock each row that SELECT … FOR UPDATE (`mode` X or NX) or FOR SHARE (S) returns.
 
     The last `keys` values of a row are its key, and the shard strips them. If `keys` is 0, the plan's locks suffice.
     NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
@@ -334,6 +334,7 @@ class Fragment(msgspec.Struct, array_like=True):
     dependencies: tuple[tuple[int, int], ...] = ()  # like `tables`, for other entries that the plan relies on
     is_narrow: bool = False  # it reads a key prefix, which usually has few rows
     since: FeedScan | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
+    read_ts: int = 0  # a step of a transaction reads this snapshot and its own writes, and does not take the `locks`
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

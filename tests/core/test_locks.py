@@ -7,7 +7,7 @@ from itertools import combinations, product
 
 import pytest
 
-from nodes.core.locks import CONFLICT, IS, IX, JOIN, MODE_NAMES, MODES, SIX, LockTable, Resource, S, X
+from nodes.core.locks import CONFLICT, IS, IX, JOIN, KS, MODE_NAMES, MODES, NX, SIX, LockTable, Resource, S, X
 
 # This is Gray's compatibility matrix, with rows and columns in the order IS IX S SIX X.
 COMPATIBLE = ("yyyyn", "yynnn", "ynynn", "ynnnn", "nnnnn")
@@ -44,7 +44,13 @@ def test_a_join_is_the_weakest_mode_that_forbids_what_both_forbid(a: int, b: int
 
 
 def test_modes_are_known_by_name() -> None:
-    assert [MODES[name] for name in MODE_NAMES] == [IS, IX, S, SIX, X]
+    assert [MODES[name] for name in MODE_NAMES] == [IS, IX, S, SIX, X, KS, NX]
+
+
+def test_the_modes_of_a_row_conflict_as_in_postgresql() -> None:
+    modes = [KS, S, NX, X]
+    assert ["".join("yn"[CONFLICT[a][b]] for b in modes) for a in modes] == ["yyyn", "yynn", "ynnn", "nnnn"]
+    assert all(JOIN[a][b] == max(a, b, key=modes.index) for a, b in product(modes, repeat=2))
 
 
 def test_intention_to_write_and_a_read_of_the_whole_table_join_to_six() -> None:
@@ -105,7 +111,6 @@ def test_an_older_waiter_that_does_not_conflict_is_passed() -> None:
 
 
 def test_an_upgrade_queues_in_order_of_priority() -> None:
-    """An upgrade that jumped the queue could deadlock with an older transaction that waits for it."""
     locks = LockTable()
     for txn in (b"a", b"b", b"c"):
         acquire(locks, txn, (ROW, S))
@@ -127,6 +132,13 @@ def test_an_upgrade_of_a_younger_one_waits_behind_an_older_newcomer() -> None:
     assert list(locks.victims_of(b"b")) == [b"d"]
     assert locks.release(b"d") == [b"b"]
     assert locks.is_waiting(b"c")
+
+
+def test_a_holder_goes_before_an_older_transaction_that_waits_for_it() -> None:
+    locks = LockTable()
+    acquire(locks, b"b", (ROW, S))
+    assert not acquire(locks, b"a", (ROW, X))
+    assert acquire(locks, b"b", (ROW, X))
 
 
 # -- wounds

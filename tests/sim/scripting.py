@@ -9,8 +9,9 @@ from nodes.replicas.driver import Driver
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, Steps, as_received, statement
+from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import RUN, TxnRequest
+from txstore.protocol.messages import COMMIT, RUN, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Statement
 
 
@@ -85,3 +86,48 @@ class SqlClient:
             TxnRequest(0, id, op, 0, list(statements), "s"), (replies := list[Any]()).append
         )
         return self.wait_for(replies)
+
+
+class SqlTransaction:
+    """Holds an interactive transaction open. `responses` is empty while its last call waits."""
+
+    def __init__(self, simulation: Simulation, driver: Driver, is_read_committed: bool = False) -> None:
+        self._simulation, self._driver, self._is_read_committed = simulation, driver, is_read_committed
+        self.responses: list[Any] = []
+        driver.gateway.interactive.begin(0, b"", self.responses.append)
+        driver.wake()
+        self.id: str = self.response().id
+
+    def _send(self, op: int, *statements: Statement) -> None:
+        request = TxnRequest(0, self.id, op, 0, list(statements), "s")
+        self._driver.gateway.interactive.handle(request, self.responses.append)
+        self._driver.wake()
+
+    def start(self, sql: str, **options: Any) -> None:
+        self._send(RUN, Statement(sql, is_read_committed=self._is_read_committed, **options))
+
+    def blocked(self, sql: str) -> None:
+        self.start(sql)
+        self._simulation.cluster.run(SECOND // 2)
+        assert not self.responses
+
+    def response(self) -> Any:
+        until(self._simulation, lambda: self.responses)
+        return self.responses.pop()
+
+    def result(self) -> Any:
+        response = self.response()
+        assert not isinstance(response, StoreError), response
+        return as_received(response)[0].rows
+
+    def rows(self, sql: str) -> Any:
+        self.start(sql)
+        return self.result()
+
+    def call(self, op: int) -> None:
+        self._send(op)
+        response = self.response()
+        assert not isinstance(response, StoreError), response
+
+    def commit(self) -> None:
+        self.call(COMMIT)

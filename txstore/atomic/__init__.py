@@ -14,17 +14,18 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import ParamSpec, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar
 
-from django.db import Error, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, transaction
 
 from txstore.atomic.coordinator import RetryState, block, is_open
 from txstore.atomic.databases import sqlstate
 from txstore.atomic.snapshot import consistent_snapshot
 from txstore.errors import DID_NOT_HAPPEN, StoreError
-from txstore.transactions import TransactionDecorator
+from txstore.transactions import TransactionDecorator, require_plain_function
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -63,16 +64,7 @@ class distributed_atomic(_MultiDatabaseDecorator):  # noqa: N801 (it is used as 
         if is_open():
             with self._begin():
                 return function()
-        retry, deadline, pause = RetryState(), time.monotonic() + RETRY_TIMEOUT_S, PAUSE_S
-        while True:
-            try:
-                with block(self._using, retry):
-                    return function()
-            except (Error, StoreError) as error:
-                if retry.is_committed or not _is_retryable(error) or time.monotonic() > deadline:
-                    raise
-            time.sleep(random.uniform(0, pause))
-            pause = min(2 * pause, MAX_PAUSE_S)
+        return _with_retries(partial(block, self._using), function)
 
     def _begin(self) -> AbstractContextManager[None]:
         return block(self._using, savepoint=self._savepoint, durable=self._durable)
@@ -88,6 +80,48 @@ class distributed_snapshot(_MultiDatabaseDecorator):  # noqa: N801 (it is used a
 
     def _begin(self) -> AbstractContextManager[None]:
         return consistent_snapshot(self._using)
+
+
+def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
+    """Decorates a view or a task like `atomic`, with or without a database alias. After a deadlock or a serialization
+    failure it runs the function again, for up to RETRY_TIMEOUT_S. Within another atomic block it only makes a
+    savepoint. It works with any PostgreSQL backend, and needs no settings."""
+    if callable(using):
+        return retrying_atomic()(using)
+
+    @contextmanager
+    def begin(retry: RetryState) -> Iterator[None]:
+        with transaction.atomic(using):
+            transaction.on_commit(lambda: setattr(retry, "is_committed", True), using)  # a later hook may fail
+            yield
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        require_plain_function(function)
+
+        @transaction.non_atomic_requests(using=using)
+        @wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+            call = partial(function, *args, **kwargs)
+            return (
+                _with_retries(begin, call) if transaction.get_autocommit(using) else transaction.atomic(using)(call)()
+            )
+
+        return wrapper
+
+    return decorate
+
+
+def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], function: Callable[[], T]) -> T:
+    retry, deadline, pause = RetryState(), time.monotonic() + RETRY_TIMEOUT_S, PAUSE_S
+    while True:
+        try:
+            with begin(retry):
+                return function()
+        except (Error, StoreError) as error:
+            if retry.is_committed or not _is_retryable(error) or time.monotonic() > deadline:
+                raise
+        time.sleep(random.uniform(0, pause))
+        pause = min(2 * pause, MAX_PAUSE_S)
 
 
 def _is_retryable(error: Error | StoreError) -> bool:

@@ -115,6 +115,7 @@ class Statement(msgspec.Struct, array_like=True):
     session: str = ""
     lock_timeout_ms: int = 0
     may_spool: bool = False  # a large result may have a `next`, even without a `page`
+    is_read_committed: bool = False  # a plain query that is a call of its own reads a fresh snapshot, without locks
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -308,7 +309,7 @@ class StatementText(msgspec.Struct, array_like=True):
 
 
 class TableLockCount(msgspec.Struct, array_like=True, frozen=True):
-    """Counts the keys or prefixes of a table locked in one `mode` (IS, IX, S, SIX, X). 0 means the table itself."""
+    """Counts the keys or prefixes of a table locked in one `mode` (nodes/core/locks.py). 0 means the table."""
 
     table: str
     mode: str

@@ -39,7 +39,7 @@ from txstore.protocol import ids
 COMMIT, PREPARE, KEEP_OPEN, CONFIRM = 1, 2, 3, 4
 
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
-NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND = range(1, 10)
+NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK = range(1, 11)
 
 
 class Execute(msgspec.Struct, array_like=True, tag=1):
@@ -48,6 +48,9 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     In an interactive transaction, `step` counts the steps at the shard from 1. It builds on the images of step
     `base_step` (0: none). `incarnation` repeats the first `StepResponse` (0: none yet), and `savepoints` lists the
     steps to keep. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
+
+    The steps of one `statement` have the same number. A step that `releases` first gives up that statement's locks.
+    A transaction `is_interactive` if a client holds it open. The server cannot retry it, so it is never wounded.
     """
 
     txn: bytes
@@ -61,6 +64,9 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     incarnation: int = 0
     savepoints: tuple[int, ...] = ()
     lock_timeout_ms: int = 0
+    statement: int = 0
+    releases: bool = False
+    is_interactive: bool = False
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):
@@ -123,6 +129,8 @@ class Refused(msgspec.Struct, array_like=True, tag=4):
         """Returns the reason that is recorded with the transaction's status."""
         if self.error is not None:
             return self.error.message
+        if self.cause == DEADLOCK:
+            return f"deadlock with {ids.to_text(self.winner)}"
         if not self.winner:
             return "its time was up" if self.cause == TIMED_OUT else "refused"
         return f"{'timed out behind' if self.cause == TIMED_OUT else 'wounded by'} {ids.to_text(self.winner)}"
@@ -213,6 +221,64 @@ class Wound(msgspec.Struct, array_like=True, tag=11):
     priority: bytes = b""  # the winner's priority, as the shard compares it
 
 
+HOLDER, QUEUE, INTERNAL_TXN = range(3)  # the blocker holds a lock, waits for it too, or works for the waiter
+
+
+class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
+    """At `source`, a shard or GATEWAY, `waiter` waits for `blocker` because of the lock (`table`, `key`).
+
+    `statement` is the one that waits, and `blocker_statement` the one that took the lock. Each is 0 unless that
+    statement could be restarted."""
+
+    source: str
+    waiter: bytes
+    priority: bytes
+    is_interactive: bool
+    kind: int
+    blocker: bytes
+    table: int = 0
+    key: bytes = b""
+    statement: int = 0
+    blocker_statement: int = 0
+
+
+class WaitGraph(msgspec.Struct, array_like=True, tag=230):
+    """Reports all waits at `source` to the deadlock detector (deadlocks.py). `round` is that of a request, or 0."""
+
+    node: int
+    source: str
+    edges: list[WaitEdge]
+    round: int
+
+
+class WaitGraphRequest(msgspec.Struct, array_like=True, tag=231):
+    round: int
+
+
+class SkipQueue(msgspec.Struct, array_like=True, tag=232):
+    """The detector lets a waiting statement pass the other waiters of a shard."""
+
+    txn: bytes
+    statement: int
+
+
+class Deadlock(msgspec.Struct, array_like=True, tag=233):
+    """The detector tells the members' gateways that the first waiter `restarts` its statement, or else aborts."""
+
+    cycle: list[WaitEdge]
+    restarts: bool
+
+
+class GiveWay(msgspec.Struct, array_like=True, tag=234):
+    """A gateway asks a shard to fail this step if it waits, and to reserve its locks for the next try."""
+
+    txn: bytes
+    step: int
+
+
+RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")  # only the gateway sees this error
+
+
 class UpdatePriority(msgspec.Struct, array_like=True, tag=27):
     """The gateway sends the new priority of a one-shot request to a shard that is still running it (priorities.py)."""
 
@@ -254,6 +320,7 @@ class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
     timeout_ms: int
     slot: int = 0
     user: int = 0
+    txn: bytes = b""  # an interactive transaction that holds locks while it waits for this read
 
 
 class CancelRead(msgspec.Struct, array_like=True, tag=28):
@@ -377,6 +444,7 @@ Message = (
     | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
     | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
     | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat | TxnHeartbeat | SchemaChangeHeartbeat
+    | WaitGraph | WaitGraphRequest | SkipQueue | Deadlock | GiveWay
 )  # fmt: skip
 
 decode_key_record: Any = msgspec.msgpack.Decoder(KeyRecord).decode

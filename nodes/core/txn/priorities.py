@@ -1,4 +1,4 @@
-"""Defines the priorities for wound-wait: if two transactions want a lock, the older one wins (nodes/core/locks.py).
+"""Defines priorities: if two transactions want a lock, the older one comes first (nodes/core/locks.py).
 
 A priority is 20 bytes, compared bytewise: a time, then the unique part of the transaction's id. An interactive
 transaction gets the oracle's time when it begins. A one-shot request saves that round trip and begins with a
@@ -11,7 +11,8 @@ finished attempt that may be retried with its priority. In both cases A has a ti
 the client was answered. If B has a provisional priority, it is younger by definition. Otherwise the oracle issued B's
 timestamp after B began, so that timestamp is greater than A's (nodes/core/oracle.py).
 
-*No deadlocks*: the timestamp makes a transaction older, and is set only once. A shard may learn the timestamp late, or
+*One-shot requests* prevent deadlocks among themselves by wound-wait, and deadlocks.py finds all others.
+The timestamp makes a transaction older, and is set only once. A shard may learn the timestamp late, or
 never if it has already prepared, and until then it treats the transaction as younger than it is. So a transaction that
 waits without wounding waits for one whose final priority is higher, and such waits form no cycle. If a shard sends a
 wound because it does not know the timestamp, the gateway ignores that wound.

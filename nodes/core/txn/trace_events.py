@@ -12,6 +12,7 @@ SENT = "sent"  # an Execute was sent or resent to a shard
 VOTED = "voted"  # a shard voted yes
 REFUSED = "refused"  # a shard refused
 WOUNDED = "wounded"  # a shard reported that an older transaction waits for this one
+DEADLOCK = "deadlock"  # one wait of the cycle for which it is aborted; each waiter's gateway traces its own
 DECISION_REQUESTED = "decision asked"  # all votes are in, and the commit group was asked to commit
 DECIDED = "decided"  # the commit group answered
 STEP_DONE = "held"  # a shard completed a step of an interactive transaction
@@ -40,6 +41,7 @@ DETAILS: dict[str, tuple[str, ...]] = {
     VOTED: (),
     REFUSED: ("cause", "winner"),
     WOUNDED: ("winner",),
+    DEADLOCK: ("waiter", "behind", "lock", "statement"),
     DECISION_REQUESTED: ("to_node",),
     DECIDED: ("commit", "commit_ts", "reason"),
     STEP_DONE: ("step",),

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import BUSY, ENDED, FAILED, STALE, TIMED_OUT, TXN_TOO_OLD, WOUNDED, Refused
+from nodes.core.txn.messages import BUSY, DEADLOCK, ENDED, FAILED, STALE, TIMED_OUT, TXN_TOO_OLD, WOUNDED, Refused
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import IndexDef, TableDef
@@ -30,7 +30,7 @@ MAX_CHARACTERS = 40  # a message quotes at most this much of a value
 # Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
 CAUSES = {
     WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
-    ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late",
+    ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late", DEADLOCK: "deadlock",
 }  # fmt: skip
 UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
 _PLAN_AGAIN = "try again, which plans it afresh"
@@ -85,6 +85,8 @@ def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
     message, help = _explained(refusal, winner, describe_lock(table, key))
     name = "" if table is None else table.name
     info = ConflictInfo(winner, name, key, refusal.waited_ms, CAUSES[refusal.cause], help)
+    if refusal.cause == DEADLOCK:
+        return Conflict(f"deadlock detected: {message}; it did not happen: {help}", conflict=info, sqlstate="40P01")
     return Conflict(f"aborted at {refusal.shard}: {message}; it did not happen: {help}", conflict=info)
 
 
@@ -92,6 +94,9 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
     """Returns what happened, and what would help."""
     if refusal.cause == STALE:
         return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
+    if refusal.cause == DEADLOCK:
+        message = f"the transaction waited for {where} behind {winner}, which in turn waited for it"
+        return message, "try again, and prevent it by locking rows in one order, with FOR UPDATE if they will change"
     if refusal.cause == WOUNDED:
         message = f"the older transaction {winner} needs {where}, which this one had locked"
         return message, "try again with the age in this error, which gives it priority over later transactions"

@@ -68,8 +68,10 @@ class LeaderRead:
         callback: Callable[[int, Rows, StoreError | None, int], None],
         try_followers: Callable[[int, Callable[[Rows | None], None]], bool] = no_followers,
         user: int = 0,
+        txn: bytes = b"",
     ) -> None:
         self.is_done = False
+        self._txn = txn
         self._host = host
         self._request_id = request_id
         self._parts = {shard: _ShardRead(fragments) for shard, fragments in parts.items()}
@@ -171,7 +173,9 @@ class LeaderRead:
     def _send(self, shard: str) -> None:
         part = self._parts[shard]
         left_ms = max(1, self._deadline - self._host.now) * TICK_MS
-        message = SnapshotRead(self._request_id, self._host.node, self._ts, part.fragments, left_ms, 0, self._user)
+        message = SnapshotRead(
+            self._request_id, self._host.node, self._ts, part.fragments, left_ms, 0, self._user, txn=self._txn
+        )
         part.sent_to = self._host.to_leader(shard, message)
         part.sent_at = self._host.now
 
@@ -206,7 +210,13 @@ class ReadRouter:
         }
 
     async def read(
-        self, parts: Parts, deadline: int, as_of: AsOf | None, staleness: StalenessBound | None, user: int
+        self,
+        parts: Parts,
+        deadline: int,
+        as_of: AsOf | None,
+        staleness: StalenessBound | None,
+        user: int,
+        txn: bytes = b"",
     ) -> tuple[int, Rows]:
         """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
@@ -214,7 +224,7 @@ class ReadRouter:
         def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
             done.resolve((ts, rows, error, stale))
 
-        self.begin(parts, deadline, as_of, on_done, done.cancellers.append, staleness, user)
+        self.begin(parts, deadline, as_of, on_done, done.cancellers.append, staleness, user, txn)
         ts, rows, error, stale = await done
         if stale >= 0:
             raise StalePlan(stale)
@@ -231,12 +241,13 @@ class ReadRouter:
         add_canceller: AddCanceller,
         staleness: StalenessBound | None = None,
         user: int = 0,
+        txn: bytes = b"",
     ) -> None:
         """Reads from replicas if they have the `staleness` snapshot, or else from leaders. See LeaderRead for
         `callback`."""
         closed = None if staleness is None else self._closed.find(parts, staleness)
         if not closed:
-            self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user)
+            self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user, txn)
             return
         ts = min(closed.values()).ts
 
@@ -279,6 +290,7 @@ class ReadRouter:
         callback: ReadCallback,
         add_canceller: AddCanceller,
         user: int,
+        txn: bytes = b"",
     ) -> None:
         """Starts a LeaderRead. It still tries replicas first for a past time that all shards have closed."""
         request_id = self._next_request_id()
@@ -295,7 +307,7 @@ class ReadRouter:
             callback(ts, rows, error, stale)
 
         add_canceller(partial(self._cancel, request_id))
-        run = LeaderRead(self._host, request_id, parts, deadline, as_of, on_done, try_followers, user)
+        run = LeaderRead(self._host, request_id, parts, deadline, as_of, on_done, try_followers, user, txn)
         self.running[request_id] = run
         run.begin(self._newest_ts())
 

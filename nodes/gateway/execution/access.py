@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
-from nodes.core.txn.messages import StepResponse
+from nodes.core.txn.messages import RESTART, StepResponse
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
@@ -25,7 +28,13 @@ _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # (nodes/core/txn/participant/execution.py).
 _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 
+NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
+
 T = TypeVar("T")
+
+
+class _Restart(Exception):
+    """A step has given way in a deadlock, so its statement must release its locks and run again."""
 
 
 class ShardAccess(Protocol):
@@ -42,6 +51,7 @@ class SnapshotAccess:
         self.ts = 0
         self.is_single_statement = False
         self.bytes_read = 0
+        self.txn = b""  # see SnapshotRead
         self.shards: set[str] = set()
         self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
 
@@ -49,7 +59,7 @@ class SnapshotAccess:
         as_of, staleness = self._as_of, self._staleness
         if self.ts:
             as_of, staleness = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None), None
-        self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user)
+        self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user, self.txn)
         self.shards.update(rows)
         for encoded in rows.values():
             self.bytes_read += len(encoded)
@@ -76,16 +86,37 @@ class LockingAccess:
         self.rows_written = 0
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
-        # These two are replaced, never modified, so that a savepoint can keep them.
+        self._is_in_statement = False
+        self.snapshot: SnapshotAccess | None = None  # of the running statement, under READ COMMITTED
+        # These three are replaced, never modified, so that a savepoint can keep them.
+        self.written: frozenset[tuple[str, int]] = frozenset()  # the shards and ids of tables
         self.deferred: list[ConstraintCheck] = []
         self._modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
-        self._saved: dict[str, tuple[list[ConstraintCheck], dict[str, bool]]] = {}  # by savepoint
+        self._saved: dict[str, tuple[list[ConstraintCheck], dict[str, bool], frozenset[tuple[str, int]]]] = {}
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        if self._is_in_statement:
+            return await self._step(parts, deadline)
+        return await self.as_statement(partial(self._step, parts, deadline), deadline)
+
+    async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
+        """Runs `work`, and again whenever it must release its locks to break a deadlock. So it must undo its steps when
+        it fails, and keep nothing that it has read."""
+        self._is_in_statement = True
+        try:
+            while True:
+                self.session.begin_statement()
+                with suppress(_Restart):
+                    return await work()
+                await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, releases=True)
+        finally:
+            self._is_in_statement = False
+
+    async def _step(self, parts: FragmentsByShard, deadline: int, releases: bool = False) -> Rows:
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
         if self.session.state != DONE:
-            self.session.run(parts, deadline, lambda rows, refusal: response.resolve((rows, refusal)))
+            self.session.run(parts, deadline, lambda rows, refusal: response.resolve((rows, refusal)), releases)
         if self._record is not None:
             self._record.shards = sorted(self.session.shards)
             self._record.add_locks(parts)
@@ -94,6 +125,8 @@ class LockingAccess:
             self.session.keep()
             self._count_written(parts, rows)
             return rows
+        if refusal.error == RESTART:
+            raise _Restart
         if refusal.version < 0 and refusal.error is not None:
             raise StoreError.of(refusal.error)
         raise StalePlan(refusal.version)
@@ -103,6 +136,7 @@ class LockingAccess:
             for number, result in enumerate(decoded(rows[shard])):
                 if fragments[number].writes:
                     self.rows_written += result.row_count
+                    self.written |= {(shard, table) for table, _ in fragments[number].tables}
 
     async def with_verified_errors(self, work: Awaitable[T], deadline: int) -> T:
         """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,
@@ -122,7 +156,7 @@ class LockingAccess:
         self.savepoint(name)
         try:
             yield
-        except (StalePlan, StoreError):
+        except (StalePlan, StoreError, _Restart):
             self.rollback_to(name)
             raise
         finally:
@@ -131,12 +165,12 @@ class LockingAccess:
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)
         self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
-        self._saved[name] = self.deferred, self._modes
+        self._saved[name] = self.deferred, self._modes, self.written
 
     def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
-        self.deferred, self._modes = self._saved[name]
+        self.deferred, self._modes, self.written = self._saved[name]
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
@@ -158,3 +192,35 @@ class LockingAccess:
     def _is_deferred(self, check: ConstraintCheck) -> bool:
         default = self._modes.get("", check.timing == DEFERRED)
         return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, default)
+
+
+class ReadCommittedAccess:
+    """Reads one fresh snapshot together with a transaction's own writes, and takes no locks.
+
+    Those writes are in the memory of the shards' leaders, so a fragment that may meet them runs as a step. A snapshot
+    read without SQL precedes it, and waits for the transactions that may commit below the timestamp."""
+
+    def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
+        self._snapshot = snapshot
+        self._locking = locking
+        snapshot.txn = locking.session.txn
+
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        own = [(shard, at) for shard in parts for at, each in enumerate(parts[shard]) if self._is_written(shard, each)]
+        reads = {shard: list(fragments) for shard, fragments in parts.items()}
+        for shard, at in own:
+            reads[shard][at] = replace(NO_OP, locks=parts[shard][at].locks)
+        rows = await self._snapshot.run(reads, deadline)
+        if not own:
+            return rows
+        step: FragmentsByShard = {}
+        for shard, at in own:
+            step.setdefault(shard, []).append(replace(parts[shard][at], read_ts=self._snapshot.ts))
+        answers = {shard: iter(decoded(each)) for shard, each in (await self._locking.run(step, deadline)).items()}
+        merged = {shard: decoded(rows[shard]) for shard in step}
+        for shard, at in own:
+            merged[shard][at] = next(answers[shard])
+        return {**rows, **merged}
+
+    def _is_written(self, shard: str, fragment: Fragment) -> bool:
+        return any((shard, table) in self._locking.written for table, _ in fragment.tables)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 
 import msgspec
@@ -12,7 +13,7 @@ from nodes.core.limits import MAX_BYTES
 from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.execution import explain
-from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
+from nodes.gateway.execution.access import LockingAccess, ReadCommittedAccess, ShardAccess, SnapshotAccess
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
@@ -97,13 +98,27 @@ class Executor:
     ) -> Results:
         """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `on_planned`
         gets each plan before it runs. `bounds` is the first one, if the caller has it."""
-        access, planner = self._access, self._gateway.statements
+        access = self._access
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
+        work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
+        return await access.as_statement(work, self._deadline)
+
+    async def _plan_and_run(
+        self,
+        access: LockingAccess,
+        statements: list[Statement],
+        now_us: int,
+        on_planned: Callable[[list[BoundStatement]], None],
+        bounds: list[BoundStatement] | None,
+    ) -> Results:
+        planner = self._gateway.statements
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
             on_planned(bounds)
             try:
+                if len(bounds) == 1 and statements[0].is_read_committed and _is_plain_query(bounds[0]):
+                    return await self._read_committed(access, bounds)
                 if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
                     return await self._direct(bounds)
                 with access.atomic():
@@ -117,6 +132,13 @@ class Executor:
             if version >= 0:
                 await planner.catch_up(version, self._deadline)
             bounds = None
+
+    async def _read_committed(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
+        """A transaction that has neither writes nor locks may also use the node's cached tables."""
+        locking.snapshot = snapshot = SnapshotAccess(self._gateway.reads, self._user)
+        snapshot.is_single_statement = not locking.session.shards
+        access: ShardAccess = ReadCommittedAccess(snapshot, locking) if locking.session.shards else snapshot
+        return await Executor(self._gateway, access, self._user, self._deadline).run(bounds)
 
     async def check(self, conditions: list[Statement], now_us: int) -> None:
         """Checks the deferred constraints and then the conditions. Raises a StoreError unless it may commit."""
@@ -134,6 +156,13 @@ class Executor:
             failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
             error.info.statement = -1
             raise LockLost.from_lease_check(error, str(next(iter(failed.params), ""))) from None
+
+
+def _is_plain_query(bound: BoundStatement) -> bool:
+    """The pages of a result need locks to fit together, and a sequence needs the transaction's priority."""
+    gathered = bound.gathered
+    is_plain = gathered is None or (gathered.page is None and not gathered.plan.sequences)
+    return is_plain and bound.kind == "select" and bound.reads_only and not bound.is_explained
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:

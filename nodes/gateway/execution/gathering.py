@@ -281,6 +281,7 @@ class GatherExecutor:
             scan.wait,
             scan.wait == SKIP_LOCKED,
             self._context.max_rows,
+            row_mode=scan.row_mode,
         )
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
         if scan.first_by is not None:

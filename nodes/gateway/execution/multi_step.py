@@ -9,18 +9,16 @@ from typing import Any
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Validator
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import ENDED, FAILED, TXN_TOO_OLD, WOUNDED, Refused
+from nodes.core.txn.messages import DEADLOCK, ENDED, FAILED, TXN_TOO_OLD, WOUNDED, Refused
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP, AttemptRegistry
-from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.services import Services
 from nodes.recorders.trace import AttemptRecord
-from nodes.sql.schema import Fragment
 from txstore.errors import StoreError, Unavailable
 
 CANCELLED = "57014"  # the time is up, or nobody waits for the work any more
-NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 TxnBody = Callable[[LockingAccess], Awaitable[None]]
 
 
@@ -86,7 +84,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
     that nothing happened, because no caller shows the effects of such a transaction to a client.
 
     A caller that holds locks meanwhile must pass its `priority`. Otherwise `work` could wait behind a transaction that
-    waits for the caller, and no wound would end that cycle."""
+    waits for the caller, and the deadlock detector would not see that cycle."""
     attempts = gateway.attempts
     while True:
         await attempts.fetch_timestamp(deadline)
@@ -100,7 +98,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         if not isinstance(outcome, Aborted):
             raise Unavailable("a part of the schema change was not done by the deadline; nothing happened")
         is_cancelled = outcome.refusal.error is not None and outcome.refusal.error.sqlstate == CANCELLED
-        if is_cancelled or outcome.refusal.cause not in (WOUNDED, ENDED, TXN_TOO_OLD):
+        if is_cancelled or outcome.refusal.cause not in (WOUNDED, DEADLOCK, ENDED, TXN_TOO_OLD):
             raise attempts.failure(outcome)[0]
 
 

@@ -12,11 +12,13 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.tasks import Task
-from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
-from nodes.gateway.execution.multi_step import NO_OP, TxnBody, run_internal_txn
+from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess
+from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
 from nodes.gateway.execution.sequences import stored_state
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
@@ -30,7 +32,7 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import RereadRows
 from nodes.sql.plan import IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
-from nodes.sql.schema import TableDef
+from nodes.sql.schema import SEQUENCE, TableDef
 from nodes.sql.sequences import SequenceState, initial
 from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Statement
@@ -126,7 +128,7 @@ class SchemaChanger:
 
     async def _read_rows(self, change: DdlPlan, access: LockingAccess) -> bool:
         """Runs the backfills, and locks the sequences that get new limits. Returns whether it must be planned again."""
-        if await self._run_backfills(change.passes, access):
+        if await self._run_backfills(change, access):
             return True
         planned = dict(self._request.last_values)
         for each in change.narrowed_sequences:
@@ -149,19 +151,30 @@ class SchemaChanger:
 
     # -- backfills
 
-    async def _run_backfills(self, passes: list[TablePass], access: LockingAccess) -> bool:
+    async def _run_backfills(self, change: DdlPlan, access: LockingAccess) -> bool:
         """Runs the backfills that an earlier plan has not. Returns whether they have changed what must be planned."""
         seq_states = dict(self._request.seq_states)
         converted = list(self._request.converted)
-        for backfill in passes:
+        for backfill in change.passes:
             if any(_is_same(backfill, each) for each in self._done):
                 continue
             if backfill.copies and backfill.target.id in self._begun:
                 raise table_changed()
             self._begun.add(backfill.target.id)
+            if not backfill.is_online:
+                await self._lock_entries(change.commit, access)
             await self._backfill(backfill, access)
             self._done.append(backfill)
         return seq_states != self._request.seq_states or converted != self._request.converted
+
+    async def _lock_entries(self, commit: CatalogCommit, access: LockingAccess) -> None:
+        """Takes the locks of the commit before the rows are read. A later upgrade would deadlock with each transaction
+        that reads the table and then writes it. Internal transactions still need the sequences and staged entries."""
+        parts = {shard: fragments for shard, fragments in commit.parts.items() if shard != "s0"}
+        planned = dict.fromkeys([lock for fragments in parts.values() for each in fragments for lock in each.locks])
+        entries = [(lock, self._gateway.catalog.table_of(lock.table)) for lock in planned]
+        if locks := [lock for lock, entry in entries if entry and not entry.job_id and entry.kind != SEQUENCE]:
+            await access.run({shard: [replace(NO_OP, locks=locks)] for shard in parts}, self._deadline)
 
     async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""

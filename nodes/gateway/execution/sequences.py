@@ -58,6 +58,11 @@ class SequenceAllocator:
         finally:
             self._inherited.remove((ids, priority))
 
+    def slow_txns(self) -> list[tuple[bytes, bytes]]:
+        """Returns the ids of the transactions that have run for a tick, each after a priority that it inherits."""
+        slow = [(attempt.txn, id) for attempt, id in self._running.items() if attempt.begun_at < self._host.now - 1]
+        return [(priority, txn) for txn, id in slow for ids, priority in self._inherited if id in ids]
+
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
         """Takes `count` consecutive values, and returns the state before them. Raises StalePlan or a StoreError."""
         version, state, left = self._cached.get(sequence.id, (0, SequenceState(0, False), 0))

@@ -39,8 +39,8 @@ def steps(context: ReadContext, changes: Sequence[TableDelta]) -> list[Fragments
     """Returns the steps that write the changes. Each one is small enough for a shard."""
     by_shard: dict[str, list[list[Fragment]]] = {}
     loads: dict[str, tuple[int, int]] = {}
-    pieces = [_pieces(context, each.table, each.removed, is_added=False) for each in changes]
-    pieces += [_pieces(context, each.table, each.added, is_added=True) for each in changes]
+    pieces = [_pieces(context, each, is_added=False) for each in changes]
+    pieces += [_pieces(context, each, is_added=True) for each in changes]
     for shard, fragment, count, size in (piece for each in pieces for piece in each):
         batches, (rows_so_far, size_so_far) = by_shard.setdefault(shard, [[]]), loads.get(shard, (0, 0))
         if batches[-1] and (rows_so_far + count > STEP_ROWS or size_so_far + size > STEP_BYTES):
@@ -52,10 +52,10 @@ def steps(context: ReadContext, changes: Sequence[TableDelta]) -> list[Fragments
     return [{shard: batches for shard, batches in zip(by_shard, step, strict=True) if batches} for step in rounds]
 
 
-def _pieces(
-    context: ReadContext, table: TableDef, rows: list[Row], is_added: bool
-) -> Iterator[tuple[str, Fragment, int, int]]:
+def _pieces(context: ReadContext, delta: TableDelta, is_added: bool) -> Iterator[tuple[str, Fragment, int, int]]:
     """Yields fragments with their shard, their number of rows, and their bytes."""
+    table, rows = delta.table, delta.added if is_added else delta.removed
+    mode = "NX" if delta.added and delta.removed else "X"  # the shard sees from its images which keys change
     locator, table_lock = KeyLocator(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
     max_rows = max(1, min(FRAGMENT_ROWS, FRAGMENT_VALUES // len(table.columns)))
     waiting: dict[int, tuple[list[Row], dict[bytes, Lock], list[int]]] = {}
@@ -63,7 +63,7 @@ def _pieces(
         path, shard = locator.locate(key_of(table, row), context.shards)
         batch, locks, sizes = waiting.get(shard) or waiting.setdefault(shard, ([], {}, []))
         batch.append(row)
-        locks.update([(lock.key, lock) for lock in locator.locks(table_lock, path, "IX", "X")])
+        locks.update([(lock.key, lock) for lock in locator.locks(table_lock, path, "IX", mode)])
         sizes.append(sum([len(value) for value in row if type(value) in (str, bytes)]))
         if len(batch) >= max_rows or sizes[-1] * max_rows > STEP_BYTES:
             del waiting[shard]
@@ -104,7 +104,7 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
     """The engine refuses a duplicate by itself, unless the statement resolves conflicts or the keys are hashes."""
     table, context = (
         stored.table,
-        ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows),
+        ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode="NX"),
     )
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]

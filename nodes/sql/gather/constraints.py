@@ -2,6 +2,7 @@
 
 A foreign key holds unless some child has a key that no parent has. So one check serves for new children and for lost
 parents, and it is correct at any later time, such as at the commit. It locks what it looks for, like every read.
+A parent only has to keep its key, so it gets a key-share lock, and others may update its other columns meanwhile.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from nodes.sql.gather import indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import ForeignKeyDef, IndexDef, TableDef
+from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
@@ -45,6 +46,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     reason: int = NEW_CHILDREN
     step: int = 0
     found: PackedRows = []
+    is_recheck: bool = False
 
     @property
     def size(self) -> int:
@@ -62,10 +64,13 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             return self._check_unique(keys)
         child, parent = sides_of(detail, self.child, self.parent)
         if self.step == 0:
-            return self._next(keys, parent.find(self.context, keys, projection=detail.parent_columns))
+            return self._next(keys, self._find_parents(parent, keys, detail.parent_columns))
         if self.step == 1:
             present = {parent.key_in(row) for row in rows.unpack(self.parent.table, self.found)}
             missing = [key for key in keys if key not in present]
+            if missing and not self.is_recheck and set(detail.parent_columns) != set(self.parent.table.primary_key):
+                # A change of the key may have reached the index and not yet the row, for which KS does not wait.
+                return msgspec.structs.replace(self, step=0, is_recheck=True).run()
             if missing and self.reason == NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
             limit = int(len(detail.columns) == 1)  # one child is enough
@@ -74,6 +79,19 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
             if child.key_in(row) in keys:
                 raise self.violation([row[at] for at in detail.columns])
         return None
+
+    def _find_parents(self, parent: ForeignKeySide, keys: Tuples, columns: tuple[int, ...]) -> ReadPlan:
+        """KS keeps only the primary key. Any other key needs the locks on its own unique index, or else S."""
+        found = parent.find(msgspec.structs.replace(self.context, row_mode="KS"), keys, projection=columns)
+        kept = set(self.parent.table.primary_key)
+        if found.index is not None:
+            index = indexes.detail_of(found.index)
+            is_exact = index.is_unique and index.is_lossless and index.timing == IMMEDIATE
+            is_exact = is_exact and all(each.compared in parent.compared for each in index.keys)
+            kept = {each.column for each in index.keys if is_exact}
+        if kept == set(columns) and not self.is_recheck:
+            return found
+        return parent.find(self.context, keys, projection=columns)
 
     def _next(self, keys: Tuples, read_plan: ReadPlan) -> tuple[ConstraintCheck, ReadPlan]:
         return msgspec.structs.replace(self, keys=msgspec.msgpack.encode(keys), step=self.step + 1, found=[]), read_plan
@@ -144,10 +162,13 @@ class ForeignKeySide(NamedTuple):
         columns = self.stored.table.columns
         return tuple([foreign_keys.key(columns[at].type, parent, row[at]) for at, parent in self.columns])
 
-    def find(self, context: ReadContext, keys: Tuples, limit: int = 0, projection: tuple[int, ...] = ()) -> ReadPlan:
+    @property
+    def compared(self) -> list[str]:
         columns = self.stored.table.columns
-        compared = [foreign_keys.compared(columns[at].sql, columns[at].type, parent) for at, parent in self.columns]
-        return reads.find(context, self.stored, RowFilter([(compared, keys)], limit=limit, projection=projection))
+        return [foreign_keys.compared(columns[at].sql, columns[at].type, parent) for at, parent in self.columns]
+
+    def find(self, context: ReadContext, keys: Tuples, limit: int = 0, projection: tuple[int, ...] = ()) -> ReadPlan:
+        return reads.find(context, self.stored, RowFilter([(self.compared, keys)], limit=limit, projection=projection))
 
 
 def sides_of(key: ForeignKeyDef, child: IndexedTable, parent: IndexedTable) -> tuple[ForeignKeySide, ForeignKeySide]:

@@ -44,6 +44,12 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     wait: int = WAIT
     peeks: bool = False  # see `RowLocks`
     max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
+    row_mode: str = ""  # KS or NX, if a row needs less than S or X
+
+    @property
+    def mode(self) -> str:
+        """Returns the mode of a lock on a full key."""
+        return self.row_mode or ("X" if self.writes else "S")
 
 
 class ReadPlan(msgspec.Struct, array_like=True):
@@ -224,7 +230,7 @@ def _locks(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tup
         return [Lock(table.id, b"", intention)]
     if not keys[0] or len(keys) > MAX_LOCKED_KEYS:
         return [Lock(table.id, b"", range_mode)]
-    mode = "X" if context.writes and len(keys[0]) == len(table.primary_key) else range_mode
+    mode = context.mode if len(keys[0]) == len(table.primary_key) else range_mode
     table_lock = Lock(table.id, b"", intention)
     return list(
         {
@@ -239,7 +245,7 @@ def _fragment(
     names = [table.columns[at].sql for at in table.primary_key]
     condition, params = _condition(table, keys, row_filter, after)
     order = ", ".join([_sort_key(table, each) for each in row_filter.order] if row_filter.after is None else names)
-    tail, mode = f" ORDER BY {order}" if order else "", "X" if context.writes else "S"
+    tail, mode = f" ORDER BY {order}" if order else "", context.mode
     row_locks = None if context.wait == WAIT else RowLocks(mode, context.wait, 0)
     if context.wait == SKIP_LOCKED:
         head = f"SELECT 1, CAST(json_array({rows.pack_row_sql(table)}) AS BLOB), NULL, {', '.join(names)} FROM "

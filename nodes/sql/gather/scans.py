@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
-from nodes.sql.pushdown.planner import FOR_UPDATE, WAITS
+from nodes.sql.pushdown.planner import FOR_NO_KEY_UPDATE, KINDS, WAITS
 from nodes.sql.schema import SKIP_LOCKED, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import types
@@ -133,9 +133,14 @@ class ScanCollector:
         if found is None:
             return
         scan = Scan(found[0], writes=int(at) in tree.numbers(self.statement["resultRelations"]))
+        scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] == "update" else ""
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == at and mark["strength"] != "0":
-                scan.writes, scan.wait = scan.writes or int(mark["strength"]) >= FOR_UPDATE, WAITS[mark["waitPolicy"]]
+                scan.row_mode = "NX" if int(mark["strength"]) == FOR_NO_KEY_UPDATE else ""
+                scan.writes, scan.wait = (
+                    scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE,
+                    WAITS[mark["waitPolicy"]],
+                )
         self._positions[id(node)] = len(self.scans)
         self.scans.append(scan)
         self._tables.append(found[1])

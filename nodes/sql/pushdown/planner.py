@@ -110,7 +110,7 @@ def route(
     parts = [[pool.position(source) for source in equalities[column]] for column in key_columns]
     intention, range_mode = ("IX", "SIX") if writes else ("IS", "S")
     if depth == len(key):
-        mode = "X" if writes else "S"
+        mode = "NX" if changed else "X" if writes else "S"
     else:
         mode = intention if skip_locked else range_mode
     return KeyRoute(key_columns, depth, parts, intention, mode)
@@ -126,7 +126,7 @@ def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> boo
 
 GATHERED = "gathered"
 WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}  # PostgreSQL's LockWaitPolicy
-FOR_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
+FOR_NO_KEY_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
 
 
 class _Select:
@@ -230,13 +230,15 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
     is_exclusive, skip_locked = (
-        bool(locking and locking.mode == "X"),
+        bool(locking and locking.mode != "S"),
         bool(locking and locking.wait == schema.SKIP_LOCKED),
     )
     is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
     if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
     key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
+    if locking and key_route.mode == "X":
+        key_route.mode = locking.mode
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skip_locked or (is_exclusive and key_route.depth < len(table.primary_key))):
         keys = [table.columns[at].sql for at in table.primary_key]
@@ -289,7 +291,9 @@ def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | 
 
 def _locking(query: Node) -> schema.RowLocks | None:
     for mark in query["rowMarks"] or ():
-        return schema.RowLocks("X" if int(mark["strength"]) >= FOR_UPDATE else "S", WAITS[mark["waitPolicy"]], 0)
+        strength = int(mark["strength"])  # FOR KEY SHARE returns other columns too, so it needs S
+        mode = "S" if strength < FOR_NO_KEY_UPDATE else "NX" if strength == FOR_NO_KEY_UPDATE else "X"
+        return schema.RowLocks(mode, WAITS[mark["waitPolicy"]], 0)
     return None
 
 

@@ -210,6 +210,8 @@ class StoreView:
         table = layout.table
         if table.id not in self._fetched:
             self._connection.execute(layout.create)
+            if not self._is_materialized(table.id):  # READ COMMITTED also searches the history
+                self._connection.execute(layout.create_history)
             keys = ", ".join(_keys(table))
             self._connection.execute(f"CREATE TABLE {_seen(table)} ({keys}, PRIMARY KEY ({keys})) WITHOUT ROWID")
             self._fetched[table.id] = layout

@@ -64,7 +64,7 @@ CASES = {
     ),
     "update key": LockCase(
         SET + IN_1_1_X,
-        "IX, IX 1, IX 1 1, X 1 1 x",
+        "IX, IX 1, IX 1 1, NX 1 1 x",
         (READ + IN_1_1_X, READ + "a = 1", READ + "a = 1 AND b = 1 AND d > 0", *FULL_SCANS),
         (READ + IN_1_2_X, READ + "a = 1 AND b = 2", SET + "a = 2", PUT_1_1_Z),
     ),
@@ -82,7 +82,7 @@ CASES = {
     ),
     "update key list": LockCase(
         SET + "a IN (1, 2) AND b = 1 AND c = 'x'",
-        "IX, IX 1, IX 1 1, X 1 1 x, IX 2, IX 2 1, X 2 1 x",
+        "IX, IX 1, IX 1 1, NX 1 1 x, IX 2, IX 2 1, NX 2 1 x",
         (READ + IN_1_1_X, READ + IN_2_1_X, READ + "a = 2"),
         (READ + "a = 1 AND b = 2", PUT_1_1_Z),
     ),
@@ -105,7 +105,7 @@ CASES = {
     "select prefix by a row": LockCase(READ + "(a, b) = (1, 1)", "IS, IS 1, S 1 1", (PUT_1_1_Z,), (PUT_1_2_Z,)),
     "update prefix": LockCase(
         SET + "a = 1 AND b = 1",
-        "IX, IX 1, SIX 1 1, X 1 1 x, X 1 1 y",
+        "IX, IX 1, SIX 1 1, NX 1 1 x, NX 1 1 y",
         (PUT_1_1_Z, READ + IN_1_1_X, READ + "a = 1", SET + "a = 1 AND b = 1", *FULL_SCANS),
         (PUT_1_2_Z, READ + "a = 1 AND b = 2", SET + IN_1_2_X, READ + IN_1_1_Z),
     ),
@@ -120,7 +120,7 @@ CASES = {
     ),
     "update prefix list": LockCase(
         SET + "a IN (2, 3)",
-        "IX, SIX 2, IX 2 1, X 2 1 x, IX 2 2, X 2 2 y, SIX 3",
+        "IX, SIX 2, IX 2 1, NX 2 1 x, IX 2 2, NX 2 2 y, SIX 3",
         (PUT_2_1_Z, PUT_3_1_Z, READ + "a = 2", READ + "a = 3"),
         (PUT_1_1_Z, READ + "a = 1", READ + "a = 3 AND b = 1"),
     ),
@@ -133,7 +133,7 @@ CASES = {
     # A condition without a key prefix locks the whole table on the shard.
     "select table": LockCase(READ + "b = 1", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1", FULL_SCANS[0])),
     "update table": LockCase(
-        SET + "d = 9", "SIX, IX 1, IX 1 3, X 1 3 x", (PUT_3_1_Z, READ + "a = 1", FULL_SCANS[0]), (READ + "a = 2",)
+        SET + "d = 9", "SIX, IX 1, IX 1 3, NX 1 3 x", (PUT_3_1_Z, READ + "a = 1", FULL_SCANS[0]), (READ + "a = 2",)
     ),
     "delete table": LockCase(DELETE + "b > 7", "SIX", (PUT_3_1_Z, SET + IN_1_1_X, FULL_SCANS[0]), (READ + "a = 1",)),
     # Changing a key column locks the old and the new key, whether or not their rows exist.
@@ -208,7 +208,7 @@ CASES = {
     ),
     "select table for share": LockCase(READ + "b = 1 FOR SHARE", "S", (PUT_3_1_Z, SET + IN_1_1_X), (READ + "a = 1",)),
     "select for no key update": LockCase(
-        READ + IN_1_1_X + " FOR NO KEY UPDATE", "IX, IX 1, IX 1 1, X 1 1 x", (READ + IN_1_1_X,), (PUT_1_1_Z,)
+        READ + IN_1_1_X + " FOR NO KEY UPDATE", "IX, IX 1, IX 1 1, NX 1 1 x", (READ + IN_1_1_X,), (PUT_1_1_Z,)
     ),
     "select for key share": LockCase(
         READ + IN_1_1_X + " FOR KEY SHARE", "IS, IS 1, IS 1 1, S 1 1 x", (DELETE + IN_1_1_X,), (PUT_1_1_Z,)
@@ -250,10 +250,10 @@ def shape_of(schema: Schema, query: Statement) -> str:
         return "update of a key column"
     types = [pushdown.table.columns[i].type for i in pushdown.table.primary_key]
     locks = [lock for part in Binder(plan).bind(0, query.params, 3).fragments.values() for lock in part.locks]
-    locked_keys = {lock.key for lock in locks if lock.mode in ("S", "SIX", "X") and lock.key}
+    locked_keys = {lock.key for lock in locks if lock.mode in ("S", "SIX", "X", "NX") and lock.key}
     depth = max((len(keys.decode(types, key)) for key in locked_keys), default=0)
     where = {0: "table", len(types): "key"}.get(depth, "prefix")
-    suffix = "" if pushdown.locking is None else f" for {'update' if pushdown.locking.mode == 'X' else 'share'}"
+    suffix = "" if pushdown.locking is None else f" for {'update' if pushdown.locking.mode != 'S' else 'share'}"
     if pushdown.locking is not None and pushdown.locking.wait == SKIP_LOCKED:
         return f"{plan.kind}{suffix} skip locked"
     return f"{plan.kind} {where}{' list' if len(locked_keys) > 1 else ''}{suffix}"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from nodes.core.locks import IS, IX, JOIN, SIX, Resource, S, X
+from nodes.core.locks import IS, IX, JOIN, KS, NX, SIX, Resource, S, X
 from nodes.sql import keys
 from nodes.sql.schema import Image, TableDef
 
@@ -23,11 +23,12 @@ def lock_paths(image: Image, table: TableDef) -> list[list[bytes]]:
     return [[keys.encode(types[:width], key[:width]) for width in range(len(types) + 1)] for key in found]
 
 
-def may_write(held: HeldLocks, table: int, path: list[bytes]) -> bool:
-    """Returns whether X is held on a node of the path, with at least IX on all nodes above it."""
+def may_write(held: HeldLocks, table: int, path: list[bytes], keeps_key: bool = False) -> bool:
+    """Returns whether X is held on a node of the path, with at least IX on all nodes above it. NX on the row is
+    enough for a write that keeps its key."""
     for resource in path:
         mode = held.get((table, resource))
-        if mode == X:
+        if mode == X or (mode == NX and keeps_key and resource == path[-1]):
             return True
         if mode is None or JOIN[mode][IX] != mode:
             return False
@@ -42,7 +43,7 @@ def holds(held: HeldLocks, wanted: Iterable[tuple[Resource, int]]) -> bool:
     return all(_is_held(held, resource, mode) for resource, mode in wanted)
 
 
-_COVERED_MODES = {S: (IS, S), SIX: (IS, IX, S, SIX), X: (IS, IX, S, SIX, X)}
+_COVERED_MODES = {S: (IS, S, KS), SIX: (IS, IX, S, SIX, KS), X: (IS, IX, S, SIX, X, KS, NX)}
 
 
 def _is_held(held: HeldLocks, resource: Resource, mode: int) -> bool:

@@ -3,8 +3,8 @@
 *Invariants checked* (docs/architecture/14-invariants.md):
 - 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and X on
   the tables of its spills until they are committed or undone.
-- 13: an older transaction waits for a younger one only while that one is in flight and is being wounded. Every
-  waiter has a blocker, and no cycle of waits across shards lasts.
+- 13: an older transaction waits for a younger one-shot request only while that is in flight and is being wounded.
+  Every waiter has a blocker, and no cycle of waits across shards lasts.
 
 Lock coverage and the wait-for graph are recomputed here from the held and requested locks. A cycle may last while
 messages are lost or nodes are down, so only the time since the last fault counts.
@@ -90,9 +90,13 @@ class LockMonitor:
             for image in active.images:
                 table = participant.state.engine.table(image.table)
                 assert table is not None, "the image belongs to a table that this shard does not have"
-                for path in lock_paths(image, table):
+                paths = lock_paths(image, table)
+                keeps_key = paths[:1] == paths[1:]
+                for path in paths:
                     message = f"{name}: {active.txn.hex()} writes {path[-1]!r} of {table.name} and holds no lock for it"
-                    require(image.table == CATALOG_TABLE or may_write(held, image.table, path), LOCKS, message)
+                    require(
+                        image.table == CATALOG_TABLE or may_write(held, image.table, path, keeps_key), LOCKS, message
+                    )
                     self._count(participant, active, table, path)
             finish(active)
 
@@ -183,7 +187,7 @@ class LockMonitor:
         for waiter in participant.locks._waiters.values():
             blockers = dict(waits_for(participant.locks, waiter))
             message = f"{group.group}: {waiter.txn.hex()} waits although nothing blocks it"
-            require(bool(blockers), WAITS, message)
+            require(bool(blockers or participant.locks.reservations), WAITS, message)
             for other, priority in blockers.items():
                 if priority > waiter.priority:
                     self._check_wounded(group, participant, waiter, other)
@@ -193,6 +197,8 @@ class LockMonitor:
     def _check_wounded(self, group: Group, participant: Participant, waiter: Waiter, younger: bytes) -> None:
         count("older waited behind younger")
         active = participant.active.get(younger)
+        if active is not None and not active.is_woundable:
+            return
         label = f"{group.group}: {waiter.txn.hex()} waits behind the younger {younger.hex()}"
         require(
             active is None or active.state not in (LOCKING, TIMESTAMPING), WAITS, f"{label}, which is not in flight"
@@ -266,7 +272,10 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
 
     queued: dict[Resource, list[tuple[Waiter, int]]] = {}
     for older in locks._waiters.values():
-        for resource, mode in older.requested if older.priority < waiter.priority else ():
+        own = locks.held_by(waiter.txn)
+        is_behind = any(at in own and CONFLICT[own[at]][target_mode(older, at, mode)] for at, mode in older.requested)
+        is_ahead = older.priority < waiter.priority and not is_behind and not waiter.skips_queue
+        for resource, mode in older.requested if is_ahead else ():
             queued.setdefault(resource, []).append((older, mode))
     for resource, mode in waiter.requested:
         target = target_mode(waiter, resource, mode)

@@ -206,9 +206,10 @@ class ShardModel:
         for image in entry.images:
             if image.table == CATALOG_TABLE:
                 continue
-            for path in lock_paths(image, self.tables[image.table]):
+            paths = lock_paths(image, self.tables[image.table])
+            for path in paths:
                 message = f"{self.group}: an image of table {image.table} is not covered by its entry's locks"
-                require(may_write(locks, image.table, path), "11 locks", message)
+                require(may_write(locks, image.table, path, keeps_key=paths[:1] == paths[1:]), "11 locks", message)
 
     def _key_at(self, image: Image) -> tuple[int, ...]:
         return self.tables[image.table].primary_key

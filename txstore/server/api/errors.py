@@ -21,7 +21,7 @@ class Conflict(Struct):
     table: str
     key: Annotated[list[Value], doc("The primary key of a row, or a prefix that stands for several rows.")]
     waited_ms: Annotated[Count, doc("The time that this transaction had waited for locks.")]
-    cause: Literal["wounded", "timed_out", "table_changed", "not_available"]
+    cause: Literal["deadlock", "wounded", "timed_out", "table_changed", "not_available"]
     help: str
 
 

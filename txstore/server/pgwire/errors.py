@@ -4,6 +4,7 @@ from txstore import errors
 from txstore.protocol import ids
 
 SERIALIZATION_FAILURE, QUERY_CANCELED = "40001", "57014"
+DEADLOCK_DETECTED = "40P01"
 STATEMENT_TIMEOUT = "statement timeout"
 _FIELDS = {
     "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
@@ -45,7 +46,7 @@ def error_fields(error: errors.StoreError, is_partly_committed: bool) -> dict[st
     elif _may_retry(error):
         advice = info.conflict.help if info.conflict else ""
         hint = "The transaction did not happen, and may succeed if it runs again."
-        fields |= {"C": SERIALIZATION_FAILURE, "D": advice, "H": hint}
+        fields |= {"C": sqlstate if sqlstate == DEADLOCK_DETECTED else SERIALIZATION_FAILURE, "D": advice, "H": hint}
     return fields
 
 

@@ -15,7 +15,13 @@ from functools import partial
 from tempfile import SpooledTemporaryFile
 
 from txstore.errors import StoreError
-from txstore.server.pgwire.errors import SERIALIZATION_FAILURE, STATEMENT_TIMEOUT, cancelled, error_fields
+from txstore.server.pgwire.errors import (
+    DEADLOCK_DETECTED,
+    SERIALIZATION_FAILURE,
+    STATEMENT_TIMEOUT,
+    cancelled,
+    error_fields,
+)
 from txstore.server.pgwire.settings import SessionSettings
 from txstore.server.pgwire.store.transactions import TransactionManager
 from txstore.server.pgwire.users import MAX_USER_MEMORY_BYTES, UserState
@@ -124,10 +130,8 @@ class AutoRetry:
         try:
             await attempt()
         except StoreError as error:
-            is_retryable = (
-                self._transactions.begun_count > txn_count and error_fields(error, False)["C"] == SERIALIZATION_FAILURE
-            )
-            if is_retryable and self._rewind():
+            is_conflict = error_fields(error, False)["C"] in (SERIALIZATION_FAILURE, DEADLOCK_DETECTED)
+            if is_conflict and self._transactions.begun_count > txn_count and self._rewind():
                 return False
             raise
         return True

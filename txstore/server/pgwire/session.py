@@ -260,6 +260,9 @@ class SqlSession:
         if name == "transaction_read_only":
             self.transactions.set_read_only(guc.is_on(name, value or "off"))
             return
+        if name == guc.ISOLATION:
+            self.transactions.set_isolation(guc.validate(name, value or "", self.settings))
+            return
         if name == "session_authorization":
             if value not in (None, self.settings[name]):
                 raise NotSupported("SET SESSION AUTHORIZATION to another user: connect as that user")
@@ -271,6 +274,8 @@ class SqlSession:
     async def show(self, name: str, is_optional: bool = False) -> str | None:
         if name == "transaction_read_only":
             return "on" if self.transactions.current_block().is_read_only else "off"
+        if name == guc.ISOLATION:
+            return self.transactions.isolation
         if name == "all":
             raise NotSupported("SHOW ALL: read pg_settings")
         if name == "txstore.transaction":

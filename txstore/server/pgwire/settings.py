@@ -22,6 +22,8 @@ AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms",
 LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
 SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
+ISOLATION, DEFAULT_ISOLATION = "transaction_isolation", "default_transaction_isolation"
+ISOLATION_LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
 LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
 REPORTED = (
@@ -117,7 +119,6 @@ _FIXED = {
     "server_version": f"18.0 (txstore {VERSION})", "server_version_num": "180000", "server_encoding": "UTF8",
     "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
 }  # fmt: skip
-_SERIALIZABLE = _fixed_value("serializable", "serializable|repeatable read|read (un)?committed")
 _TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
 # Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
 # and no read-only transaction that can fail.
@@ -139,8 +140,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     "bytea_output": _fixed_value("hex", "hex"),
     "client_encoding": ("UTF8", encodings.canonical),
     "datestyle": ("ISO, MDY", str),
-    "default_transaction_isolation": _SERIALIZABLE,
-    "transaction_isolation": _SERIALIZABLE,
+    **dict.fromkeys((ISOLATION, DEFAULT_ISOLATION), ("serializable", _one_of(ISOLATION_LEVELS))),
     "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
     "standard_conforming_strings": _fixed_value("on", "on|true"),
     "timezone": ("UTC", zones.canonical),
@@ -208,20 +208,23 @@ class SessionSettings:
                 return values[name]
         return _SETTABLE[name][0]
 
-    def with_all(self, identity: str, is_read_only: bool) -> str:
+    def with_all(self, identity: str, is_read_only: bool, isolation: str) -> str:
         """Adds all settings to one of the `identities`."""
         values = {name: self[name] for name in (*_SETTABLE, *_FIXED, *self.server_values)}
+        values[ISOLATION] = isolation
         values["transaction_read_only"] = "on" if is_read_only else "off"
         return json.dumps(json.loads(identity) | {"settings": values})
 
     def set_initial(self, name: str, text: str) -> None:
         """Sets the value to which RESET returns."""
-        self._initial[name] = _validate(name, text, self)
+        if name == ISOLATION:
+            raise NotSupported(f"{ISOLATION} outside a transaction: set {DEFAULT_ISOLATION}")
+        self._initial[name] = validate(name, text, self)
         self._on_change()
 
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
         """None resets the value. Raises BadRequest."""
-        value = _validate(name, self[name] if text is None and name in self else text or "", self)
+        value = validate(name, self[name] if text is None and name in self else text or "", self)
         value = self._initial.get(name, _SETTABLE[name][0]) if text is None else value
         others = {each: setting for each, setting in self._local.items() if each != name}
         changed = self._changed | {name: value}
@@ -260,7 +263,7 @@ def _identities(user: str, pid: int, *values: str) -> list[str]:
     return [json.dumps({"user": user, "pid": pid, "role": role, "settings": settings}) for role in ("reader", "writer")]
 
 
-def _validate(name: str, text: str, settings: SessionSettings) -> str:
+def validate(name: str, text: str, settings: SessionSettings) -> str:
     if name not in _SETTABLE:
         if name in settings:
             raise sql_error("55P02", f'parameter "{name}" cannot be changed')

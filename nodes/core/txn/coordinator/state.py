@@ -49,7 +49,7 @@ class CoordinatorState:
         self.decided: DecideTxn | None = None
         self.applied = store.applied
         self.seen_ts = 0  # the largest oracle value in an entry that was applied since the start
-        self._epoch = store.epoch
+        self.epoch = store.epoch
         self._decided = IdFilter(ids.max_id_at(store.newest()))
         self._recent: dict[bytes, DecideTxn] = {}  # decided since the last flush
         self._done: dict[bytes, None] = {}  # decided before the last flush, and acknowledged since
@@ -104,7 +104,7 @@ class CoordinatorState:
         assert entry.slot == self.applied + 1, "entries must arrive without gaps"
         self.decided = None
         self.applied = entry.slot
-        self._epoch = max(self._epoch, entry.epoch)
+        self.epoch = max(self.epoch, entry.epoch)
         if entry.data.startswith(CONFIG_CHANGE_PREFIX):
             self._members = Configuration(entry.slot, decode_members(entry.data))
             return None
@@ -186,7 +186,7 @@ class CoordinatorState:
             if self._members is not None:
                 store.set_members(*self._members)
             for slot in range(store.applied + 1, self.applied + 1):
-                store.advance(slot, self._epoch)
+                store.advance(slot, self.epoch)
             store.commit()
         except BaseException:
             store.rollback()

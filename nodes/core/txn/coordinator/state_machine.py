@@ -23,6 +23,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import trace_events
 from nodes.core.txn.coordinator.idempotency import IdempotencyKeys, refuse_key
 from nodes.core.txn.coordinator.state import CoordinatorState
+from nodes.core.txn.deadlocks import DeadlockDetector
 from nodes.core.txn.entries import (
     FENCED,
     CoordinatorEntry,
@@ -44,6 +45,7 @@ from nodes.core.txn.messages import (
     TxnHeartbeat,
     TxnStatusRequest,
     TxnStatusResponse,
+    WaitGraph,
 )
 from nodes.core.txn.retention import RetentionClock
 from txstore.protocol import ids
@@ -68,6 +70,7 @@ class CoordinatorLeadership:
         self.resend_at: dict[bytes, int] = dict.fromkeys(state.unacknowledged, host.now)
         self.done: list[bytes] = []
         self.keys = IdempotencyKeys(state, host)
+        self.deadlocks = DeadlockDetector(host, first_round=state.epoch << 24)
         self.deferred: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
 
 
@@ -88,6 +91,7 @@ class Coordinator:
             TxnStatusRequest: self._on_status_request,
             KeyStatusRequest: lambda leadership, message: leadership.keys.on_request(message),
             TimestampRequest: self._on_timestamp_request,
+            WaitGraph: lambda leadership, message: leadership.deadlocks.on_report(message),
         }
 
     # -- the replica
@@ -150,6 +154,7 @@ class Coordinator:
             return
         self._reserve(leadership)
         self._flush_done(leadership)
+        leadership.deadlocks.tick()
         for txn, due in list(leadership.resend_at.items()):
             if due <= self.host.now:
                 self._resend_outcome(leadership, txn)

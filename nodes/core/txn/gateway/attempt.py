@@ -32,6 +32,7 @@ from nodes.core.txn.messages import (
     Decided,
     Execute,
     Finished,
+    GiveWay,
     InDoubt,
     InDoubtResponse,
     KeyBinding,
@@ -236,7 +237,10 @@ class Attempt:
 
     def on_wound(self, message: Wound) -> None:
         """Aborts for an older transaction that waits for a prepared part, unless this one is already deciding. Compares
-        the priorities again, because the shard may not know that this transaction was timestamped."""
+        the priorities again, because the shard may not know that this transaction was timestamped. After steps, the
+        prepare needs no further lock, so it is worth waiting for."""
+        if any(part.last.step for part in self._parts.values()):
+            return
         is_older = message.priority != b"" and self.priority + self.txn < message.priority
         if self.state == EXECUTING and self._finish == PREPARE and not is_older:
             self._sender.trace_event(trace_events.WOUNDED, self.txn, message.shard, message.winner)
@@ -244,6 +248,11 @@ class Attempt:
                 self.txn, message.shard, WOUNDED, winner=message.winner, table=message.table, key=message.key
             )
             self._abort(refusal)
+
+    def give_way(self) -> None:
+        """Breaks a deadlock: a shard at which the attempt still waits refuses it."""
+        for shard in list(self._parts) if self.state == EXECUTING else []:
+            self._sender.to_leader(shard, GiveWay(self.txn, step=0))
 
     def set_priority(self, priority: bytes) -> None:
         """Sets the attempt's priority, and sends it to the shards that have not answered yet (priorities.py)."""

@@ -19,10 +19,13 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import trace_events
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, SHARD_TIME_SHARE, Sender
 from nodes.core.txn.messages import (
+    DEADLOCK,
     ENDED,
     KEEP_OPEN,
     NOT_LEADER,
+    Deadlock,
     Execute,
+    GiveWay,
     InDoubt,
     InDoubtResponse,
     Outcome,
@@ -61,6 +64,11 @@ class TxnSession:
         self.priority = priority
         self.state = OPEN
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
+        self.is_interactive = False  # see Execute
+        self.statement = 0
+        self.statement_shards: dict[str, None] = {}  # those that the current statement has asked
+        self._releases = False
+        self._is_giving_way = False
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
         self.shards: dict[str, ShardSteps] = {}
         self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
@@ -73,12 +81,21 @@ class TxnSession:
 
     # -- steps
 
-    def run(self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback) -> None:
+    def begin_statement(self) -> None:
+        self.statement += 1
+        self.statement_shards = {}
+
+    def run(
+        self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback, releases: bool = False
+    ) -> None:
         """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a
-        failed answer. The step's changes are discarded unless the caller then calls `keep`."""
+        failed answer. The step's changes are discarded unless the caller then calls `keep`. See also Execute."""
         assert self.state == OPEN, "the session must be open, with no step running"
         self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
+        self._releases = releases
+        self._is_giving_way = False
         for shard, fragments in parts.items():
+            self.statement_shards[shard] = None
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
             progress = self.shards.setdefault(shard, ShardSteps())
             progress.step += 1
@@ -138,6 +155,21 @@ class TxnSession:
         else:
             progress.sent_to = 0
 
+    def on_deadlock(self, message: Deadlock) -> None:
+        """Makes the running step fail with RESTART, or aborts."""
+        own = message.cycle[0]
+        if self.state == DONE or (own.statement and (own.statement != self.statement or self.state != RUNNING)):
+            return  # that wait is over
+        if message.restarts:
+            self._is_giving_way = True
+            for shard in self.statement_shards:
+                self._give_way(shard)
+        else:
+            self._abort(Refused(self.txn, own.source, DEADLOCK, winner=own.blocker, table=own.table, key=own.key))
+
+    def _give_way(self, shard: str) -> None:
+        self._sender.to_leader(shard, GiveWay(self.txn, self.shards[shard].step))
+
     def on_in_doubt(self, message: InDoubt) -> None:
         is_active = self.state != DONE and message.shard in self.shards
         self._sender.send(message.node, message.shard, InDoubtResponse(self.txn, message.shard, is_active))
@@ -158,6 +190,8 @@ class TxnSession:
             is_due = leader != progress.sent_to or self._sender.now - progress.sent_at >= RESEND_TICKS
             if progress.response is None and leader and is_due:
                 self._send(shard, progress)
+            if progress.response is None and self._is_giving_way:
+                self._give_way(shard)
 
     def _send(self, shard: str, progress: ShardSteps) -> None:
         remaining_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
@@ -173,6 +207,9 @@ class TxnSession:
             *last,
             saved,
             self.lock_timeout_ms,
+            self.statement,
+            self._releases,
+            self.is_interactive,
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now

@@ -65,7 +65,7 @@ class ActiveTxn:
         "ddl", "deadline", "deferred_wounders", "staged", "early_outcome", "finish", "fragments", "gateway",
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
-        "waits_since", "write_sets",
+        "waits_since", "write_sets", "is_interactive", "is_woundable", "statement",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
@@ -74,6 +74,9 @@ class ActiveTxn:
         self.priority = message.priority + message.txn
         self.gateway = message.gateway
         self.state = LOCKING
+        self.is_interactive = message.is_interactive
+        self.is_woundable = not message.is_interactive
+        self.statement = 0  # the one at whose beginning its locks have their checkpoint
         self.step = 0  # the latest step of an interactive transaction
         self.incarnation = incarnation  # identifies this incarnation of an interactive transaction
         self.last_response: StepResponse | None = None  # the answer to the latest step

@@ -18,10 +18,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from nodes.core import limits
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
-from nodes.core.locks import LockTable, Resource
+from nodes.core.locks import LockTable, Resource, X
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import trace_events
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, encode
@@ -29,20 +31,24 @@ from nodes.core.txn.messages import (
     BUSY,
     COMMIT,
     CONFIRM,
+    DEADLOCK,
     ENDED,
     FAILED,
     KEEP_OPEN,
     NOT_LEADER,
     PREPARE,
+    RESTART,
     STALE,
     TIMED_OUT,
     TXN_TOO_OLD,
     WOUNDED,
     Execute,
     Finished,
+    GiveWay,
     InDoubt,
     InDoubtResponse,
     Refused,
+    SkipQueue,
     StepResponse,
     Voted,
     Wound,
@@ -65,10 +71,11 @@ from nodes.core.txn.participant.active_txn import (
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.priorities import has_timestamp
 from nodes.core.work import Evaluate
 from nodes.sql.schema import Fragment, Image
 from nodes.sql.time_budget import BudgetExceeded
-from txstore.errors import ErrorInfo, StoreError
+from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import ids
 
 _ENTRY_EXPECTED = (LOCKING, TIMESTAMPING, APPENDED)  # most transactions in these states soon cause an entry
@@ -81,6 +88,7 @@ MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard
 MAX_ACTIVE = 4_096
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4
+RESERVED_TICKS = 6  # a transaction that gives way keeps its place in the queue for this long
 ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or the deadline can abort these states
 
 
@@ -96,6 +104,7 @@ class Participant:
         self.max_seen_ts = state.largest_ts
         self._granted: deque[bytes] = deque()
         self._running = False
+        self.on_wait: Callable[[], None] = lambda: None  # a step has begun to wait for a lock
         # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
         # prepares, asks the commit group, and is aborted.
         self._responses: dict[bytes, Refused | Finished] = {}
@@ -134,6 +143,7 @@ class Participant:
         if is_busy:  # a duplicate may arrive later, so at the commit group only an entry makes the refusal final
             self._log_abort(active, Refused(message.txn, self.host.group, BUSY, error=self.host.refusal))
             return
+        self.enter_statement(active, message.statement)
         self.begin(active)
 
     def begin(self, active: ActiveTxn) -> None:
@@ -188,12 +198,16 @@ class Participant:
             self._granted.append(active.txn)
         else:
             self.wait(active)
+        if required and self.locks.reservations:
+            self._granted.extend(self.locks.unreserve(active.priority))
 
     def wait(self, active: ActiveTxn) -> None:
         active.start_waiting(self.host.now)
         self.host.trace_event(trace_events.LOCK_WAIT, active.txn, self.locks.blocker_of(active.txn))
         self._wound_for(active.txn)
         self.end_batcher.propose()
+        if active.step:
+            self.on_wait()
 
     @property
     def is_awaited(self) -> bool:
@@ -226,9 +240,11 @@ class Participant:
         self._granted.extend(self.locks.keep_only(txn, retained) if retained else self.locks.release(txn))
 
     def _wound_for(self, txn: bytes) -> None:
-        """Aborts the younger transactions that block `txn`. For a prepared one, asks its gateway to do so."""
+        """Aborts the younger one-shot requests that block `txn`. For a prepared one, asks its gateway to do so."""
         for victim, resource in self.locks.victims_of(txn).items():
             active = self.active.get(victim)
+            if active is not None and not active.is_woundable:
+                continue
             if active is not None and active.state in ABORTABLE:
                 self._end(active, WOUNDED, (txn, resource))
             elif active is not None and active.state == CONFIRMING:
@@ -249,6 +265,43 @@ class Participant:
         if self.locks.is_waiting(active.txn):
             self._wound_for(active.txn)  # some of its blockers may be younger now
         self.run()
+
+    # -- the remedies for deadlocks (nodes/core/txn/deadlocks.py)
+
+    def enter_statement(self, active: ActiveTxn, statement: int) -> None:
+        if statement != active.statement:
+            active.statement = statement
+            self.locks.checkpoint(active.txn)
+
+    def restartable_statement(self, txn: bytes) -> int:
+        """Returns the statement whose locks `txn` could release, or 0. Spills need their locks, even if they have the
+        rows of earlier statements."""
+        active = self.active.get(txn)
+        return 0 if active is None or txn in self.state.spilled else active.statement
+
+    def release_statement(self, txn: bytes) -> None:
+        if self.restartable_statement(txn):
+            self._granted.extend(self.locks.roll_back(txn))
+
+    def on_skip_queue(self, message: SkipQueue) -> None:
+        if self.locks.is_waiting(message.txn) and self.active[message.txn].statement == message.statement:
+            self.active[message.txn].is_woundable = False  # or those that it passes would abort it
+            self._granted.extend(self.locks.skip_queue(message.txn))
+            self.run()
+
+    def on_give_way(self, message: GiveWay) -> None:
+        active = self.active.get(message.txn)
+        holder = active or self.state.prepared.get(message.txn)
+        if holder is None or (active is not None and active.step != message.step):
+            return
+        if has_timestamp(holder.priority):  # otherwise its retry has another priority
+            self.locks.reserve(message.txn, holder.priority, self.host.now + RESERVED_TICKS)
+        if active is not None and self.locks.is_waiting(active.txn):
+            if active.step:
+                self._fail_wait(active, RESTART)
+            else:
+                self._end(active, DEADLOCK, self.locks.blocker_of(active.txn))
+            self.run()
 
     # -- ending the execution
 
@@ -406,25 +459,26 @@ class Participant:
     # -- time and the end of the leadership
 
     def tick(self) -> None:
+        now = self.host.now
+        for priority in [key for key, each in self.locks.reservations.items() if each.until <= now]:
+            self._granted.extend(self.locks.unreserve(priority))
         if not self.active:
             return
-        now = self.host.now
         self.interactive.tick()
         for active in [a for a in self.active.values() if a.deadline <= now and a.state in ABORTABLE]:
             if self.active.get(active.txn) is active and active.state in ABORTABLE:
                 self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
         for active in [a for a in self.active.values() if a.has_waited_too_long(now)]:
             if active.state == LOCKING and (blocker := self.locks.blocker_of(active.txn)) is not None:
-                self._on_lock_timeout(active, blocker)
+                self._fail_wait(active, self.row_locker.timed_out(active, blocker))
         if now % WOUND_AGAIN_TICKS == 0:
             self.wound_again(self.locks.waiting())
         self.run()
 
-    def _on_lock_timeout(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> None:
+    def _fail_wait(self, active: ActiveTxn, error: ErrorInfo) -> None:
         """Only the statement fails, so an interactive transaction can go back to a savepoint."""
         active.stop_waiting(self.host.now)
         self._granted.extend(self.locks.withdraw(active.txn))
-        error = self.row_locker.timed_out(active, blocker)
         self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
 
     def step_down(self) -> None:
@@ -468,6 +522,8 @@ class StatementRunner:
 
     def _run(self, active: ActiveTxn, fragments: Sequence[Fragment], callback: Callable[[Evaluation], None]) -> None:
         staged = active.staged
+        if fragments and fragments[0].read_ts:
+            fragments = [_at_snapshot(each, self._participant.locks.held_by(active.txn)) for each in fragments]
         if staged and _reads_other_tables(fragments, staged):  # restoring the images would cost more than the read
             staged, callback = [], partial(_with_images, staged, callback)
         inline = self._try_inline(fragments, staged)
@@ -521,9 +577,23 @@ class StatementRunner:
         """An interactive transaction has limits for each step, and none for their sum."""
         if active.finish != KEEP_OPEN:
             return limits.check_limits(evaluation.images, evaluation.rows)
+        if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
+            return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
         return limits.check_limits((), evaluation.rows) or self._participant.spiller.check_limits(
             active, evaluation.images
         )
+
+
+def _at_snapshot(fragment: Fragment, held: Mapping[Resource, int]) -> Fragment:
+    """Makes a READ COMMITTED fragment read its snapshot. The transaction's own rows are part of that, because they keep
+    the timestamps of the versions that they replace. Its spills do not, but then nobody else can change the table."""
+    if held.get((fragment.tables[0][0], b"")) == X:
+        return fragment
+    shift = len(fragment.snapshot_sql) - len(fragment.sql)
+    condition = fragment.condition[0] + shift, fragment.condition[1] + shift
+    return replace(
+        fragment, sql=fragment.snapshot_sql, params=[*fragment.params, fragment.read_ts], condition=condition
+    )
 
 
 def _reads_other_tables(fragments: Sequence[Fragment], staged: Sequence[Image]) -> bool:
@@ -558,7 +628,7 @@ class StepRunner:
     *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
     leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
     images are lost. Errors are reported only after a read index. Until a transaction is prepared, the shard may abort
-    it: when an older one waits for it, or when its gateway is silent or does not know it.
+    it: when it is wounded, or when its gateway is silent or does not know it.
 
     *Why a read-only transaction needs no entry.* Let T be the moment when the gateway, which has every shard's answer
     to every statement, sends the first CONFIRM.
@@ -629,9 +699,12 @@ class StepRunner:
 
     def _run_step(self, active: ActiveTxn, message: Execute) -> None:
         active.begin(message, self._host.now)
-        self._participant.spiller.prepare_step(active, message.base_step, lambda: self._on_step_ready(active))
+        self._participant.enter_statement(active, message.statement)
+        self._participant.spiller.prepare_step(active, message.base_step, lambda: self._on_step_ready(active, message))
 
-    def _on_step_ready(self, active: ActiveTxn) -> None:
+    def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
+        if message.releases:
+            self._participant.release_statement(active.txn)
         if active.finish == KEEP_OPEN:
             active.transition(LOCKING)
             self._participant.begin(active)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import reduce
 
 from nodes.core.engine import Engine
-from nodes.core.locks import IS, IX, JOIN, MODES, Resource, X
+from nodes.core.locks import COARSE, IS, IX, JOIN, MODES, NX, Resource, X
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.sql import keys
@@ -21,7 +21,7 @@ def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
-        for lock in fragment.locks:
+        for lock in [] if fragment.read_ts else fragment.locks:
             if held and held.get((lock.table, b"")) == X:
                 continue
             resource = (lock.table, lock.key)
@@ -63,7 +63,8 @@ def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
 
 
 def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[Image]) -> LockList:
-    """Returns the missing locks among X on each image's old and new key, and IX on the nodes above them."""
+    """Returns the missing locks among X on each image's old and new key, or NX if they are the same, and IX on the
+    nodes above them."""
     required: dict[Resource, int] = {}
     for image in images:
         if held.get((image.table, b"")) == X:
@@ -76,7 +77,7 @@ def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[I
         for key in (image.old_key, new_key) if image.old_key != new_key else (new_key,):
             if key is not None:
                 path = path_of(key)
-                required[image.table, path.pop()] = X
+                required[image.table, path.pop()] = X if image.old_key != new_key else NX
                 for prefix in path:
                     required[image.table, prefix] = IX
     return locks_to_acquire(held, required)
@@ -108,6 +109,7 @@ def _escalated(held: Mapping[Resource, int], required: dict[Resource, int], tabl
     count = sum(resource[0] == table for resource in held)
     if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
         return required
+    required = {resource: COARSE[mode] for resource, mode in required.items()}
     found, topmost = dict[Resource, int](), b""
     for resource in sorted(required):
         topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.engine import Evaluation
-from nodes.core.locks import IS, IX, MODES, LockTable, Resource, X
+from nodes.core.locks import COARSE, IS, IX, MODES, LockTable, Resource, X
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
@@ -68,7 +68,9 @@ class RowLocker:
             if fragment.rows is not None and fragment.rows.wait != WAIT:
                 required = _planned(fragment)
                 if fragment.rows.keys:
-                    required = [(resource, MODES[fragment.rows.mode]) for resource, _ in required if not resource[1]]
+                    required = [
+                        (resource, COARSE[MODES[fragment.rows.mode]]) for resource, _ in required if not resource[1]
+                    ]
                 found |= {txn: None for txn in self._locks.conflicting(required) if txn in prepared}
         if not found:
             return b""
@@ -84,7 +86,7 @@ class RowLocker:
         self._prepared_waits.pop(txn, None)
         self._scans.pop(txn, None)
         if self._scans:
-            written = [resource for resource, mode in self._locks.held_by(txn).items() if mode == X]
+            written = [resource for resource, mode in self._locks.held_by(txn).items() if COARSE[mode] == X]
             for changed in self._scans.values():
                 changed.update(written)
         for wait in self._prepared_waits.values():
@@ -166,7 +168,7 @@ class RowLocker:
             if rows.wait == WAIT:
                 blocking += required
             elif required and _skips(fragment) and not rows.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS:
-                blocking.append((required[0][0], MODES[rows.mode]))  # the whole table, or memory would have no bound
+                blocking.append((required[0][0], COARSE[MODES[rows.mode]]))  # the whole table, which bounds the memory
             elif not rows.peeks and not self._try_lock(active, self._escalated(active, required)):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
@@ -196,7 +198,7 @@ class RowLocker:
         assert table is not None, "the rows belong to a table that this shard does not have"
         *prefixes, key = keys.path_encoder(tuple([table.columns[i].type for i in table.primary_key]))(row[-rows.keys :])
         mode = MODES[rows.mode]
-        intention = IX if mode == X else IS
+        intention = IX if COARSE[mode] == X else IS
         return [*(((table_id, above), intention) for above in (b"", *prefixes)), ((table_id, key), mode)]
 
     # -- locks
@@ -218,7 +220,7 @@ class RowLocker:
         if not required or self._lock_count(active) < MAX_ROW_LOCKS:
             return required
         (table, _), mode = required[-1]
-        whole = [((table, b""), mode)]
+        whole = [((table, b""), COARSE[mode])]
         return whole if self._locks.is_free(active.txn, active.priority, whole) else required
 
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:

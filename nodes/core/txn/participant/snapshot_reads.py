@@ -50,16 +50,22 @@ CATALOG_WAIT_TICKS = 200
 class WaitingRead:
     """A read waits for its quorum round and for the transactions in `blockers`. It ends with `run` or `refuse`."""
 
-    __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers")
+    __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers", "txn")
 
     def __init__(
-        self, deadline: int, blockers: dict[bytes, None], run: Callable[[], None], refuse: Callable[[int], None]
+        self,
+        deadline: int,
+        blockers: dict[bytes, None],
+        run: Callable[[], None],
+        refuse: Callable[[int], None],
+        txn: bytes = b"",
     ) -> None:
         self.deadline = deadline
         self.blockers = blockers
         self.run = run
         self.refuse = refuse
         self.confirmed = False
+        self.txn = txn  # see SnapshotRead
 
 
 class LeaderReads:
@@ -81,6 +87,7 @@ class LeaderReads:
                 self._in_flight_below(required, message.ts),
                 lambda: self.reader.read(message),
                 lambda cause: self.reader.refuse(message, cause),
+                txn=message.txn,
             ),
         )
 

@@ -20,7 +20,7 @@ import msgspec
 
 from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
 from nodes.core.entry import Entry
-from nodes.core.locks import Resource, X
+from nodes.core.locks import COARSE, Resource, X
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
@@ -284,7 +284,7 @@ class WriteBuffer:
 
     *Invariant*: a statement that uses only full keys, none of them in `rows`, gets the same result with or without a
     flush. Its planned locks name every row that it reads and all nodes above them (nodes/sql/binding.py), and a
-    transaction that changed a row held X on one of those nodes.
+    transaction that changed a row held X or NX on one of those nodes.
 
     `prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
     `published` has the commit timestamps of transactions with spills.
@@ -313,7 +313,7 @@ class WriteBuffer:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
         self._images += len(images)
-        self.rows.update([(table, key) for table, key, mode in locks if mode == X])
+        self.rows.update([(table, key) for table, key, mode in locks if COARSE[mode] == X])
         self.has_ddl |= ddl is not None
 
     def spill(self, entry: Spill | UndoSpill, tables: Iterable[int]) -> None:

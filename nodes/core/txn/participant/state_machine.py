@@ -31,10 +31,12 @@ from nodes.core.txn.messages import (
     CatalogVersionRequest,
     ClosedTimestampRequest,
     Execute,
+    GiveWay,
     InDoubtResponse,
     LeaderRedirect,
     Outcome,
     Refused,
+    SkipQueue,
     SnapshotHeartbeat,
     SnapshotRead,
     TableChanged,
@@ -42,12 +44,14 @@ from nodes.core.txn.messages import (
     TxnStatusRequest,
     TxnStatusResponse,
     UpdatePriority,
+    WaitGraphRequest,
     WatchTable,
 )
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.recovery import InDoubtResolver
 from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.participant.waits import WaitReporter
 from nodes.core.txn.retention import RetentionClock
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
@@ -59,6 +63,7 @@ class ShardLeadership:
     def __init__(self, state: ShardState, reader: LocalReader, host: Host) -> None:
         self.participant = Participant(state, host)
         self.snapshots = LeaderReads(self.participant, reader, host)
+        self.waits = WaitReporter(self.participant, self.snapshots, host)
         self.resolver = InDoubtResolver(state, host)
         self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by commit group
         self.fences: dict[bytes, list[TxnStatusRequest]] = {}
@@ -78,6 +83,9 @@ class Shard:
             UpdatePriority: self._on_priority,
             SnapshotRead: lambda leadership, message: leadership.snapshots.on_read(message),
             Outcome: self._on_outcome,
+            WaitGraphRequest: lambda leadership, message: leadership.waits.report(message.round),
+            SkipQueue: lambda leadership, message: leadership.participant.on_skip_queue(message),
+            GiveWay: lambda leadership, message: leadership.participant.on_give_way(message),
             InDoubtResponse: self._on_in_doubt_response,
             TxnStatusRequest: self._on_status_request,
             CatalogVersionRequest: lambda leadership, message: leadership.snapshots.on_catalog_version_request(message),
@@ -143,6 +151,7 @@ class Shard:
             self.leadership.participant.tick()
             self.leadership.snapshots.tick()
             self.leadership.resolver.tick()
+            self.leadership.waits.tick()
             self.leadership.participant.end_batcher.propose()
             self._flush_acknowledged(self.leadership)
         self.gc.tick()

@@ -17,7 +17,6 @@ from txstore.server.pgwire.statements import copy, cursors
 from txstore.server.pgwire.store.result_sets import ResultSet
 from txstore.server.pgwire.wire import types
 
-_LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 (_FIND_TABLES,) = commands.split("SELECT count(pg_catalog.regclass(t)) FROM json_array_elements_text($1::text::json) t")
 _SETTING_ALIASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
@@ -70,12 +69,12 @@ async def _describe_utility(
 
 async def _begin(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     tokens.take("work", "transaction")
-    is_read_only, block = _access_mode(tokens), session.transactions.current_block()
+    modes, block = _modes(tokens), session.transactions.current_block()
     if block.is_explicit:
         session.transactions.warn("WARNING", "25001", "there is already a transaction in progress")
     block.is_explicit = True
-    if is_read_only is not None:
-        session.transactions.set_read_only(is_read_only)
+    for name, value in modes.items():
+        session.set(name, value, is_local=False)
     return ResultSet("BEGIN" if tokens.command.tag == "BEGIN" else "START TRANSACTION")
 
 
@@ -101,6 +100,8 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
         if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
             session.transactions.set_read_only(is_read_only)
+        chained.isolation = (block.inherited_isolation if is_undone else block.isolation) or chained.isolation
+        chained.inherited_isolation = chained.isolation
         chained.is_explicit, chained.inherited_mode = True, chained.is_read_only
     return ResultSet("COMMIT" if is_committed else "ROLLBACK")
 
@@ -136,15 +137,15 @@ async def _lock(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
 
 async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     if tokens.take("session characteristics as transaction"):
-        if (is_read_only := _access_mode(tokens)) is not None:
-            session.set(guc.READ_ONLY, str(is_read_only), is_local=False)
+        for name, value in _modes(tokens).items():
+            session.set(f"default_{name}", value, is_local=False)
         return ResultSet("SET")
     is_local = tokens.take("local", "session") == "local"
     if tokens.take("transaction snapshot"):
         raise NotSupported(f"SET TRANSACTION SNAPSHOT: set {guc.AS_OF} to the other session's txstore.snapshot")
     if tokens.take("transaction"):
-        if (is_read_only := _access_mode(tokens)) is not None:
-            session.transactions.set_read_only(is_read_only)
+        for name, value in _modes(tokens).items():
+            session.set(name, value, is_local=False)
         return ResultSet("SET")
     name, values = _setting_name(tokens), list[str]()
     tokens.take("to", "=")
@@ -320,17 +321,17 @@ def _title(name: str) -> str:
     return next((each for each in guc.REPORTED if each.lower() == name), name)
 
 
-def _access_mode(tokens: TokenStream) -> bool | None:
-    """Returns whether the modes of a transaction make it read-only, or None if they do not say."""
-    is_read_only = None
+def _modes(tokens: TokenStream) -> dict[str, str]:
+    """Returns the modes of a transaction as settings."""
+    modes = {}
     while tokens.peek():
         if tokens.take("isolation level"):
-            tokens.expect(*_LEVELS)
+            modes[guc.ISOLATION] = tokens.expect(*guc.ISOLATION_LEVELS)
         elif mode := tokens.take("read only", "read write"):
-            is_read_only = mode == "read only"
+            modes["transaction_read_only"] = str(mode == "read only")
         else:
             tokens.expect(",", "deferrable", "not deferrable")
-    return is_read_only
+    return modes
 
 
 def _no_prepared_transactions() -> NotSupported:

@@ -6,6 +6,7 @@
 | in a read-only block             | a one-shot read at the block's snapshot, without locks   |
 | in any other block               | part of an interactive transaction, which begins with it |
 
+Under READ COMMITTED, each plain query reads a snapshot of its own, in both kinds of block.
 DDL and queries of the system catalogs are always requests of their own. A snapshot includes the catalogs.
 
 *Invariant*: no write is committed before the end of its block, unless `txstore.commit_before_ddl` allows it.
@@ -79,6 +80,9 @@ class TransactionBlock:
 
     settings: SavedSettings
     is_read_only: bool
+    isolation: str = ""
+    inherited_isolation: str = ""  # the level with which AND CHAIN has begun it
+    has_queried: bool = False
     is_explicit: bool = False
     has_mode: bool = False  # the client has chosen `is_read_only`
     inherited_mode: bool | None = None  # the `is_read_only` with which AND CHAIN has begun it
@@ -149,6 +153,8 @@ class TransactionManager:
             self.check_writable(command)
         block = None if is_autocommit and not self.has_begun else self.current_block()
         statement = self._statement(command, params)
+        if block is not None:
+            block.has_queried = True
         if command.may_read_catalogs and (described := await self.describe(command)).description.reads_catalogs:
             return self._rows_of(command, await self._read_catalogs(block, command, statement, described))
         if block is not None and not block.is_read_only:
@@ -156,9 +162,7 @@ class TransactionManager:
             self.write_count += command.kind == WRITE
             fetch = partial(self._run_in_transaction, block, command)
         else:
-            fetch = partial(
-                self._run_one_shot, block or TransactionBlock(self._settings.saved(), self._is_read_only()), command
-            )
+            fetch = partial(self._run_one_shot, self._snapshot_scope(block), command)
         if (shard := self._settings[guc.SHARD]) and result_sets.may_read_tables(command):
             return await result_sets.fetch_shard_rows(command, statement, fetch, shard)
         rows = await result_sets.fetch_rows(
@@ -167,6 +171,12 @@ class TransactionManager:
         if command.kind == READ:  # a write may have committed already
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
+
+    def _snapshot_scope(self, block: TransactionBlock | None) -> TransactionBlock:
+        """Returns the block that keeps the snapshot of a statement, which may be one just for that statement."""
+        if block is not None and (block.snapshot or not self._is_read_committed or self._reads_past()):
+            return block
+        return TransactionBlock(self._settings.saved(), block is not None or self._is_read_only())
 
     def _rows_of(self, command: SqlCommand, result: Result, is_committed: bool = False) -> ResultSet:
         next_page = self._spool_reader(is_committed, result.next) if result.next else None
@@ -198,7 +208,7 @@ class TransactionManager:
     async def _read_catalogs(
         self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, described: Result
     ) -> Result:
-        if block is not None and block.is_read_only:
+        if block is not None and block.is_read_only and not self._is_read_committed:
             await self.snapshot()
         if block is None or not block.snapshot or not object_ids.are_used(statement, described.columns):
             return (await self._submit(self._read_request([statement]), [command], in_order=True)).results[0]
@@ -244,7 +254,7 @@ class TransactionManager:
         statement.session = settings.identities[self._user.account.may_write]
         if command.reads_settings:
             is_read_only = block.is_read_only if block and self.has_begun else self._is_read_only()
-            statement.session = settings.with_all(statement.session, is_read_only)
+            statement.session = settings.with_all(statement.session, is_read_only, self.isolation)
         if block is not None:
             statement.now_us = block.now_us
             statement.statement_us = clock_us() if block.is_explicit else block.now_us
@@ -340,6 +350,7 @@ class TransactionManager:
             await block.txn.savepoint(str(number))
             for each in waiting:
                 each.number = number
+        statement.is_read_committed = self._is_read_committed
         return await block.txn.submit([statement])
 
     async def _begin(self) -> AsyncTransaction:
@@ -357,9 +368,11 @@ class TransactionManager:
     def _is_read_only(self) -> bool:
         return self._must_only_read() or self._settings[guc.READ_ONLY] == "on"
 
+    def _reads_past(self) -> bool:
+        return bool(self._settings[guc.AS_OF]) or self._settings[guc.STALENESS] != "0"
+
     def _must_only_read(self) -> bool:
-        reads_past = self._settings[guc.AS_OF] or self._settings[guc.STALENESS] != "0"
-        return bool(reads_past or self._settings[guc.SHARD] or not self._user.account.may_write)
+        return bool(self._reads_past() or self._settings[guc.SHARD] or not self._user.account.may_write)
 
     def require_writer(self) -> None:
         if not self._user.account.may_write:
@@ -407,10 +420,27 @@ class TransactionManager:
     def current_block(self) -> TransactionBlock:
         """Returns the block, which it opens if necessary."""
         if self.block is None:
-            self.block, self.is_partly_committed = TransactionBlock(self._settings.saved(), self._is_read_only()), False
+            self.block = TransactionBlock(self._settings.saved(), self._is_read_only(), self.isolation)
+            self.is_partly_committed = False
         elif not self.has_begun:
             self.block.is_read_only = self._is_read_only()
         return self.block
+
+    @property
+    def isolation(self) -> str:
+        return self._settings[guc.DEFAULT_ISOLATION] if self.block is None else self.block.isolation
+
+    @property
+    def _is_read_committed(self) -> bool:
+        return self.isolation in ("read committed", "read uncommitted")
+
+    def set_isolation(self, level: str) -> None:
+        block = self.current_block()
+        if level != block.isolation and block.has_queried:
+            raise sql_error("25001", "SET TRANSACTION ISOLATION LEVEL must be called before any query")
+        if level != block.isolation and block.savepoints:
+            raise sql_error("25001", "SET TRANSACTION ISOLATION LEVEL must not be called in a subtransaction")
+        block.isolation = level
 
     def set_read_only(self, is_read_only: bool) -> None:
         block = self.current_block()

@@ -1,0 +1,132 @@
+"""Finds cycles in the cluster's wait-for graph, and breaks them (docs/architecture/5-shard-transactions.md).
+
+Shard leaders and gateways report their edges to the leader of `c1`. These reports date from different moments, so a
+cycle counts only if a second round of reports repeats all its edges (Ho and Ramamoorthy 1982). The cheapest of these
+remedies then applies, to the youngest member for which it works:
+
+1. A member that only stands behind another waiter skips the queue.
+2. A member whose running statement has taken the contested lock releases that statement's locks, and runs it again.
+3. A one-shot request is aborted, and is retried.
+4. An interactive transaction is aborted. Only this remedy reaches an application.
+
+*Invariant*: all edges of a confirmed cycle existed when the second round began. Any message may be lost, because the
+reports repeat for as long as the waits last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from graphlib import CycleError, TopologicalSorter
+
+from nodes.core.host import GATEWAY, Host
+from nodes.core.txn.messages import HOLDER, QUEUE, Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitGraphRequest
+from txstore.protocol import ids
+
+DETECTOR_GROUP = "c1"
+REPORT_TTL_TICKS = 20
+RETRY_TICKS = 4  # after this long, a request or a remedy counts as lost
+EAGER_EDGES = 200  # a larger graph is searched every RETRY_TICKS, and not after each report
+MAX_SEARCHED_EDGES = 5_000  # a search goes on to further cycles until it has looked at this many
+
+SKIP_QUEUE, RESTART_STATEMENT, RETRY_REQUEST, ABORT, NO_REMEDY = range(5)
+
+Cycle = list[WaitEdge]
+"""Each edge leads to the waiter of the next one. The first waiter is the one that the remedy applies to."""
+Reporter = tuple[int, str]  # a node, and a shard or GATEWAY
+
+
+class DeadlockDetector:
+    """Each leadership has its own instance, whose rounds follow `first_round`."""
+
+    def __init__(self, host: Host, first_round: int) -> None:
+        self._host = host
+        self._reports: dict[Reporter, tuple[int, list[WaitEdge]]] = {}  # with the tick of their arrival
+        self._remedied: dict[WaitEdge, int] = {}  # edges that should vanish soon, with the tick of the remedy
+        self._round = first_round
+        self._asked_at = 0
+        self._unanswered: set[Reporter] = set()
+        self._suspects: list[Cycle] = []
+        self._repeated: set[WaitEdge] = set()
+
+    def on_report(self, report: WaitGraph) -> None:
+        reporter = report.node, report.source
+        self._reports[reporter] = self._host.now, report.edges
+        if report.round == self._round and reporter in self._unanswered:
+            self._unanswered.remove(reporter)
+            self._repeated.update(report.edges)
+        if not self._unanswered:
+            self._end_round()
+            if sum([len(each[1]) for each in self._reports.values()]) <= EAGER_EDGES:
+                self._begin_round()
+
+    def tick(self) -> None:
+        now = self._host.now
+        if not self._reports or now - self._asked_at < RETRY_TICKS:
+            return
+        self._reports = {key: each for key, each in self._reports.items() if now - each[0] < REPORT_TTL_TICKS}
+        self._end_round()
+        self._begin_round()
+
+    def _begin_round(self) -> None:
+        self._round += 1
+        self._asked_at = now = self._host.now
+        self._remedied = {edge: at for edge, at in self._remedied.items() if now - at < RETRY_TICKS}
+        reporters = {edge: key for key, each in self._reports.items() for edge in each[1] if edge not in self._remedied}
+        self._suspects = find_cycles(list(reporters))
+        self._unanswered = {reporters[edge] for cycle in self._suspects for edge in cycle}
+        for node, source in sorted(self._unanswered):
+            self._host.send(node, source, WaitGraphRequest(self._round))
+
+    def _end_round(self) -> None:
+        for cycle in self._suspects:
+            if self._repeated.issuperset(cycle):
+                self._break(cycle)
+        self._suspects = []
+        self._repeated = set()
+
+    def _break(self, cycle: Cycle) -> None:
+        host, remedy = self._host, _remedy(cycle, 0)
+        for _, edges in self._reports.values():
+            self._remedied.update([(edge, host.now) for edge in edges if edge.waiter == cycle[0].waiter])
+        if remedy != ABORT:  # a member that gives way keeps its place in the queue, so the winner must pass it
+            winner = cycle[0] if remedy == SKIP_QUEUE else cycle[-1]
+            host.to_leader(winner.source, SkipQueue(winner.waiter, winner.statement))
+        if remedy != SKIP_QUEUE:
+            for node in sorted({ids.node_of(edge.waiter) for edge in cycle}):
+                host.send(node, GATEWAY, Deadlock(cycle, restarts=remedy == RESTART_STATEMENT))
+
+
+def find_cycles(edges: Sequence[WaitEdge]) -> list[Cycle]:
+    """Returns cycles, of which each would remain after the remedies of the earlier ones."""
+    graph: dict[bytes, dict[bytes, WaitEdge]] = {}
+    for edge in edges:
+        graph.setdefault(edge.waiter, {}).setdefault(edge.blocker, edge)
+    found: list[Cycle] = []
+    while len(found) * len(edges) <= MAX_SEARCHED_EDGES and (cycle := _any_cycle(graph)):
+        remedies = [_remedy(cycle, at) for at in range(len(cycle))]
+        cheapest = min(remedies)
+        first = max([(edge.priority, at) for at, edge in enumerate(cycle) if remedies[at] == cheapest])[1]
+        found.append(cycle[first:] + cycle[:first])
+        del graph[cycle[first].waiter]
+    return found
+
+
+def _any_cycle(graph: dict[bytes, dict[bytes, WaitEdge]]) -> Cycle:
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        members = error.args[1][::-1]
+        return [graph[members[at]][members[at + 1]] for at in range(len(members) - 1)]
+    return []
+
+
+def _remedy(cycle: Cycle, at: int) -> int:
+    """Returns the cheapest way in which the waiter of this edge can break the cycle."""
+    own, incoming = cycle[at], cycle[at - 1]
+    if own.kind == QUEUE:
+        return SKIP_QUEUE
+    if incoming.kind != HOLDER:
+        return NO_REMEDY
+    if own.statement and incoming.blocker_statement == own.statement:
+        return RESTART_STATEMENT
+    return ABORT if own.is_interactive else RETRY_REQUEST

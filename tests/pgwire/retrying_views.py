@@ -1,0 +1,55 @@
+"""Two threads of a Django program read a row and then update it, at both levels (test_contention.py)."""
+
+import json
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Barrier
+
+import psycopg
+from django.conf import settings
+from django.db import OperationalError, connections, transaction
+
+from txstore import retrying_atomic
+
+
+def sold(alias: str) -> int:
+    with connections[alias].cursor() as cursor:
+        return cursor.execute("SELECT sold FROM product WHERE id = 1").fetchone()[0]
+
+
+def compete(alias: str) -> None:
+    both, runs, before = Barrier(2), [], sold(alias)
+
+    @retrying_atomic(alias)
+    def view(_: int) -> None:
+        runs.append(sold(alias))
+        if len(runs) <= 2:
+            both.wait()
+        connections[alias].cursor().execute("UPDATE product SET sold = sold + 1 WHERE id = 1")
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(view, range(2)))
+    print(f"{alias}: {len(runs)} runs, {sold(alias) - before} sold")
+
+
+def fail_after_the_commit() -> None:
+    runs = []
+
+    def hook() -> None:
+        runs.append(1)
+        raise OperationalError from psycopg.errors.DeadlockDetected()
+
+    with suppress(OperationalError):
+        retrying_atomic(lambda: transaction.on_commit(hook))()
+    print(f"hook: {len(runs)} run")
+
+
+if __name__ == "__main__":
+    database = {name.upper(): value for name, value in json.loads(sys.argv[1]).items()}
+    database |= {"ENGINE": "django.db.backends.postgresql", "NAME": "txstore"}
+    committed = database | {"OPTIONS": {"isolation_level": psycopg.IsolationLevel.READ_COMMITTED}}
+    settings.configure(DATABASES={"default": database, "committed": committed})
+    compete("default")
+    compete("committed")
+    fail_after_the_commit()
