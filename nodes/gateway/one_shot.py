@@ -42,6 +42,7 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
+from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
 from nodes.gateway.execution.schema_changes import SchemaChanger
 from nodes.gateway.execution.services import Services
@@ -49,6 +50,7 @@ from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
+from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import Fragment
@@ -61,6 +63,7 @@ from txstore.errors import (
     SnapshotTooOld,
     StoreError,
     TooLarge,
+    TransactionAborted,
     Unavailable,
 )
 from txstore.protocol import ids
@@ -70,6 +73,7 @@ from txstore.protocol.requests import (
     ASK_FOR_PAGES,
     COMMITTED,
     IN_PAGES,
+    RETRY_NOW,
     SPOOLED,
     UNDECIDED,
     PageRequest,
@@ -84,6 +88,7 @@ IDEMPOTENT_TIME_SHARE = (
     0.8  # an attempt with a key gets this share of the time left, so that the key's commit group can still be asked
 )
 PRIORITY_WAIT_TICKS = 10  # an error waits this long at most for the priority that it carries
+NEEDS_STEPS = "the statement needs more than one round, so it runs again in steps; nothing happened"
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
 
 
@@ -115,6 +120,7 @@ class OneShotRequest:
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None
+        self._round: SingleRound | None = None  # what the newest attempt runs, if that is an inline write
 
     @property
     def snapshot_ts(self) -> int:
@@ -312,8 +318,11 @@ class OneShotRequest:
             await self._assign_priority(self._deadline)
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
+        self._round = None
         if not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
+        if (outcome := await self._try_single_round()) is not None:
+            return outcome
 
         async def work(access: LockingAccess) -> None:
             self.locking = access
@@ -324,6 +333,28 @@ class OneShotRequest:
             self._results = results
 
         return await self._attempt({}, work)
+
+    async def _try_single_round(self) -> AttemptOutcome | None:
+        """Returns None if nothing has happened, and the request needs steps. So does every retry, which is known by its
+        priority, because a client may have sent it."""
+        bound, request = self.bounds[0], self.request
+        if bound.gathered is None or self._priority or len(self.bounds) > 1 or request.conditions or request.key:
+            return None
+        executor = InlineExecutor(self._gateway, ReadContext(0, self._host.shards), bound, bound.gathered)
+        self._round = single = await executor.single_round(self._deadline)
+        if single is None:
+            return None
+        outcome = await self._attempt(single.parts, None)
+        if not self._needs_steps(outcome):
+            self._gateway.statistics.record_access(single.accesses())
+        elif self._on_started is None:  # otherwise the client makes the next attempt
+            self._round = None
+            return None
+        return outcome
+
+    def _needs_steps(self, outcome: AttemptOutcome) -> bool:
+        error = outcome.refusal.error if isinstance(outcome, Aborted) and outcome.refusal.cause == FAILED else None
+        return self._round is not None and error is not None and self._round.needs_steps(error)
 
     def _on_planned(self, txn: bytes, bounds: list[BoundStatement]) -> None:
         refuse_locks_on_system_tables(bounds, self.user)
@@ -352,7 +383,8 @@ class OneShotRequest:
             work is not None and not (self._priority and priorities.has_timestamp(self._priority))
         ):
             await attempts.fetch_timestamp(self._deadline)
-        commit_group, deadline = next(iter(parts)) if len(parts) == 1 else DEFAULT_COMMIT_GROUP, self._deadline
+        needs_votes = len(parts) != 1 if self._round is None else self._round.needs_votes
+        commit_group, deadline = DEFAULT_COMMIT_GROUP if needs_votes else next(iter(parts)), self._deadline
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
@@ -362,11 +394,12 @@ class OneShotRequest:
             record.add_locks(parts)
             ended: Future[AttemptOutcome] = Future()
             wait_ms = self.request.statements[0].lock_timeout_ms
-            attempts.begin(
-                Attempt(
-                    txn, self._priority, parts, deadline, host, self._on_votes, ended.resolve, lock_timeout_ms=wait_ms
-                )
+            wait_ms = wait_ms if self._round is None else self._round.lock_timeout_ms(wait_ms)
+            attempt = Attempt(
+                txn, self._priority, parts, deadline, host, self._on_votes, ended.resolve, lock_timeout_ms=wait_ms
             )
+            attempt.orders_errors = self._round is not None
+            attempts.begin(attempt)
             outcome = await ended
             self._priority = attempts.running.pop(txn).priority
         else:
@@ -414,10 +447,15 @@ class OneShotRequest:
             return outdated
         try:
             if self._results is None:
-                self._results = await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
+                self._results = await self._merge(rows)
         except StoreError as error:
             return Refused(self._txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
         return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
+
+    async def _merge(self, rows: Rows) -> Results:
+        if self._round is not None:
+            return [self._round.result(rows)]
+        return await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
 
     def _record_outcome(self, record: AttemptRecord, outcome: AttemptOutcome) -> None:
         """Records the end of an attempt for its trace, its status and the counters."""
@@ -429,6 +467,9 @@ class OneShotRequest:
                 attempts.remember_outcome(record.txn, COMMITTED, CHANGED_NOTHING)
         elif isinstance(outcome, Unknown):
             host.trace.end(record, UNDECIDED, code=OutcomeUnknown.code, cause=outcome.reason)
+        elif self._needs_steps(outcome):  # the counters are for aborts that an operator should look into
+            host.trace.end(record, ABORTED, code=TransactionAborted.code, cause=NEEDS_STEPS)
+            attempts.remember_outcome(record.txn, ABORTED, NEEDS_STEPS)
         else:
             code, message, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
             if not isinstance(outcome, KeyConflict):
@@ -459,9 +500,7 @@ class OneShotRequest:
         )
         try:
             if self._results is None:
-                self._results = await self._gateway.statements.merge(
-                    self.bounds, outcome.rows, self.user, self._deadline
-                )
+                self._results = await self._merge(outcome.rows)
             reply.results = self._results
         except StoreError:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
@@ -474,6 +513,8 @@ class OneShotRequest:
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
         """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
         error = self._gateway.attempts.failure(outcome)[0]
+        if self._needs_steps(outcome):
+            error = TransactionAborted(NEEDS_STEPS, retryable=True, detail={RETRY_NOW: True})
         if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:
             error = self._cancelled
         error.info.transaction = error.info.transaction or self.id

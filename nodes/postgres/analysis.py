@@ -16,11 +16,12 @@ from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
 from nodes.sql import text, tree
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses_index, without_ddl
+from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
 from nodes.sql.plan import GatherPlan, InsertPlan, Plan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Untranslatable
-from nodes.sql.pushdown.planner import KINDS, RELATION, plan_pushdown
+from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
 from nodes.sql.schema import CATALOG_TABLE, DOMAIN, TABLE, TYPE, VIEW, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values.types import is_built_in
@@ -36,6 +37,10 @@ _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
+# Lists the columns of each index, and whether it may refuse a value for another reason than its length.
+_INDEXED = """SELECT txstore_indexed(i), NOT indimmediate OR indexprs IS NOT NULL OR indpred IS NOT NULL
+    OR amname NOT IN ('btree', 'hash') AND txstore_index_validates(i)
+FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam WHERE indrelid = {}"""
 
 
 def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
@@ -76,6 +81,9 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, i
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
         plan.changed = []
+    elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, loaded):
+        with suppress(Untranslatable):
+            _plan_inline(database, plan, plan.gathered, table, query)
     return plan
 
 
@@ -106,6 +114,13 @@ def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
         if may_hold_any or column.type.startswith(styled):
             return True
     return False
+
+
+def _shows_stored_texts(database: EmbeddedDatabase, plan: Plan, loaded: list[TableDef]) -> bool:
+    """Returns whether the result is the same with and without PostgreSQL. A user's type may contain times."""
+    if plan.times.zone and not all(is_built_in(each.type) for each in plan.columns):
+        return False
+    return not (_row_types(plan, loaded) or _shows_stored_offsets(plan) or _is_styled(database, plan))
 
 
 @contextmanager
@@ -243,6 +258,26 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(each.script) for each in used if each.kind == VIEW)
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
+
+
+def _plan_inline(
+    database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
+) -> None:
+    """Sets `gathered.inline`, or else may raise Untranslatable. `table` is the first one of the query."""
+    planner, entries = InlinePlanner(query, gathered, database.entry_of, database), database.entries
+    if plan.kind == "select":
+        gathered.inline = planner.plan_select()
+    if plan.kind not in ("insert", "update") or table is None or table.kind != TABLE or plan.pushdown is not None:
+        return
+    if is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table) or entries.staged(table):
+        return
+    indexed = IndexedColumns(set(table.primary_key), set())
+    for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"])):
+        (indexed.opaque if is_opaque == "t" else indexed.sized).add(table.visible[int(number) - 1])
+    if plan.kind == "update":
+        gathered.inline = planner.plan_update(indexed)
+    elif all(each.kind != DOMAIN for each in entries.dependencies(table)):  # a domain also validates an omitted column
+        gathered.inline = planner.plan_insert(table, indexed)
 
 
 def _constraints(

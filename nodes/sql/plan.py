@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, TableDef
+from nodes.sql.sequences import SequenceState
 from txstore.errors import ErrorInfo
 from txstore.protocol.requests import DEFAULT_TIMES, Column, Description, PageRequest, TimeSettings
 
@@ -162,6 +163,39 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
         return self.key.detail
 
 
+class InlineSelect(msgspec.Struct, array_like=True, tag="select"):
+    """The `query` runs over the gathered rows (nodes/sql/inline/evaluation.py)."""
+
+    query: ShardSql
+
+
+class InlineInsert(msgspec.Struct, array_like=True, tag="insert"):
+    """The `query` returns each of the `count` new rows that is valid, followed by its RETURNING. After the
+    transaction's time, it takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An
+    index limits the length of the `sized` columns."""
+
+    query: ShardSql
+    count: int
+    draws: list[int]
+    sized: list[int]
+
+
+class InlineUpdate(msgspec.Struct, array_like=True, tag="update"):
+    """Holds the pieces of SQL with which a shard updates one row, and tells what that means for other rows."""
+
+    route: KeyRoute
+    constants: list[Any]
+    condition: ShardSql
+    update: ShardSql  # up to its WHERE
+    folded: ShardSql  # expressions whose errors count even if there is no row
+    tracked: str  # lists all columns, with NULL for those that no plain index or foreign key has
+    opaque_changes: ShardSql  # the condition that a change needs PostgreSQL
+    indexed_changes: ShardSql  # the condition that a change affects any index or foreign key
+    indexes: list[int]  # the positions of the table's plain indexes
+    sized: list[int]  # see `InlineInsert`
+    tries_one_round: bool  # `indexed_changes` is probably false
+
+
 class GatherPlan(msgspec.Struct, array_like=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
@@ -170,7 +204,8 @@ class GatherPlan(msgspec.Struct, array_like=True):
     that it certainly takes: 0 if it only looks at it, and -1 if that is unknown. A write may run page by page over the
     rows of the scan `paged_scan`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
     deleted and inserted again. If it `reads_catalogs`, it uses no table of a user, and changes nothing.
-    `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
+    `projections` has the positions of the columns that it uses, for the tables of which it needs only these. With
+    an `inline` plan, the event loop tries to evaluate it first.
     """
 
     sql: str
@@ -190,6 +225,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     reads_catalogs: bool = False
     times: TimeSettings = DEFAULT_TIMES
     projections: dict[int, tuple[int, ...]] = {}
+    inline: InlineSelect | InlineInsert | InlineUpdate | None = None
 
     @property
     def skip_locked_scans(self) -> list[Scan]:
@@ -258,6 +294,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     session: str = ""
     lock_timeout_ms: int = 0
     may_spool: bool = False
+    drawn: list[SequenceState] = []  # the states before the values that it has already taken from its sequences
 
 
 class BoundStatement(msgspec.Struct, array_like=True):

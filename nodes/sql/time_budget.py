@@ -71,8 +71,9 @@ class TimeBudget:
             raise BudgetExceeded
 
 
-LOOP_BUDGET = TimeBudget()
-"""The gateway uses this budget to evaluate constant expressions and to merge rows."""
+LOOP_BUDGET = TimeBudget(time.thread_time)
+"""The gateway uses this budget to evaluate expressions and inline plans, and to merge rows. It counts CPU time,
+or else a busy machine would move short work to the workers, and so become busier."""
 
 
 def length_of(values: Iterable[Any]) -> int:

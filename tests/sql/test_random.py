@@ -9,6 +9,7 @@ import pytest
 
 from tests.sql.differential import LARGE_PATHS, PATHS, database_pair
 from tests.sql.fuzz.all_types import SAMPLES, USER_TYPES
+from tests.sql.fuzz.inline import InlineRound
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.sql.fuzz.storage import CYCLE, StorageRound
 from tests.sql.fuzz.values import TYPES
@@ -77,6 +78,13 @@ def test_the_paths_of_large_statements_agree_with_postgresql(large_path, seed):
     with database_pair([*TINY_LIMITS, *LARGE_PATHS[large_path]], HISTORY_KEPT_MS) as databases:
         Round(databases, seed).run()
         StorageRound(databases, seed).run()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+def test_inline_plans_agree_with_postgresql(seed):
+    with database_pair(PATHS["event loop"], HISTORY_KEPT_MS) as databases:
+        InlineRound(databases, seed).run()
 
 
 @pytest.mark.long

@@ -30,7 +30,7 @@ from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds
 from txstore.errors import DID_NOT_HAPPEN, LOCK_TIMED_OUT, UNKNOWN, KeyReused, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
-from txstore.protocol.requests import COMMITTED, IN_PAGES, Reply, Request
+from txstore.protocol.requests import COMMITTED, IN_PAGES, RETRY_NOW, Reply, Request
 
 RESERVE_S = 1.0
 RESERVE_SHARE = 0.2
@@ -61,6 +61,8 @@ class Submission:
                 return await self._attempt()
             except StoreError as error:
                 self._priority = self._priority or str(error.info.detail.get("age", ""))
+                if error.info.detail.get(RETRY_NOW) and self._priority:
+                    continue
                 if error.info.detail.get(IN_PAGES) and not self._request.statements[0].in_pages:
                     statements = [replace(each, in_pages=True) for each in self._request.statements]
                     self._request = replace(self._request, statements=statements)

@@ -23,6 +23,7 @@ VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
 MAX_DEPTH = 100  # of lists and dicts in a value
 IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
 ASK_FOR_PAGES = "ask_for_pages"  # this one asks it to send a statement that `may_spool` again with a `page`
+RETRY_NOW = "retry_now"  # this one asks it to retry without a pause, with the priority that the error carries
 MAX_TIMEOUT_MS = 24 * 86_400_000  # stands for no timeout, and still fits the 31 bits that poll(2) takes
 MAX_STALENESS_MS = 3_600_000
 PAGE_ROWS, MAX_PAGE_ROWS = 5_000, 50_000

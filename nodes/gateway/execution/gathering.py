@@ -6,6 +6,8 @@
 
 Every read belongs to the transaction. So the statement is serializable without lock rules of its own.
 
+The event loop evaluates common statements itself (inline.py), and leaves them to PostgreSQL if that fails.
+
 A statement is tried in memory first. If it overflows, it starts over on the node's cached tables (table_cache.py), or
 else through temporary files (`SpillingExecutor`).
 
@@ -23,6 +25,7 @@ import msgspec
 from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.inline import InlineExecutor
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import (
@@ -85,6 +88,7 @@ class GatherExecutor:
         self._plan = gathered.plan
         max_rows = gateway.host.constants.spill_rows if gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
+        self._on_loop = InlineExecutor(gateway, self._context, bound, gathered)
         self._ranges: SequenceRanges | None = None
         self._spools: list[str] = []  # the directories that may hold results
         self._checks: list[ConstraintCheck] = []
@@ -145,6 +149,9 @@ class GatherExecutor:
     async def _in_memory(self) -> GatherResult | None:
         """Returns None after an overflow, which leaves no writes behind."""
         access = self._reads.access
+        if (written := await self._on_loop.write(self._reads)) is not None:
+            self._checks += written.checks
+            return written
         try:
             if self._plan.paged_scan < 0 or self._bound.is_explained or not isinstance(access, LockingAccess):
                 return await self._run_unpaged()
@@ -205,7 +212,7 @@ class GatherExecutor:
                 limit = 0
             scans = await self._gather(top_n.scan if top_n and limit else -1, limit)
             try:
-                found = await self._evaluate(scans, is_last=True)
+                found = self._on_loop.select(scans) or await self._evaluate(scans, is_last=True)
             except _RetrySkipLocked as retry:
                 limit *= retry.growth
                 continue

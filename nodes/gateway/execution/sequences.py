@@ -203,6 +203,7 @@ class SequenceRanges:
             for each in definitions
         ]
         self._counts = [0] * len(definitions)
+        self._drawn = gathered.drawn
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
 
     async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
@@ -210,6 +211,8 @@ class SequenceRanges:
         for at, (sequence, count) in enumerate(self._plan.sequences):
             if count == 0:
                 self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
+            elif self._drawn:
+                self.starts[at], self._counts[at] = self._drawn[at], count
             elif count > 0 and not self._is_dry:
                 await self._take(at, count)
             else:

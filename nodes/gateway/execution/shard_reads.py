@@ -122,17 +122,16 @@ class ShardReads:
     async def validate_plan(self) -> None:
         """Makes sure that a shard has checked the plan. Raises StalePlan."""
         if self._unvalidated:
-            await self._run({})
+            await self.run({})
 
-    async def _run(self, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
+    async def run(self, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
         for shard, fragments in parts.items():
             for each in fragments:
                 if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
                     self.touched[each.tables[0][0], shard] = each
         if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "s1")
-            locks = [Lock(id, b"", "IS") for id, _ in self._unvalidated]
-            check = Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=self._unvalidated)
+            check = plan_check(self._unvalidated)
             parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
             found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
             return {**found, shard: found[shard][1:]}
@@ -140,7 +139,7 @@ class ShardReads:
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
         for step in steps:
-            await self._run(_decode_parts(step))
+            await self.run(_decode_parts(step))
 
     async def fetch(self, plans: Sequence[ReadPlan], may_scan: bool = True) -> list[Fetched]:
         """Returns the rows of each read plan. If an index is of no use, it scans the table or raises IndexUnusable."""
@@ -178,7 +177,7 @@ class ShardReads:
                 parts.setdefault(shard, []).extend(fragments)
         begun = self.statements.clock_us()
         try:
-            answers = {shard: iter(each) for shard, each in (await self._run(parts) if parts else {}).items()}
+            answers = {shard: iter(each) for shard, each in (await self.run(parts) if parts else {}).items()}
         except TooLarge as error:
             is_size = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
             raise (too_many_rows([each.table for each in plans]) if is_size else error) from None
@@ -251,6 +250,12 @@ class TableScan:
 
 class IndexUnusable(Exception):
     """An index finds too many rows, or is younger than the snapshot."""
+
+
+def plan_check(entries: Sequence[tuple[int, int]]) -> Fragment:
+    """Returns a fragment that a shard refuses unless the entries with these ids have these versions."""
+    locks = [Lock(id, b"", "IS") for id, _ in entries]
+    return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries))
 
 
 def too_many_rows(tables: list[TableDef]) -> TooLarge:

@@ -9,8 +9,8 @@ and has PostgreSQL analyse every new text. So a known text costs microseconds, a
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
+from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.schema import Fragment, ShardRows
@@ -44,6 +45,7 @@ TIME_BUDGET_MS = 5.0  # the time budget of SQL functions on the loop
 _encode = msgpack.Encoder().encode
 _decode_plan = msgpack.Decoder(Plan).decode
 
+T = TypeVar("T")
 Rows = Mapping[str, list[ShardRows] | Raw]
 """Maps each shard to the rows of its fragments. Rows of a snapshot stay encoded, because there may be many."""
 
@@ -200,6 +202,19 @@ def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
             return results_of(bounds, {shard: decoded(each) for shard, each in rows.items()})
     except BudgetExceeded:
         return None
+
+
+def try_inline(size: int, evaluate: Callable[[], T]) -> T | None:
+    """Evaluates a part of an inline plan over `size` bytes. Returns None if it fails or is too much for the loop."""
+    if size > MAX_MERGED_BYTES:
+        return None
+    try:
+        with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
+            return evaluate()
+    except FALLBACKS:
+        return None
+    except Exception as error:  # a statement that triggers a bug must not crash the node
+        raise internal_error(error) from error
 
 
 def _bytes_of(rows: list[ShardRows] | Raw) -> int:

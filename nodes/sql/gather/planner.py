@@ -196,9 +196,15 @@ def _nextval_calls(top: Node, names: OidResolver) -> list[str]:
     for node in targets * len(rows) + [each for row in rows for each in row]:
         while node[""] == "FUNCEXPR" and node["funcformat"] != "0" and node["args"]:  # a cast
             node = node["args"][0]
-        if node[""] == "NEXTVALUEEXPR" or (node[""] == "FUNCEXPR" and names.function(node["funcid"]) == "nextval"):
-            found.append(node.get("seqid") or _id_in(node["args"][0]))
+        found.append(sequence_in(node, names))
     return [id for id in found if id]
+
+
+def sequence_in(node: Node, names: OidResolver) -> str:
+    """Returns the id of the sequence whose next value this node is, or ""."""
+    if node[""] == "NEXTVALUEEXPR" or (node[""] == "FUNCEXPR" and names.function(node["funcid"]) == "nextval"):
+        return node.get("seqid") or _id_in(node["args"][0])
+    return ""
 
 
 def _unique_keys(stored: IndexedTable) -> list[set[int]]:

@@ -274,8 +274,15 @@ def _fragment(
         point=is_narrow and len(keys[0]) == len(names),
         rows=row_locks,
         condition=(start, start + len(condition)),
-        is_narrow=is_narrow,
+        is_narrow=is_narrow or (row_locks is None and _reads_first_keys(table, row_filter)),
     )
+
+
+def _reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
+    """Returns whether the engine can stop after a few rows at one end of the table or of a range of an index."""
+    if not row_filter.order or row_filter.order[0].column != table.primary_key[0] or row_filter.equal:
+        return False
+    return 0 < row_filter.limit <= MAX_KEYS_ON_LOOP and (table.is_stored_index or not row_filter.conjuncts)
 
 
 def _condition(table: TableDef, keys: Tuples, row_filter: RowFilter, after: list[Value]) -> tuple[str, list[Value]]:

@@ -20,6 +20,7 @@ Row = list[Value]
 PackedRows = list[bytes]
 """Each item holds some rows of the same table. A row may be in several items."""
 
+_NARROW_ROW_BYTES, _MAX_COUNTED_BYTES = 16, 64 << 10
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 
@@ -66,6 +67,18 @@ def unpack(table: TableDef, packed: Iterable[bytes]) -> list[Row]:
     by_key = {key_of(row): row for row in rows}
     has_floats = any(table.columns[at].type in types.FLOATS for at in table.primary_key)  # NaN is a text
     return [by_key[key] for key in sorted(by_key, key=repr if has_floats else None)]
+
+
+def max_count(packed: Iterable[bytes]) -> int:
+    """Returns the number of rows without decoding them, or more if their texts contain the separator."""
+    return sum([each.count(b"],[") + 1 for each in packed])
+
+
+def cost(packed: Sequence[bytes]) -> int:
+    """Returns the bytes of narrow rows that take as long to handle as these. Python works for each row, while the
+    bytes of wide rows are decoded in C."""
+    size = sum(map(len, packed))
+    return size if size > _MAX_COUNTED_BYTES else min(size, _NARROW_ROW_BYTES * max_count(packed) + size // 8)
 
 
 def pack(rows: Sequence[Row]) -> bytes:

@@ -49,7 +49,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     def size(self) -> int:
         lists = [self.values, *(e.constants for e in self.scan.equal), *(v for v in self.values if isinstance(v, list))]
         packed = [each for _, packed in self.sources.values() for each in packed]
-        return VALUE_BYTES * sum(map(len, lists)) + sum(map(len, [*packed, *self.scan.conjuncts]))
+        return VALUE_BYTES * sum(map(len, lists)) + rows.cost(packed) + sum(map(len, self.scan.conjuncts))
 
     def run(self, _: object = None) -> ReadPlan:
         scan, equal = self.scan, []
@@ -169,7 +169,7 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.packed))
+        return rows.cost(self.packed)
 
     def run(self, _: object = None) -> bytes:
         found = rows.unpack(self.table, self.packed)

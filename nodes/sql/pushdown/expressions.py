@@ -31,6 +31,7 @@ NOT_CONSTANT: Any = object()  # means "not a constant", because None is the cons
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 _NUMBERED = re.compile(r"\?(\d+)")
 _INTERVAL = "1186"
+_FIRST_DERIVED_TYPE = 10_000  # no domain has a lower id
 _BOOLEAN_TESTS = ("IS 1", "IS NOT 1", "IS 0", "IS NOT 0", "IS NULL", "IS NOT NULL")
 
 
@@ -140,6 +141,8 @@ class Scope:
         self.override: Callable[[Node], TypedExpr | None] = lambda node: None
         self._source = source
         self.visible = [] if table is None else table.visible
+        self.joined: dict[str, list[TypedExpr]] = {}  # the columns of further range table entries, by their numbers
+        self.takes_any_parameter = False  # the caller converts those whose types the engine can only store
         self._subjects: list[TypedExpr] = []  # the operands of the enclosing `CASE x WHEN`
         self._depth = 0
 
@@ -174,9 +177,12 @@ class Scope:
 
     def _column(self, node: Node) -> TypedExpr | None:
         is_plain = node["varlevelsup"] == node["varreturningtype"] == "0" and int(node["varattno"]) > 0
-        if not is_plain or node["varno"] != self._source or node["varcollid"] not in BYTEWISE:
+        if not is_plain or node["varcollid"] not in BYTEWISE:
             return None
-        return self.column_at(self.visible[int(node["varattno"]) - 1])
+        at = int(node["varattno"]) - 1
+        if node["varno"] in self.joined:
+            return self.joined[node["varno"]][at]
+        return self.column_at(self.visible[at]) if node["varno"] == self._source else None
 
     def _constant(self, node: Node) -> TypedExpr | None:
         type, datum = types.NATIVE.get(int(node["consttype"]), ""), node.get("datum")
@@ -189,6 +195,8 @@ class Scope:
 
     def _parameter(self, node: Node) -> TypedExpr | None:
         type, number = types.NATIVE.get(int(node["paramtype"])), int(node["paramid"])
+        if type is None and self.takes_any_parameter and int(node["paramtype"]) < _FIRST_DERIVED_TYPE:
+            type = "opaque"
         return TypedExpr(type, f"?{number}", parameter=number - 1) if type and node["paramkind"] == "0" else None
 
     def _relabel(self, node: Node) -> TypedExpr | None:

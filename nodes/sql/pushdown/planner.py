@@ -129,7 +129,7 @@ WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}  # Postg
 FOR_NO_KEY_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
 
 
-class _Select:
+class Select:
     """Translates the clauses over the table's rows or, if it `is_merged`, over the partial groups of the shards."""
 
     def __init__(self, scope: Scope, query: Node, is_merged: bool = False) -> None:
@@ -138,6 +138,7 @@ class _Select:
         self.distinct: list[str] = []  # the arguments of DISTINCT aggregates become d0, d1, …
         self._aggregates = 0
         self._rows = Scope(scope.names, scope.table, scope.parameters)
+        self._rows.joined = scope.joined
         self._group_source = str(len(query["rtable"] or ())) if query["hasGroupRTE"] == "true" else ""
         self.keys = (
             [self._rows.translate(key) for key in query["rtable"][-1]["groupexprs"]] if self._group_source else []
@@ -222,7 +223,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     condition, equalities = where(scope, query["jointree"]["quals"])
     bounds = _bounds(scope, query, pool)
     limits = f" LIMIT ?{pool.first + 1} OFFSET ?{pool.first + 2}" if bounds else ""
-    select = _Select(scope, query)
+    select = Select(scope, query)
     tail = condition + select.groups() + select.sorts() + limits
     if table is None:
         whole = shard_sql(select.select_list() + tail)
@@ -246,14 +247,14 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     whole = _table_query(table, select.select_list(*keys), tail, condition)
     plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
     if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
-        _merge_groups(plan, table, _Select(scope, query, is_merged=True), condition, limits)
+        _merge_groups(plan, table, Select(scope, query, is_merged=True), condition, limits)
     elif select.order or bounds or query["distinctClause"]:
         _merge_rows(plan, table, select, condition, limits, keys)
     return plan
 
 
 def _merge_rows(
-    plan: SearchPlan, table: schema.TableDef, select: _Select, condition: str, limits: str, keys: list[str]
+    plan: SearchPlan, table: schema.TableDef, select: Select, condition: str, limits: str, keys: list[str]
 ) -> None:
     head = select.select_list(*[key for key, _ in select.order], *keys)
     tail = condition + select.groups() + (select.sorts() + limits if limits else "")
@@ -263,7 +264,7 @@ def _merge_rows(
     plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{by}{limits}")
 
 
-def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: _Select, condition: str, limits: str) -> None:
+def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, condition: str, limits: str) -> None:
     partials = merged.partials or ["count(*)"]
     distinct = [f"coalesce({each}, NULL)" for each in merged.distinct]
     head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials])
@@ -314,8 +315,7 @@ def plan_pushdown(
     """`table` is the first entry of the query's range table. Raises Untranslatable if the shards cannot run it."""
     kind, sources = KINDS[query["commandType"]], query["rtable"] or []
     others = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == "insert" else GROUP}
-    is_plain = not any(query[flag] == "true" for flag in _FLAGS) and not any(query[name] for name in _CLAUSES)
-    if not is_plain or others or query["limitOption"] == "1":
+    if not is_plain(query) or others:
         raise Untranslatable
     if sources and (table is None or table.kind != schema.TABLE or sources[0]["tablesample"]):
         raise Untranslatable
@@ -325,7 +325,7 @@ def plan_pushdown(
     assert table is not None, "a write has a table"
     result = [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]
     returning = f" RETURNING {', '.join(result)}" if result else ""
-    if kind != "delete" and (_is_checked_by_postgres(table, names.times.zone) or may_exceed_page(table)):
+    if kind != "delete" and (is_checked_by_postgres(table, names.times.zone) or may_exceed_page(table)):
         raise Untranslatable
     if kind == "insert":
         # A domain also validates the NULL of an omitted column, which the tree does not show.
@@ -336,7 +336,13 @@ def plan_pushdown(
     return _change(scope, query, table, entries, returning)
 
 
-def _is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
+def is_plain(query: Node) -> bool:
+    """Returns whether the query has only clauses that can be translated."""
+    has_others = any(query[flag] == "true" for flag in _FLAGS) or any(query[name] for name in _CLAUSES)
+    return not has_others and query["limitOption"] != "1"
+
+
+def is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
     """The engine evaluates checks in UTC, and an older entry may have one that depends on the zone."""
     zoned = [column.sql for column in table.columns if zone and column.type == schema.TIMESTAMPTZ]
     if any(name in check.expression for name in zoned for check in table.checks):
@@ -375,7 +381,7 @@ def _may_make_long_key(table: schema.TableDef, changes: dict[int, TypedExpr]) ->
 
 def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog, returning: str) -> SearchPlan:
     condition, equalities = where(scope, query["jointree"]["quals"])
-    changes = _targets(scope, query, table)
+    changes = targets_of(scope, query, table)
     if KINDS[query["commandType"]] == "delete":
         _refuse_dependents(entries, table, list(range(len(table.columns))), as_child=False)
         head = f"DELETE FROM {table.physical}"
@@ -392,7 +398,7 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
     return SearchPlan(table, key_route, pool.constants, whole, whole)
 
 
-def _targets(scope: Scope, query: Node, table: schema.TableDef) -> dict[int, TypedExpr]:
+def targets_of(scope: Scope, query: Node, table: schema.TableDef) -> dict[int, TypedExpr]:
     """Returns the new value of each column. PostgreSQL has added the defaults and the casts."""
     visible = table.visible
     return {visible[int(each["resno"]) - 1]: scope.translate(each["expr"]) for each in query["targetList"] or ()}
@@ -416,7 +422,7 @@ def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardS
         scope.override = lambda node, row=values: (
             scope.translate(row[int(node["varattno"]) - 1]) if node[""] == "VAR" else None
         )  # type: ignore[misc]
-        targets = _targets(scope, query, table)
+        targets = targets_of(scope, query, table)
         rows.append([place(targets.get(at, null)) for at in range(len(table.columns))])
     first = pool.first + len(pool.constants)
     rows = [[first - at - 1 if at < 0 else at for at in row] for row in rows] if computed else rows

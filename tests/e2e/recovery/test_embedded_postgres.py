@@ -30,7 +30,7 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import ExpectationFailed, StoreError, TooLarge
 
-JOIN = "SELECT count(*) FROM counters AS a JOIN counters AS b USING (id)"
+JOIN = "SELECT count(*) FROM counters AS a FULL JOIN counters AS b USING (id)"  # only PostgreSQL has this join
 LONG = "SELECT sum(n) FROM generate_series(1, 100000) AS n, generate_series(1, 100000) AS m"
 GATHERED_WRITE = "UPDATE counters SET value = value + 1 WHERE id = (SELECT min(id) FROM counters)"
 

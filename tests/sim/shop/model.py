@@ -122,6 +122,9 @@ def _move_order(state: SerialState, id: int, owner: int) -> StepResult:
     return [], 1
 
 
+step("save_order", "UPDATE orders SET owner = $2, total = total WHERE id = $1")(_move_order)  # it sets every column
+
+
 @step("delete_owner", "DELETE FROM owners WHERE id = $1")
 def _delete_owner(state: SerialState, id: int) -> StepResult:
     for order in rows_with(state, "orders", id):

@@ -58,7 +58,8 @@ class ShopMix:
         """An owner leaves while orders come, and returns."""
         rng, owner = self.rng, self.rng.randrange(OWNERS)
         orders: list[Steps] = [
-            [(rng.choice(("order", "move_order")), [rng.randrange(ORDERS + 4), owner])] for _ in range(3)
+            [(rng.choice(("order", "order", "move_order", "save_order")), [rng.randrange(ORDERS + 4), owner])]
+            for _ in range(3)
         ]
         return [[("delete_owner", [owner])], *orders, [("try_add_owner", [owner, rng.choice(MAILS)])]]
 

@@ -142,12 +142,15 @@ class Round:
             self._fill(table)
         elif len(self._contents[table.name]) > 80:
             self._apply(f"DELETE FROM {table.name} WHERE {table.columns[0].name} % 7 IS DISTINCT FROM 0")
-        answer = self._apply(*gen.finish(WriteGenerator(gen, table, self._contents).statement()))
+        answer = self._apply(*gen.finish(self._write_sql(gen, table)))
         if not answer.error or self._databases.ours.transaction is None:
             is_parent = any(key.parent == table.name for each in self._base_tables() for key in each.references)
             self._compare_contents(self._base_tables() if is_parent else [table])
             self._search_indexes(table, int(answer.row_count > 0))
         return self._count("write", answer)
+
+    def _write_sql(self, gen: QueryGenerator, table: Table) -> str:
+        return WriteGenerator(gen, table, self._contents).statement()
 
     def _change(self) -> None:
         self._count("change", self._define(self._schemas.change(*self._rng.choices(self._base_tables(), k=2))))

@@ -25,6 +25,7 @@ from nodes.core.txn.messages import (
     COMMIT,
     CONFIRM,
     ENDED,
+    FAILED,
     NOT_LEADER,
     PREPARE,
     WOUNDED,
@@ -147,7 +148,7 @@ class Attempt:
     `validate(rows, callback)` checks all rows before the commit is proposed. It passes to its callback, at once or
     later, a Refused (`expect_rows` across shards), a KeyBinding (the commit group is then a coordinator group even for
     one shard), or None. An interactive transaction passes its final step for each shard in `last`, and `read_only` if
-    it never wrote.
+    it never wrote. If it `orders_errors`, a statement that fails on several shards gets the error of the first part.
     """
 
     def __init__(
@@ -177,6 +178,8 @@ class Attempt:
             shard: _ShardRequest(fragments, last.get(shard, FinalStep())) for shard, fragments in parts.items()
         }
         self._finish = COMMIT if self.commit_group in parts else CONFIRM if read_only else PREPARE
+        self.orders_errors = False
+        self._failures: dict[str, Refused] = {}  # of shards whose error counts once the earlier parts have voted
         self._seen_ts = 0
         self._decide_sent_to = 0
         self._decide_sent_at = 0
@@ -204,6 +207,8 @@ class Attempt:
         pending = self._pending_shards()
         if not pending:
             self._validate(self._rows(), self._on_validated)
+        elif pending[0] in self._failures:
+            self._abort(self._failures[pending[0]])
         elif pending == [CATALOG]:
             self._send_execute(CATALOG)
 
@@ -227,6 +232,9 @@ class Attempt:
         self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
         if message.expired:
             self._end(Unknown(OUTCOME_EXPIRED))
+            return
+        if message.cause == FAILED and self.orders_errors and message.shard != self._pending_shards()[0]:
+            self._failures[message.shard] = message
             return
         if message.cause != NOT_LEADER:
             self._abort(message)

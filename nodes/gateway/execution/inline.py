@@ -1,0 +1,203 @@
+"""Runs the inline plan of a gathered statement, which needs no worker process (docs/architecture/8-sql.md).
+
+*Invariant*: a method that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+
+from nodes.core.txn.gateway.session import DONE
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.sequences import SequenceRanges
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import Fetched, ShardReads, plan_check
+from nodes.gateway.execution.statements import Rows, decoded, try_inline
+from nodes.postgres.evaluation import GatherResult
+from nodes.sql.gather import rows
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.inline import evaluation
+from nodes.sql.inline.evaluation import NeedsPostgres, RowUpdate, Writes
+from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.schema import DEFERRED, ForeignKeyDef, Fragment, ShardRows
+from nodes.sql.time_budget import length_of
+from nodes.storage.merge import merge
+from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
+from txstore.protocol.requests import Result
+
+SAVEPOINT = "inline".ljust(64)  # no client can use so long a name
+BUSY_MS = 100  # other one-shot requests release their locks sooner
+UNIQUE_VIOLATION = "23505"
+_VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")  # classes of SQLSTATEs; "02" is a guard's `expect_rows`
+
+
+class InlineExecutor:
+    def __init__(
+        self, gateway: Services, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
+    ) -> None:
+        self._gateway = gateway
+        self._context = context
+        self._bound = bound
+        self._gathered = gathered
+        self._inline_plan = None if bound.is_explained or gathered.is_restore else gathered.plan.inline
+        self._size = length_of(gathered.values)
+
+    def select(self, scans: dict[int, Fetched]) -> GatherResult | None:
+        plan, inline = self._gathered.plan, self._inline_plan
+        if not isinstance(inline, InlineSelect):
+            return None
+        packed: list[list[bytes]] = [[] for _ in plan.tables]
+        for at, fetched in scans.items():
+            packed[plan.scans[at].table] += fetched.packed
+        size = self._size + sum([each.size for each in scans.values()])
+        found = try_inline(size, partial(evaluation.select, self._gathered, inline, packed))
+        return None if found is None else self._result(found, len(found), [])
+
+    def _result(self, returned: list[rows.Row], count: int, checks: list[ConstraintCheck]) -> GatherResult:
+        result = merge(self._bound, {0: ShardRows(returned, count)})
+        return GatherResult(msgspec.Raw(msgspec.msgpack.encode(result)), count, checks=checks)
+
+    # -- writes in steps
+
+    async def write(self, reads: ShardReads) -> GatherResult | None:
+        """Writes the rows and their index entries. The caller runs or defers the result's `checks`."""
+        access, inline = reads.access, self._inline_plan
+        if not isinstance(access, LockingAccess) or not isinstance(inline, (InlineInsert, InlineUpdate)):
+            return None
+        try:
+            with access.atomic(SAVEPOINT):
+                if isinstance(inline, InlineInsert):
+                    writes = await self._new_rows(inline, reads.deadline, self._gathered.lock_timeout_ms)
+                else:
+                    writes = await self._update_row(inline, reads)
+                if writes is None:
+                    raise NeedsPostgres("the event loop cannot evaluate it")
+                for step in writes.steps:
+                    await reads.run(step)
+                return self._result(writes.returned, len(writes.added), writes.checks)
+        except StoreError as error:
+            if access.session.state == DONE or not self._needs_postgres(error):
+                raise
+        reads.start_over()
+        return None
+
+    def _needs_postgres(self, error: StoreError) -> bool:
+        """PostgreSQL's errors have more details, but it leaves it to the shards to refuse a duplicate."""
+        if error.info.sqlstate == UNIQUE_VIOLATION:
+            return self._gathered.plan.resolves_conflicts
+        return isinstance(error, NeedsPostgres) or error.info.sqlstate.startswith(_VALUE_ERRORS)
+
+    async def _new_rows(self, inline: InlineInsert, deadline: int, lock_timeout_ms: int) -> Writes | None:
+        gateway, gathered = self._gateway, self._gathered
+        limited = msgspec.structs.replace(gathered, lock_timeout_ms=lock_timeout_ms)
+        ranges = SequenceRanges(gateway.sequences, limited, deadline, False)
+        await ranges.begin(None, self._context)
+        gathered.drawn = ranges.starts
+        seed = gateway.statements.seed()
+        return try_inline(self._size, partial(evaluation.insert, self._context, gathered, inline, seed))
+
+    def _row_update(self, inline: InlineUpdate) -> RowUpdate | None:
+        return try_inline(self._size, partial(RowUpdate, self._context, self._gathered, inline))
+
+    async def _update_row(self, inline: InlineUpdate, reads: ShardReads) -> Writes | None:
+        if (update := self._row_update(inline)) is None:
+            return None
+        found = (await reads.run({update.shard: update.with_versions()}))[update.shard]
+        old, new = found[-2].rows, found[-1].rows
+        return try_inline(sum(map(length_of, old + new)), partial(update.consequences, old, new))
+
+    # -- writes in one round
+
+    async def single_round(self, deadline: int) -> SingleRound | None:
+        """Returns None if the statement needs steps, even as the only one of its transaction."""
+        bound, inline = self._bound, self._inline_plan
+        if isinstance(inline, InlineUpdate) and inline.tries_one_round:
+            if (update := self._row_update(inline)) is None:
+                return None
+            return SingleRound(bound, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
+        if not isinstance(inline, InlineInsert) or self._gathered.plan.resolves_conflicts:
+            return None
+        try:  # the request has no id yet by which its client could cancel a long wait for a sequence
+            writes = await self._new_rows(inline, deadline, BUSY_MS)
+        except LockNotAvailable:
+            return None
+        if writes is None or len(writes.steps) != 1 or bound.expect_rows not in (-1, inline.count):
+            return None
+        parts = writes.steps[0]
+        next(iter(parts.values())).append(plan_check([(id, version) for _, id, version in self._gathered.entries]))
+        found = SingleRound(bound, parts, writes)
+        checks = sorted(writes.checks, key=lambda check: check.timing == DEFERRED)
+        return found if all(found.add_check(each) for each in checks) else None
+
+
+class SingleRound:
+    """Holds the `parts` with which one attempt runs and commits an INSERT of these `writes`, or else an UPDATE."""
+
+    def __init__(self, bound: BoundStatement, parts: FragmentsByShard, writes: Writes | None) -> None:
+        self.parts = parts
+        self._bound = bound
+        self._writes = writes
+        self._checks: list[tuple[ConstraintCheck, list[tuple[str, int]]]] = []  # with the places of their fragments
+
+    def add_check(self, check: ConstraintCheck) -> bool:
+        """Adds the read of the parents, which follows the writes. Returns False if it needs another round."""
+        key = check.constraint.detail
+        if not isinstance(key, ForeignKeyDef) or set(key.parent_columns) != set(check.parent.table.primary_key):
+            return False
+        step = check.run()
+        if step is None or step[1].index is not None:
+            return False
+        places = []
+        for shard, fragments in step[1].parts.items():
+            part = self.parts.setdefault(shard, [])
+            places += [(shard, len(part) + at) for at in range(len(fragments))]
+            part += fragments
+        self._checks.append((step[0], places))
+        return True
+
+    @property
+    def needs_votes(self) -> bool:
+        """A shard must not commit by itself before the gateway has seen the parents."""
+        return len(self.parts) > 1 or bool(self._checks)
+
+    def accesses(self) -> list[tuple[int, Fragment]]:
+        """Returns the writes and the reads of parents, each with its shard's number, for the statistics."""
+        fragments = [(int(shard[1:]), each) for shard, part in self.parts.items() for each in part]
+        return fragments[-1:] if self._writes is None else fragments
+
+    def lock_timeout_ms(self, wanted_ms: int) -> int:
+        """While one shard waits for a lock, the prepared ones block snapshot reads. Steps wait without doing that."""
+        return min(wanted_ms or BUSY_MS, BUSY_MS) if self.needs_votes else wanted_ms
+
+    def needs_steps(self, error: ErrorInfo) -> bool:
+        """Returns whether the attempt's error is not the statement's."""
+        if error.sqlstate == LockNotAvailable.sqlstate:
+            return self.needs_votes
+        return self._writes is None and error.sqlstate.startswith(_VALUE_ERRORS)
+
+    def result(self, found: Rows) -> Result:
+        """Raises ConstraintViolation if a parent is missing."""
+        writes = self._writes
+        if writes is None:
+            returned = decoded(found[next(iter(self.parts))])[-1]
+        else:
+            returned = ShardRows(writes.returned, len(writes.added))
+            for check, places in self._checks:
+                parents = [row[1] for shard, at in places for row in decoded(found[shard])[at].rows]
+                _verify_parents(check, parents, writes.added)
+        self._bound.row_count = returned.row_count
+        return merge(self._bound, {0: returned})
+
+
+def _verify_parents(check: ConstraintCheck, parents: list[bytes], children: list[rows.Row]) -> None:
+    """If a parent is missing, the check asks for its children, which are among the new rows."""
+    if (step := msgspec.structs.replace(check, found=parents).run()) is not None:
+        try:
+            msgspec.structs.replace(step[0], found=[rows.pack(children)]).run()
+        except StoreError as error:
+            error.info.statement = -1 if check.timing == DEFERRED else 0
+            raise
+        raise StoreError("the check of a foreign key has not ended; nothing happened")

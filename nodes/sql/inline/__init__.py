@@ -1,0 +1,1 @@
+"""Evaluates common gathered statements on the event loop, without a worker process or PostgreSQL."""

@@ -1,0 +1,236 @@
+"""Evaluates inline plans in an in-memory SQLite database, within the time budget of the event loop.
+
+*Invariant*: nothing here has an effect or reports an error to a client. After any of the `FALLBACKS`, PostgreSQL
+evaluates the statement instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cache
+
+import apsw
+
+from nodes.sql import sequences
+from nodes.sql.binding import MAX_KEY_BYTES, KeyRouter
+from nodes.sql.gather import changes, indexes, rows
+from nodes.sql.gather.changes import TableDelta
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import GatherPlan, GatherStatement, InlineInsert, InlineSelect, InlineUpdate, ShardSql
+from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
+from nodes.sql.values import functions, jsonb, types
+from txstore.errors import StoreError
+from txstore.protocol.requests import Value
+
+MAX_ROWS, MAX_ENTRIES = 500, 250  # that a statement has gathered, and that it writes together with its rows
+MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
+PROGRESS_STEPS = 500
+
+
+class NeedsPostgres(StoreError):
+    """Only PostgreSQL can evaluate the statement with these values. No client sees this error."""
+
+
+FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError)
+
+
+@cache
+def _connection() -> apsw.Connection:
+    """A merge creates a table each time, after which a shared connection would prepare all statements again."""
+    connection = apsw.Connection(":memory:", statementcachesize=256)
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
+    connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
+    connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_RESULT_BYTES)
+    connection.pragma("temp_store", "MEMORY")
+    functions.register(connection, LOOP_BUDGET)
+    return connection
+
+
+def _query(sql: ShardSql, values: list[Value]) -> list[Row]:
+    connection, found, size = _connection(), [], 0
+    cursor = connection.cursor()
+    connection.set_progress_handler(LOOP_BUDGET.is_exhausted, PROGRESS_STEPS)
+    try:
+        for row in cursor.execute(sql.current, tuple(values[: sql.values])):
+            found.append(list(row))
+            size += length_of(row)
+            if size > MAX_RESULT_BYTES or len(found) * len(row) > MAX_RESULT_VALUES:
+                raise BudgetExceeded
+    finally:
+        connection.set_progress_handler(None)
+        cursor.close(True)
+    return found
+
+
+def _parameters(gathered: GatherStatement) -> list[Value]:
+    """Returns the values as the engine stores them."""
+    values = list(gathered.values)
+    for at, type in enumerate(gathered.plan.parameters):
+        if values[at] is not None and type not in types.NATIVE.values():
+            values[at] = jsonb.normalized(values[at]) if type == "JSONB" else None
+            if values[at] is None:
+                raise NeedsPostgres("the engine cannot read a parameter")
+    return values
+
+
+# -- SELECT
+
+
+def scratch_table(at: int, table: TableDef) -> str:
+    """Names the table for the rows of a plan's table `at`. All plans share few of them, whose columns are c0, c1, …"""
+    return f"rows{at}_{_width(table)}"
+
+
+def _width(table: TableDef) -> int:
+    return 1 << len(table.columns).bit_length()
+
+
+@cache
+def _columns(count: int) -> str:
+    return ", ".join([f"c{at}" for at in range(count)])
+
+
+@cache
+def _create(name: str, width: int) -> None:
+    _connection().execute(f"CREATE TABLE {name} ({_columns(width)})")
+
+
+def select(gathered: GatherStatement, inline: InlineSelect, packed: list[PackedRows]) -> list[Row]:
+    """Returns the result over the `packed` rows of each table."""
+    connection, tables = _connection(), [each.table for each in gathered.plan.tables]
+    if sum(map(rows.max_count, packed)) > MAX_ROWS:
+        raise BudgetExceeded
+    for at, table in enumerate(tables):
+        _create(scratch_table(at, table), _width(table))
+    connection.execute("BEGIN")
+    try:
+        for at, table in enumerate(tables):
+            count = len(table.columns)
+            sql = f"INSERT INTO {scratch_table(at, table)} ({_columns(count)}) VALUES ({','.join('?' * count)})"
+            connection.executemany(sql, map(tuple, rows.unpack(table, packed[at])))
+        return _query(inline.query, _parameters(gathered))
+    finally:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+
+
+# -- writes
+
+
+class Writes:
+    """Holds the `steps` and then the `checks` that follow from a change of rows, and the `returned` rows."""
+
+    def __init__(self, context: ReadContext, plan: GatherPlan, change: TableDelta, pending: list[TableDelta]) -> None:
+        """`pending` lists what has yet to be written."""
+        deltas = {each.id: TableDelta(each) for at in plan.written for each in plan.tables[at].indexes}
+        self.steps: list[FragmentsByShard] = changes.steps(context, pending)
+        self.checks: list[ConstraintCheck] = changes.checks(context, plan, {**deltas, change.table.id: change})
+        self.added = change.added
+        self.returned: list[Row] = []
+
+
+def insert(context: ReadContext, gathered: GatherStatement, inline: InlineInsert, seed: bytes) -> Writes:
+    """The values of the sequences must have been `drawn`. Hidden keys begin with `seed`."""
+    stored = gathered.plan.tables[gathered.plan.written[0]]
+    table, width = stored.table, len(stored.table.columns)
+    found = _query(inline.query, _parameters(gathered) + _drawn_values(gathered, inline.draws))
+    if len(found) < inline.count or len(found) * (1 + len(stored.indexes)) > MAX_ENTRIES:
+        raise NeedsPostgres("a row violates a constraint, or there are too many")
+    change = TableDelta(table, added=[row[:width] for row in found])
+    for at, row in enumerate(change.added if table.has_hidden_key else ()):
+        row[table.primary_key[0]] = seed + at.to_bytes(3, "big")
+    deltas = [change, *_index_deltas(change, stored.indexes, inline.sized)]
+    if any(len({rows.key_of(each.table, row) for row in each.added}) < len(found) for each in deltas):
+        raise NeedsPostgres("the rows conflict with each other")
+    writes = Writes(context, gathered.plan, change, deltas)
+    writes.returned = [row[width:] for row in found if len(row) > width]
+    if gathered.plan.resolves_conflicts:  # an existing row keeps its key, and the shard itself takes X for a new one
+        for fragment in [each for step in writes.steps for part in step.values() for each in part]:
+            fragment.locks = [Lock(each.table, each.key, "NX") if each.mode == "X" else each for each in fragment.locks]
+    return writes
+
+
+def _drawn_values(gathered: GatherStatement, draws: list[int]) -> list[Value]:
+    states, values = list(gathered.drawn), []
+    for at in draws:
+        sequence, before = gathered.plan.sequences[at][0], states[at]
+        states[at], limits = sequences.after(sequence, before, 1), sequences.definition_of(sequence)
+        if states[at] == before or not limits.min_value <= before.last_value <= limits.max_value:
+            raise NeedsPostgres("the sequence has reached its limit")
+        values.append(states[at].last_value)
+    return values
+
+
+def _index_deltas(change: TableDelta, plain: Iterable[TableDef], sized: Sequence[int]) -> list[TableDelta]:
+    for row in change.added:
+        if length_of([row[at].encode() if isinstance(row[at], str) else row[at] for at in sized]) > MAX_KEY_BYTES:
+            raise NeedsPostgres("an index may refuse so long a key")
+    found = []
+    for index in plain:
+        keys = indexes.detail_of(index).keys
+        old, new = (
+            [indexes.entry(index, [row[key.column] for key in keys], rows.key_of(change.table, row)) for row in side]
+            for side in (change.removed, change.added)
+        )
+        found += [TableDelta(index, old, new)] if old != new else []
+    return found
+
+
+class RowUpdate:
+    """Builds the fragments of an inline UPDATE. They all run on the row's `shard`, under the lock of the UPDATE."""
+
+    def __init__(self, context: ReadContext, gathered: GatherStatement, inline: InlineUpdate) -> None:
+        self._context = context
+        self._plan = gathered.plan
+        self._inline = inline
+        self._stored = gathered.plan.tables[gathered.plan.written[0]]
+        self._values = _parameters(gathered)
+        if inline.folded.current:
+            _query(ShardSql(f"SELECT {inline.folded.current}", values=inline.folded.values), self._values)
+        router = KeyRouter(self._stored.table, inline.route)
+        ((shard, self._locks),) = router.targets(self._values + inline.constants, context.shards).items()
+        self.shard = f"s{shard}"
+
+    def if_only_row_changes(self, expect_rows: int) -> list[Fragment]:
+        """These fail if an index or a foreign key is affected. The last one is the UPDATE."""
+        update = self._fragment(self._inline.update, ShardSql(), writes=True)
+        update.expect_rows = expect_rows
+        return [*self._refuse_if(self._inline.indexed_changes), update]
+
+    def with_versions(self) -> list[Fragment]:
+        """These fail if an opaque column changes. The last two return the old and the new row, for `consequences`."""
+        inline = self._inline
+        old = self._fragment(ShardSql(f"SELECT {inline.tracked} FROM {self._stored.table.physical}"), ShardSql())
+        new = self._fragment(inline.update, ShardSql(f" RETURNING {inline.tracked}"), writes=True)
+        return [*self._refuse_if(inline.opaque_changes), old, new]
+
+    def consequences(self, old: list[Row], new: list[Row]) -> Writes:
+        change, plain = (
+            TableDelta(self._stored.table, old, new),
+            [self._stored.indexes[at] for at in self._inline.indexes],
+        )
+        return Writes(self._context, self._plan, change, _index_deltas(change, plain, self._inline.sized))
+
+    def _refuse_if(self, test: ShardSql) -> list[Fragment]:
+        if not test.current:
+            return []
+        head = ShardSql(f"SELECT 1 FROM {self._stored.table.physical}")
+        guard = self._fragment(head, ShardSql(f" AND {test.current}", values=test.values))
+        guard.expect_rows = 0
+        return [guard]
+
+    def _fragment(self, head: ShardSql, tail: ShardSql, writes: bool = False) -> Fragment:
+        table, where, start = self._stored.table, self._inline.condition, len(head.current)
+        return Fragment(
+            self._context.statement,
+            head.current + where.current + tail.current,
+            self._values[: max(head.values, where.values, tail.values)],
+            [(table.id, table.version)],
+            self._locks,
+            writes,
+            point=True,
+            condition=(start, start + len(where.current)),
+        )

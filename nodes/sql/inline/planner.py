@@ -1,0 +1,221 @@
+"""Plans how the event loop evaluates a gathered statement itself (docs/architecture/8-sql.md).
+
+It uses the translation of pushdown, so it knows no further operator or function. Each `plan_…` raises Untranslatable
+unless the statement has its shape.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+from nodes.sql import tree
+from nodes.sql.gather import indexes
+from nodes.sql.gather.planner import sequence_in
+from nodes.sql.inline.evaluation import scratch_table
+from nodes.sql.plan import GatherPlan, IndexedTable, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.pushdown import planner as pushdown
+from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
+from nodes.sql.schema import BIGINT, IMMEDIATE, TableDef
+from nodes.sql.tree import Node
+from nodes.sql.values import types
+
+MAX_TABLES, MAX_INSERTED_ROWS = 12, 50
+MAX_CHARACTERS = 10_000  # SQLite cannot be interrupted while it prepares a text
+
+_JOIN = "2"  # PostgreSQL's RTEKind
+_JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}
+_DO_NOTHING = "1"  # PostgreSQL's OnConflictAction
+
+
+class IndexedColumns(NamedTuple):
+    """Holds positions of columns. An index may refuse the `sized` ones only for their length. Only PostgreSQL can
+    validate the `opaque` ones, or compute their index entries."""
+
+    sized: set[int]
+    opaque: set[int]
+
+
+class InlinePlanner:
+    """`entry_of` is as in `GatherPlanner`."""
+
+    def __init__(
+        self, query: Node, plan: GatherPlan, entry_of: Callable[[str], TableDef | None], names: OidResolver
+    ) -> None:
+        self._query = query
+        self._plan = plan
+        self._entry_of = entry_of
+        self._names = names
+        self._draws: list[int] = []  # see `InlineInsert`
+
+    def _position(self, id: str, entries: list[TableDef]) -> int:
+        entry, ids = self._entry_of(id), [each.id for each in entries]
+        if entry is None or entry.id not in ids:
+            raise Untranslatable
+        return ids.index(entry.id)
+
+    # -- SELECT
+
+    def plan_select(self) -> InlineSelect:
+        """Takes inner and left joins of tables."""
+        query, plan = self._query, self._plan
+        if not pushdown.is_plain(query) or plan.skip_locked_scans or plan.sequences:
+            raise Untranslatable
+        scope = Scope(self._names, None, len(plan.parameters), source="")
+        tables = self._add_tables(scope)
+        sources = ", ".join([_from_item(scope, each, tables) for each in query["jointree"]["fromlist"]])
+        condition, select = pushdown.where(scope, query["jointree"]["quals"])[0], pushdown.Select(scope, query)
+        if not select.is_grouped:  # ties come in the order of the keys, in which PostgreSQL would get the rows
+            select.order += [(f"r{number}.rowid", "") for number in tables]
+        sql = f"{select.select_list()} FROM {sources}{condition}{select.groups()}{select.sorts()}"
+        for keyword, node, default in (("LIMIT", query["limitCount"], -1), ("OFFSET", query["limitOffset"], 0)):
+            # The engine refuses NULL here, so that PostgreSQL gets to report a negative value.
+            sql += f" {keyword} {f'nullif(max({scope.translate(node).sql}, -1), -1)' if node else default}"
+        return InlineSelect(shard_sql(_short(sql)))
+
+    def _add_tables(self, scope: Scope) -> dict[str, str]:
+        """Returns the scratch table of each range table entry, by its number."""
+        found, tables = {}, [each.table for each in self._plan.tables]
+        for number, source in enumerate(self._query["rtable"] or (), 1):
+            if source["rtekind"] in (_JOIN, pushdown.GROUP):
+                continue
+            if source["rtekind"] != pushdown.RELATION or source["tablesample"]:
+                raise Untranslatable
+            at = self._position(source["relid"], tables)
+            found[str(number)] = scratch_table(at, tables[at])
+            scope.joined[str(number)] = [
+                TypedExpr(tables[at].columns[each].type, f"r{number}.c{each}", uses_row=True)
+                for each in tables[at].visible
+            ]
+        if not 0 < len(found) <= MAX_TABLES:
+            raise Untranslatable
+        return found
+
+    # -- writes
+
+    def _write_scope(self, indexed: IndexedColumns) -> tuple[IndexedTable, Scope, set[int]]:
+        """Returns the written table, the scope of its expressions, and all its opaque columns."""
+        query, plan = self._query, self._plan
+        stored = plan.tables[plan.written[0]]
+        table, scope = stored.table, Scope(self._names, stored.table, len(plan.parameters))
+        if not pushdown.is_plain({**query, "onConflict": None}) or any(each.job_id for each in stored.indexes):
+            raise Untranslatable
+        scope.takes_any_parameter = True
+        opaque = indexed.opaque | {at for at in indexed.sized if table.columns[at].type not in types.NATIVE.values()}
+        opaque |= {at for each in stored.indexes if not _is_plain(each) for at in indexes.detail_of(each).columns}
+        return stored, scope, opaque
+
+    def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> InlineInsert:
+        """Takes VALUES, also with an ON CONFLICT DO NOTHING that has no target. `table` includes its checks."""
+        query, (stored, scope, opaque) = self._query, self._write_scope(indexed)
+        conflict, others = query["onConflict"], query["rtable"][1:]
+        if conflict and (
+            conflict["action"] != _DO_NOTHING or conflict["arbiterElems"] or conflict["constraint"] != "0"
+        ):
+            raise Untranslatable
+        if opaque or not all(map(_is_plain, stored.indexes)) or any(o["rtekind"] != pushdown.VALUES for o in others):
+            raise Untranslatable
+        lists = others[0]["values_lists"] if others else [[]]
+        if len(lists) > MAX_INSERTED_ROWS:
+            raise Untranslatable
+        outputs = ["*", *(scope.translate(each["expr"]).sql for each in query["returningList"] or ())]
+        rows = ", ".join([self._row(scope, table, values) for values in lists])
+        if Counter(self._draws) != {at: count for at, (_, count) in enumerate(self._plan.sequences)}:
+            raise Untranslatable  # a call of nextval may depend on a condition
+        required = [at for at in table.visible if table.columns[at].not_null or at in table.primary_key]
+        rules = [f"{table.columns[at].sql} IS NOT NULL" for at in required]
+        rules += [f"({each.expression}) IS NOT 0" for each in table.checks]
+        sql = f"WITH added ({', '.join([each.sql for each in table.columns])}) AS MATERIALIZED (VALUES {rows})"
+        sql += f" SELECT {', '.join(outputs)} FROM added WHERE {joined('AND', rules or ['1'])}"
+        return InlineInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized))
+
+    def _row(self, scope: Scope, table: TableDef, values: list[Node]) -> str:
+        before = len(self._draws)
+        scope.override = lambda node: (
+            scope.translate(values[int(node["varattno"]) - 1]) if node[""] == "VAR" else self._draw(node)
+        )
+        targets = pushdown.targets_of(scope, self._query, table)
+        if len(set(self._draws[before:])) < len(self._draws[before:]):
+            raise Untranslatable  # only PostgreSQL knows which column draws first
+        # The plus sign keeps the engine from converting a column to the type of a cast.
+        return (
+            f"({', '.join([f'+{targets[at].sql}' if at in targets else 'NULL' for at in range(len(table.columns))])})"
+        )
+
+    def _draw(self, node: Node) -> TypedExpr | None:
+        if not (id := sequence_in(node, self._names)):
+            return None
+        self._draws.append(self._position(id, [each for each, _ in self._plan.sequences]))
+        type = types.NATIVE[int(node["typeId"])] if "typeId" in node else BIGINT
+        number = len(self._plan.parameters) + 1 + len(self._draws)
+        return TypedExpr(type, f"pg_int{types.BITS[type] // 8}(?{number})", may_fail=True)
+
+    def plan_update(self, indexed: IndexedColumns) -> InlineUpdate:
+        """Takes an UPDATE of one row by its key, which returns nothing."""
+        query, plan, (stored, scope, opaque) = self._query, self._plan, self._write_scope(indexed)
+        if len(query["rtable"]) > 1 or query["returningList"]:
+            raise Untranslatable
+        table, pool = stored.table, pushdown.ConstantPool(scope.parameters)
+        condition, equalities = pushdown.where(scope, query["jointree"]["quals"])
+        changes = pushdown.targets_of(scope, query, table)
+        opaque |= {
+            at for each in plan.references if each.parent == plan.written[0] for at in each.detail.parent_columns
+        }
+        if any(len(equalities.get(at, ())) != 1 or at in changes for at in table.primary_key):
+            raise Untranslatable
+        if any(table.columns[at].type in types.FLOATS for at in opaque & changes.keys()):
+            raise Untranslatable  # the engine does not notice that 0 becomes -0
+        tracked = {at for each in plan.references if each.child == plan.written[0] for at in each.detail.columns}
+        tracked |= indexed.sized
+        columns = ", ".join([each.sql if at in tracked else "NULL" for at, each in enumerate(table.columns)])
+        assignments = ", ".join([f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items()])
+        is_save = len(changes) + len(table.primary_key) == len(table.visible)
+        return InlineUpdate(
+            route=pushdown.route(table, equalities, pool, writes=True, changed=list(changes)),
+            constants=pool.constants,
+            condition=shard_sql(_short(condition)),
+            update=shard_sql(_short(f"UPDATE {table.physical} SET {assignments}")),
+            folded=shard_sql(_short(self._folded(scope))),
+            tracked=columns,
+            opaque_changes=shard_sql(_any_change(table, changes, opaque)),
+            indexed_changes=shard_sql(_any_change(table, changes, opaque | tracked)),
+            indexes=[at for at, each in enumerate(stored.indexes) if _is_plain(each)],
+            sized=sorted(indexed.sized),
+            tries_one_round=is_save or changes.keys().isdisjoint(opaque | tracked),
+        )
+
+    def _folded(self, scope: Scope) -> str:
+        """Lists the calls that PostgreSQL evaluates even if it finds no row."""
+        nodes = tree.walk([self._query["targetList"], self._query["jointree"]])
+        calls = [each for each in nodes if each[""] in ("FUNCEXPR", "OPEXPR")]
+        items = [scope.translate(each) for each in calls if all(part[""] != "VAR" for part in tree.walk(each))]
+        return ", ".join([item.sql for item in items if item.may_fail])
+
+
+def _from_item(scope: Scope, node: Node, tables: dict[str, str]) -> str:
+    if node[""] == "RANGETBLREF":
+        return f"{tables[node['rtindex']]} AS r{node['rtindex']}"
+    if node["jointype"] not in _JOIN_TYPES or node["rarg"][""] != "RANGETBLREF":
+        raise Untranslatable
+    left, right = (_from_item(scope, node[side], tables) for side in ("larg", "rarg"))
+    condition = scope.translate(node["quals"]).sql if node["quals"] else "1"
+    return f"{left} {_JOIN_TYPES[node['jointype']]} {right} ON {condition}"
+
+
+def _is_plain(index: TableDef) -> bool:
+    """Returns whether every row has an entry that consists of its columns, and that needs no later check."""
+    detail = indexes.detail_of(index)
+    return all(key.column >= 0 for key in detail.keys) and not detail.condition and detail.timing == IMMEDIATE
+
+
+def _any_change(table: TableDef, changes: dict[int, TypedExpr], columns: set[int]) -> str:
+    """Returns the condition that one of these columns gets another value, or "" if none is set."""
+    tests = [f"{table.columns[at].sql} IS NOT {item.sql}" for at, item in changes.items() if at in columns]
+    return joined("OR", tests) if tests else ""
+
+
+def _short(sql: str) -> str:
+    if len(sql) > MAX_CHARACTERS:
+        raise Untranslatable
+    return sql
