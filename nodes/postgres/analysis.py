@@ -57,14 +57,14 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, i
     with client_error_positions(stmt):
         loaded = database.referenced(text.identifiers_in(stmt.sql))
         database.load(loaded)
-        plan, query = _describe(database, stmt.sql, is_qualified)
+        plan, query = describe(database, stmt.sql, is_qualified)
     refuse_physical(database, query)
     literals = time_literals(
         database.connection, stmt.sql, query, f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
     )
     if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
         stmt = stmt.edited(edits)
-        plan, query = _describe(database, stmt.sql, is_qualified)
+        plan, query = describe(database, stmt.sql, is_qualified)
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
     plan.is_explained = stmt.is_explained
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
@@ -119,7 +119,7 @@ def client_error_positions(stmt: text.StatementText) -> Iterator[None]:
         raise
 
 
-def _describe(database: EmbeddedDatabase, sql: str, is_qualified: bool) -> tuple[Plan, Node]:
+def describe(database: EmbeddedDatabase, sql: str, is_qualified: bool) -> tuple[Plan, Node]:
     connection = database.connection
     path = "SET LOCAL search_path = ''; " if is_qualified else ""
     connection.send(_PRINTING.format(time_settings_sql(database.times), path, "rewritten"))

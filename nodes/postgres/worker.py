@@ -17,10 +17,11 @@ from nodes.postgres.analysis import analyse
 from nodes.postgres.connection import PostgresConnection, PostgresLost
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.temp_files import CACHE_DATABASE, space
+from nodes.postgres.templates import make_template
 from nodes.sql.binding import Binder
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.legacy import upgrade_entry
-from nodes.sql.plan import BoundStatement, PreparedRequest
+from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import TableDef
 from txstore.errors import TooLarge
@@ -150,7 +151,7 @@ def _tables(evaluator: Evaluator, catalog_ts: int) -> dict[str, TableDef]:
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
-    """Plans a request's statements and binds their parameters."""
+    """Plans a request's statements and binds their parameters. Also makes the `templates` with these numbers."""
 
     result_type: ClassVar[Any] = PreparedRequest
 
@@ -158,6 +159,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
     shards: int
     now_us: int
     catalog_ts: int = 0
+    templates: list[int] = []
 
     def run(self, evaluator: Evaluator) -> PreparedRequest:
         plans: dict[int, msgspec.Raw] = {}
@@ -185,10 +187,21 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
         prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
         if spread := [at for at, bound in enumerate(prepared.bounds) if _spreads_values(self.statements[at], bound)]:
             statements = [replace(s, in_pages=True) if at in spread else s for at, s in enumerate(self.statements)]
-            return replace(replace(self, statements=statements).run(evaluator), plans={})
+            return replace(replace(self, statements=statements, templates=[]).run(evaluator), plans={})
         prepared.plans = plans
+        for number in [each for each in self.templates if each in plans]:
+            self._add_template(evaluator, prepared, number, firsts[key_of(self.statements[number])][1].plan)
         prepared.pack(same_plan_as if prepared.bounds else {})
         return prepared
+
+    def _add_template(self, evaluator: Evaluator, prepared: PreparedRequest, number: int, own: Plan) -> None:
+        statement = self.statements[number]
+        if len(statement.params) != len(own.parameters):
+            return
+        with suppress(Exception):  # the statement has its own plan, so not even a bug here should fail it
+            template = with_database(evaluator, 0, lambda database: make_template(database, key_of(statement), own))
+            if template is not None and len(encoded := msgspec.msgpack.encode(template)) <= MAX_CACHED_BYTES:
+                prepared.templates[number] = msgspec.Raw(encoded)
 
 
 def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:

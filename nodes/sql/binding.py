@@ -13,6 +13,7 @@ from itertools import chain, product
 from typing import Any
 
 from nodes.sql import keys
+from nodes.sql.literals import has_plain_form
 from nodes.sql.plan import (
     EXPLAIN_COLUMNS,
     BoundStatement,
@@ -30,7 +31,7 @@ from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
 from nodes.sql.values.text_format import reader
-from txstore.errors import BadRequest, ConstraintViolation, TooLarge
+from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.requests import Description, Params, Value
 
 MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks their parent in the lock tree instead
@@ -368,6 +369,20 @@ class Binder:
         bound.zone = plan.times.zone
         return bound
 
+    def takes_literals(self, texts: list[str]) -> bool:
+        """Returns whether this template may run with these values of its literals."""
+        assert self.plan.template is not None, "only a template has literals"
+        casts, count = self.plan.template.casts, len(texts)
+        if not all(map(has_plain_form, self.plan.parameters[-count:], texts)):
+            return False
+        try:
+            values = [read(text) for read, text in zip(self.arguments.readers[-count:], texts, strict=True)]
+            if casts.current:
+                evaluate(casts.current, values[: casts.values])
+        except StoreError:
+            return False
+        return True
+
     def describe(self) -> BoundStatement:
         """Returns a read that runs nothing. It waits for the newest catalog, because no shard checks its plan."""
         plan = self.plan
@@ -376,5 +391,6 @@ class Binder:
             "select", {}, MergePlan(), EXPLAIN_COLUMNS if plan.is_explained else plan.columns, -1, reads_only=True
         )
         bound.text, bound.catalog = plan.text, 0
-        bound.description = Description(plan.parameters, reads_catalogs, plan.type_ids)
+        parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters
+        bound.description = Description(parameters, reads_catalogs, plan.type_ids)
         return bound

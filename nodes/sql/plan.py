@@ -198,6 +198,14 @@ class GatherPlan(msgspec.Struct, array_like=True):
 # -- both
 
 
+class Template(msgspec.Struct, array_like=True):
+    """Says which `literals` of a text are a plan's last parameters (literals.py). `casts` computes those casts of
+    their values that may fail. PostgreSQL reports such a failure even if the statement finds no row."""
+
+    literals: list[int]
+    casts: ShardSql
+
+
 class Plan(msgspec.Struct, array_like=True):
     """Describes one statement. `kind` is "select", "insert", "update", "delete", "merge", "ddl" or "constraints".
 
@@ -220,6 +228,7 @@ class Plan(msgspec.Struct, array_like=True):
     constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
     times: TimeSettings = DEFAULT_TIMES
     type_ids: dict[int, int] = {}  # see `Description`
+    template: Template | None = None
 
 
 # -- bound statements
@@ -308,7 +317,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
 
 class PreparedRequest(msgspec.Struct, array_like=True):
     """`error` says which statement cannot run, and why. With `may_be_stale`, a newer catalog might accept it. A worker
-    process returns the `plans` that the node should keep, by the number of their statement.
+    process returns the `plans` and `templates` that the node should keep, by the number of their statement.
 
     Many statements may have the same large plan, which the node's event loop must not decode for each of them. So
     `pack` removes the repeats, and `same_plan_as` maps each such statement to the first one that has its plan."""
@@ -318,6 +327,7 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     may_be_stale: bool = False
     plans: dict[int, msgspec.Raw] = {}
     same_plan_as: dict[int, int] = {}
+    templates: dict[int, msgspec.Raw] = {}
 
     def pack(self, same_plan_as: dict[int, int]) -> None:
         self.same_plan_as = same_plan_as

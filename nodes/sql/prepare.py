@@ -6,9 +6,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_shard, invalid_cursor
 from nodes.sql.gather.planner import uses_index
+from nodes.sql.literals import SplitText
 from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
 from nodes.sql.schema import TableDef
 from nodes.sql.text import style_of
@@ -23,6 +26,9 @@ RESERVED_PREFIX = "txstore_"
 contents. Everybody may read them."""
 
 LONG_BYTES = 2 << 20
+MAX_TEMPLATE_CHARACTERS = 10_000
+# A template costs a second analysis. If this many in a row have not helped a shape, only every 32nd text gets one.
+TEMPLATE_ATTEMPTS, TEMPLATE_RETRY = 4, 32
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
@@ -49,6 +55,30 @@ def has_long_values(statement: Statement) -> bool:
     return length_of(params.values() if isinstance(params, dict) else params) > LONG_BYTES
 
 
+def _split(statement: Statement) -> SplitText | None:
+    """Returns None unless it has literals, and comes from the SQL server, whose clients put values into the text."""
+    if not (statement.as_text or statement.is_described) or statement.in_pages or statement.page is not None:
+        return None
+    if len(statement.sql) > MAX_TEMPLATE_CHARACTERS or "\0" in statement.sql or isinstance(statement.params, dict):
+        return None
+    split = SplitText(statement.sql)
+    return split if any(split.kinds) else None
+
+
+def _template_key(statement: Statement, split: SplitText, literals: int) -> PlanKey:
+    """No statement's own key has a negative style."""
+    return split.masked(literals), -1 - len(statement.params), False, statement.times, statement.is_qualified
+
+
+class _Shape:
+    """Remembers which `literals` were parameters in the last template for texts of one shape. That is only a hint for
+    computing the key. `misses` counts the texts that have found no template since one did."""
+
+    def __init__(self) -> None:
+        self.literals = 0  # a bit for each
+        self.misses = 0
+
+
 class PlanCache:
     """Keeps plans while the entries that they rely on are unchanged, and evicts the least recently used."""
 
@@ -57,6 +87,7 @@ class PlanCache:
         self._size = size
         self._free_bytes = weight
         self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
+        self._shapes: dict[int, _Shape] = {}
         self.misses = 0
 
     def count(self) -> int:
@@ -71,6 +102,47 @@ class PlanCache:
 
     def put(self, key: PlanKey, binder: Binder, size: int) -> None:
         self.misses += 1
+        self._store(key, binder, size)
+
+    def get_template(self, statement: Statement, catalog: CatalogLookup) -> tuple[Statement, Binder] | None:
+        """Also returns the statement with its literals as further parameters. May raise BudgetExceeded."""
+        split = _split(statement)
+        shape = None if split is None else self._shapes.get(split.shape())
+        if split is None or shape is None:
+            return None
+        binder = self.get(_template_key(statement, split, shape.literals), catalog)
+        if binder is None or binder.plan.template is None:
+            return None
+        values = [split.value(at) for at in binder.plan.template.literals]
+        if not binder.takes_literals(values):
+            return None
+        shape.misses = 0
+        return replace(statement, params=[*statement.params, *values]), binder
+
+    def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:
+        """Call it before a worker plans the statement. A text with parameters must miss twice, because its literals
+        seldom change."""
+        split = _split(statement)
+        if split is None or self.get(key_of(statement), catalog) is not None:
+            return False
+        shape = self._shape_of(split)
+        if self.get(_template_key(statement, split, shape.literals), catalog) is not None:
+            return False
+        shape.misses += 1
+        return (1 if statement.params else 0) < shape.misses <= TEMPLATE_ATTEMPTS or shape.misses % TEMPLATE_RETRY == 0
+
+    def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
+        assert binder.plan.template is not None, "the plan is a template"
+        split, literals = SplitText(statement.sql), sum([1 << at for at in binder.plan.template.literals])
+        self._shape_of(split).literals = literals
+        self._store(_template_key(statement, split, literals), binder, size)
+
+    def _shape_of(self, split: SplitText) -> _Shape:
+        if len(self._shapes) > self._size:
+            self._shapes.clear()
+        return self._shapes.setdefault(split.shape(), _Shape())
+
+    def _store(self, key: PlanKey, binder: Binder, size: int) -> None:
         self._free_bytes += self._plans.pop(key, (binder, 0))[1]
         if binder.plan.is_reusable:
             self._plans[key] = binder, size + len(key[0])

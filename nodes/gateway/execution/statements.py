@@ -74,12 +74,7 @@ class StatementProcessor:
         while True:
             found = None if catalog_ts else self._bind_inline(statements, now_us)
             if found is None:
-                found = await self._in_worker(
-                    PlanStatements(statements, self._host.shards, now_us, catalog_ts), user, deadline
-                )
-                found.unpack()
-                for number, plan in found.plans.items():
-                    self.plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
+                found = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts)
             if found.error is not None and LONG_KEY in found.error.detail:
                 sql = statements[found.error.statement].sql
                 statements = [replace(each, in_pages=True) if each.sql == sql else each for each in statements]
@@ -166,24 +161,51 @@ class StatementProcessor:
         done.cancellers.append(self._host.work(work, user, deadline, done.resolve))
         return done
 
+    async def _plan_in_worker(
+        self, statements: list[Statement], now_us: int, user: int, deadline: int, catalog_ts: int
+    ) -> PreparedRequest:
+        work = PlanStatements(statements, self._host.shards, now_us, catalog_ts)
+        if not catalog_ts and _characters(statements) <= MAX_CHARACTERS:
+            work.templates = [
+                at for at, each in enumerate(statements) if self.plans.wants_template(each, self._catalog)
+            ]
+        found: PreparedRequest = await self._in_worker(work, user, deadline)
+        found.unpack()
+        for number, plan in found.plans.items():
+            self.plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
+        for number, plan in found.templates.items():
+            self.plans.put_template(statements[number], Binder(_decode_plan(plan)), len(plan))
+        return found
+
     def _bind_inline(self, statements: Sequence[Statement], now_us: int) -> PreparedRequest | None:
         """Returns None if a plan is missing, or if binding takes too long for the event loop."""
-        binders: list[Binder] = []
-        characters = parameters = 0
-        for statement in statements:
-            binder = self.plans.get(key_of(statement), self._catalog)
-            if binder is None or has_long_values(statement):
-                return None
-            binders.append(binder)
-            characters += len(statement.sql)
-            parameters += len(statement.params) + (_elements(statement) if binder.has_lists else 0)
-        if characters > MAX_CHARACTERS or parameters > MAX_PARAMETERS:
+        if _characters(statements) > MAX_CHARACTERS:
             return None
         try:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-                return prepare(statements, binders.__getitem__, self._host.shards, now_us)
-        except BudgetExceeded:
+                return self._bind_cached(list(statements), now_us)
+        except Exception:  # mostly BudgetExceeded; a literal that triggers a bug must not crash the node either
             return None
+
+    def _bind_cached(self, statements: list[Statement], now_us: int) -> PreparedRequest | None:
+        binders: list[Binder] = []
+        parameters = 0
+        for number, statement in enumerate(statements):
+            binder = self.plans.get(key_of(statement), self._catalog)
+            if binder is None and (found := self.plans.get_template(statement, self._catalog)) is not None:
+                statement, binder = found
+                statements[number] = statement
+            if binder is None or has_long_values(statement):
+                return None
+            binders.append(binder)
+            parameters += len(statement.params) + (_elements(statement) if binder.has_lists else 0)
+            if parameters > MAX_PARAMETERS:
+                return None
+        return prepare(statements, binders.__getitem__, self._host.shards, now_us)
+
+
+def _characters(statements: Sequence[Statement]) -> int:
+    return sum([len(each.sql) for each in statements])
 
 
 def _elements(statement: Statement) -> int:

@@ -1,0 +1,99 @@
+"""Finds the numbers and strings in a statement's text, so that texts which differ only in them can share a plan.
+
+A *template* is a plan in which some literals have become parameters. nodes/postgres/templates.py decides which, from
+the positions that PostgreSQL reports. So a mistake about comments or dollar quotes here only costs an analysis.
+
+*Invariant*: a template takes only values that PostgreSQL would accept as literals. Any other text is analysed itself,
+which gives PostgreSQL's error and its position.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from nodes.sql import schema
+from nodes.sql.values import types
+
+MAX_LITERALS = 1_000
+STRING = "string"
+
+# No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
+_PIECE_AND_LITERAL = re.compile(
+    r"""((?:[^\w$"'.-]++|"[^"]*+"|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.\w*+|--[^\r\n]*+|(?<=[\w)"])-|-(?![0-9]))*)
+    ((?:'[^']*+')+|[eE]'(?:[^'\\]++|\\.|'')*'|-?[0-9][\w.]*+|.*)""",
+    re.S | re.X,
+)
+_STRING = re.compile(r"(?:'[^']*+')+|[eE]'(?:[^'\\]++|\\\\|'')*'")
+_INTEGER = re.compile(r"(?!-0+\Z)-?[0-9]{1,40}")  # a cast of the literal -0 to a float loses the sign
+_DECIMAL = re.compile(r"(?!-[0.]+\Z)-?[0-9]{1,40}(?:\.[0-9]{1,40})?")
+_DATE, _TIME = "[12][0-9]{3}-[0-9]{2}-[0-9]{2}", r"(?:[01][0-9]|2[0-3]):[0-5][0-9](?::[0-5][0-9](?:\.[0-9]{1,6})?)?"
+# The readers of parameters certainly agree with PostgreSQL about these forms, which are those that drivers write.
+_FORMS = {
+    **dict.fromkeys(types.INTEGERS, _INTEGER),
+    **dict.fromkeys((schema.NUMERIC, schema.DOUBLE), _DECIMAL),
+    schema.UUID: re.compile("[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){4}[0-9a-fA-F]{8}"),
+    schema.BYTEA: re.compile(r"\\x(?:[0-9a-fA-F]{2})*"),
+    schema.DATE: re.compile(_DATE),
+    schema.TIME: re.compile(_TIME),
+    schema.TIMESTAMP: re.compile(f"{_DATE}(?:[T ]{_TIME})?"),
+    schema.TIMESTAMPTZ: re.compile(f"{_DATE}(?:[T ]{_TIME}(?:Z|[+-](?:0[0-9]|1[0-4])(?::[0-5][0-9])?)?)?"),
+}
+_REFUSED_IN_JSONB = re.compile(r"\\u0000|[eE][-+]?[0-9]{4,}+\s*+(?:[,\]}]|\Z)")
+
+
+class SplitText:
+    """Holds a text as its `literals`, and the `pieces` before each. A literal's kind is "" if it cannot be replaced."""
+
+    __slots__ = ("kinds", "literals", "pieces")
+
+    def __init__(self, sql: str) -> None:
+        pairs = _PIECE_AND_LITERAL.findall(sql)
+        if len(pairs) > MAX_LITERALS:
+            pairs = [(sql, "")]
+        self.pieces: list[str] = [piece for piece, _ in pairs]
+        self.literals: list[str] = [literal for _, literal in pairs]
+        self.kinds = [literal and _kind(literal) for literal in self.literals]
+
+    def shape(self) -> int:
+        """Returns a hash that ignores the values of the literals."""
+        return hash((*self.pieces, *self.kinds))
+
+    def replaced(self, replacements: dict[int, str]) -> str:
+        return "".join([piece + replacements.get(at, self.literals[at]) for at, piece in enumerate(self.pieces)])
+
+    def masked(self, mask: int) -> str:
+        """Returns the text with only the kinds of the literals whose bits are set. No valid statement has NUL."""
+        return self.replaced({at: f"\0{kind}\0" for at, kind in enumerate(self.kinds) if mask >> at & 1})
+
+    def value(self, at: int) -> str:
+        literal = self.literals[at]
+        if self.kinds[at] != STRING:
+            return literal
+        return (literal[1:-1] if literal[0] == "'" else literal[2:-1].replace("\\\\", "\\")).replace("''", "'")
+
+
+def _kind(literal: str) -> str:
+    """Literals of one kind are parsed and typed alike. A number's size gives its type, and its sign is an operator."""
+    if not _DECIMAL.fullmatch(literal):
+        return STRING if _STRING.fullmatch(literal) else ""
+    sign = "-" if literal[0] == "-" else ""
+    if "." in literal or not -(1 << 63) <= (number := int(literal)) < 1 << 63:
+        return sign + schema.NUMERIC
+    return sign + (schema.INT if -(1 << 31) <= number < 1 << 31 else schema.BIGINT)
+
+
+def has_plain_form(type: str, value: str) -> bool:
+    """Returns whether the value means the same as a parameter of this type, unless that type's reader refuses it."""
+    if type in _FORMS:
+        return _FORMS[type].fullmatch(value) is not None
+    return _is_json(value) if type in types.JSONS else type in types.TEXTS
+
+
+def _is_json(value: str) -> bool:
+    try:
+        msgspec.json.decode(value)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return _REFUSED_IN_JSONB.search(value) is None

@@ -1,0 +1,210 @@
+"""Texts that differ only in their literals share a plan, and still get PostgreSQL's answers and errors."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+from psycopg.pq import DiagnosticField
+
+from nodes.sql.literals import SplitText
+from nodes.sql.values.types import NATIVE
+from tests.sql.differential import DatabasePair, gathered
+from tests.sql.expressions import Generator
+from tests.support.waiting import TIMEOUT_MS
+from txstore.errors import StoreError
+from txstore.protocol.requests import Reply, Request, Statement
+
+SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeric(5, 2), d float8, u uuid, b bytea,
+        at timestamptz, day date, j jsonb, "é1" smallint);
+    CREATE TABLE jobs (id int PRIMARY KEY, t_id bigint REFERENCES t, state text, name text UNIQUE, rank int);
+    CREATE TABLE history (delta int, at timestamp);
+    CREATE TABLE prices (price numeric PRIMARY KEY);
+    CREATE INDEX ON jobs (t_id);
+    CREATE INDEX ON jobs (rank) WHERE state = 'new';
+    CREATE INDEX ON jobs ((name || 'y'));
+    INSERT INTO t SELECT i, i % 3, 's' || i, i / 2.0, i / 2.0 FROM generate_series(1, 9) AS i;
+    INSERT INTO jobs SELECT i, i, 'new', 'job ' || i, i FROM generate_series(1, 9) AS i"""
+ROUNDS = 80
+UUID = "0123456789abcdef0123456789abcde"
+
+# Each case has a text, the values that share one plan, and other values. `|` separates them.
+CASES = [
+    ("SELECT a FROM t WHERE id = @ LIMIT 21", "1|2|007|2147483647", "-1|2147483648|1.0|1e0|0x2|1_0|1a|'2'|'x'|NULL"),
+    ("SELECT a + @ FROM t WHERE id = 1", "1|2|2147483647", "2147483648|9223372036854775808|1.50|-2147483648"),
+    ("SELECT a * @ FROM t WHERE id = 2", "-1|-2147483648", "-2147483649|-0|- 1|-(1)|-1::int2|-2::int2"),
+    ("SELECT a-@, a / @ FROM t WHERE id = 2", "1|2|0", "-1"),
+    ("""SELECT "é1" FROM t WHERE s = @ -- it's 1""", "'s1'|'s2'|'a''b'|'too long'|''|'$1 \\'", "'s'\n'1'|'s'\n'2'|'s"),
+    ("SELECT id FROM t WHERE upper(s::text) LIKE upper(@) ORDER BY 1", "'s1%'|'_2'|E'\\\\s3'", "E'\\x73%'"),
+    ("SELECT id FROM t WHERE s IN (@, 's9') AND id BETWEEN 1 AND 8", "'s1'|'s2'", "1"),
+    ("SELECT id FROM t WHERE d > @ AND n <> @ ORDER BY id", "1.5|2.25", "2|3|'NaN'"),
+    ("SELECT d * @ FROM t WHERE id = 1", "-1.5|-2.5", "-0.0"),
+    ("SELECT id FROM t ORDER BY id LIMIT @ OFFSET @", "1|2|0", "-1|-2|1.5"),
+    ("SELECT a + 1, count(*) FROM t WHERE id > @ GROUP BY a + 1 HAVING count(*) < @ ORDER BY 1", "2|3|4", ""),
+    ("SELECT 1 AS a FROM jobs WHERE name = @ LIMIT 1", "'job 1'|'none'|'pg_class'", ""),
+    ("SELECT s, name FROM jobs JOIN t ON t.id = t_id WHERE t_id = @ ORDER BY rank DESC LIMIT 10", "1|2|99", ""),
+    ("SELECT id FROM t WHERE EXISTS (SELECT 1 FROM jobs WHERE t_id = t.id AND rank = @ LIMIT 1)", "1|2", ""),
+    ("UPDATE t SET s = @ WHERE id = 99", "'a'|'b       '", "'too long'"),
+    ("UPDATE t SET n = @ WHERE id = 9 RETURNING n", "1.005|2.5", "1000.0|7|8|1000|'1'|'x'"),
+    ('UPDATE t SET "é1" = @ WHERE id = 99', "1|32767", "32768"),
+    ("UPDATE t SET u = @::uuid WHERE id = 9 RETURNING u", f"'{UUID}0'|'{UUID}F'", f"'{UUID}'|'{{{UUID}1}}'"),
+    ("UPDATE t SET b = @::bytea WHERE id = 9 RETURNING b", "'\\x00ff'|'\\x'", "'\\x0'|'a'"),
+    ("UPDATE t SET day = @ WHERE id = 9 RETURNING day", "'2024-02-29'|'1999-01-02'", "'2023-02-29'|'Jan 8 1999'"),
+    (
+        "UPDATE t SET at = @::timestamptz WHERE id = 9 RETURNING at",
+        "'2024-01-02 03:04:05.678901+00:00'|'2024-01-02T03:04:05-08:30'|'2024-01-02'",
+        "'2024-01-02 03:04:05+16:00'|'2024-13-01'|'epoch'",
+    ),
+    (
+        "UPDATE t SET j = @::jsonb WHERE id = 9 RETURNING j",
+        """'{}'|'{"b":1.0, "a":"\\u00e9"}'""",
+        """'{'|'NaN'|'"\\u0000"'|'"\\ud800"'|'[1e-99999]'|'01'|'"\t"'""",
+    ),
+    ("UPDATE t SET a = (CASE WHEN id = 9 THEN @ ELSE NULL END)::int WHERE id IN (9) RETURNING a", "1|2", ""),
+    ("INSERT INTO history (at, delta) VALUES (CURRENT_TIMESTAMP, @) RETURNING delta", "-1|-2", "-2147483649"),
+    ("INSERT INTO prices VALUES (@), (1@) RETURNING *", "1|2", ""),
+    ("INSERT INTO jobs VALUES (2@, @, 'old', 'n@', 0) RETURNING *", "1|2|77", ""),
+    ("INSERT INTO t (id) VALUES (9) ON CONFLICT (id) DO UPDATE SET a = @ RETURNING a", "1|2", ""),
+    ("DELETE FROM prices WHERE price = @", "1|2|3", ""),
+    ("SELECT id FROM t WHERE day < date '2000-01-01' AND id = @", "8|9", ""),
+    ("SELECT id, -id FROM t WHERE id < 4 ORDER BY @", "1", "2|3"),
+    ("SELECT @, n::numeric(4, @) FROM t WHERE id = 3", "1", "0|2"),
+    ("SELECT a + @ FROM t WHERE id < 9 GROUP BY a + 1 ORDER BY 1", "1", "2"),
+    ("SELECT DISTINCT a + @ FROM t WHERE id < 9 ORDER BY a + 1", "1", "2"),
+    ("SELECT id FROM t WHERE id = 99 AND a = 1 / @", "1", "0"),
+    ("SELECT $$ = @ $$, /* ' */ id FROM t WHERE id = @ /* ' */", "1", "2"),
+]
+
+
+@pytest.fixture(scope="module")
+def pair(nodes: Callable[[str], DatabasePair]) -> DatabasePair:
+    databases = nodes("event loop")
+    databases.clear()
+    for sql in SCHEMA.split(";"):
+        databases.run(sql)
+    return databases
+
+
+def submit(pair: DatabasePair, sql: str, params: Sequence[str] = (), **options: Any) -> Reply:
+    """Sends the statement as the SQL server does."""
+    return pair.ours.client.submit(Request([Statement(sql, list(params), as_text=True, **options)], TIMEOUT_MS))
+
+
+def ours(pair: DatabasePair, sql: str) -> tuple[Any, ...]:
+    try:
+        (result,) = submit(pair, sql).results
+    except StoreError as error:
+        return error.info.sqlstate, error.info.detail.get("position", 0)
+    return [(each.name, each.type) for each in result.columns], result.rows, result.row_count
+
+
+def theirs(pair: DatabasePair, sql: str) -> tuple[Any, ...]:
+    result = pair.theirs.connection.pgconn.exec_(sql.encode())
+    if sqlstate := result.error_field(DiagnosticField.SQLSTATE):
+        return sqlstate.decode(), int(result.error_field(DiagnosticField.STATEMENT_POSITION) or 0)
+    fields = range(result.nfields)
+    cells = [[result.get_value(row, at) for at in fields] for row in range(result.ntuples)]
+    columns = [(result.fname(at).decode(), NATIVE.get(result.ftype(at), "JSONB")) for at in fields]
+    return columns, [[None if each is None else each.decode() for each in row] for row in cells], result.command_tuples
+
+
+def misses(pair: DatabasePair) -> float:
+    return sum(each.value for each in pair.ours.client.metrics() if each.name == "txstore_sql_plans_total")
+
+
+def compare(pair: DatabasePair, text: str, values: Sequence[str]) -> None:
+    for sql in [text.replace("@", value) for value in values if value]:
+        assert ours(pair, sql) == theirs(pair, sql), sql
+
+
+@pytest.mark.parametrize(("text", "sharing", "others"), CASES, ids=range(len(CASES)))
+def test_other_literals_need_no_analysis_and_get_postgresqls_answer(
+    pair: DatabasePair, text: str, sharing: str, others: str
+) -> None:
+    before = misses(pair)
+    compare(pair, text, sharing.split("|"))
+    assert misses(pair) == before + 1
+    compare(pair, text, others.split("|"))
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("id = 98", "id = 99"),
+        ("name = 'a'", "name = 'b'"),
+        ("state = 'old' AND rank = 99", "state = 'new' AND rank = 99"),
+        ("name || 'x' = '99'", "name || 'y' = '99'"),
+    ],
+)
+def test_a_key_or_an_index_is_used_whichever_text_came_first(pair: DatabasePair, first: str, second: str) -> None:
+    submit(pair, f"SELECT * FROM jobs WHERE {first}")
+    assert len(submit(pair, f"SELECT * FROM jobs WHERE {second}").shards) == 1
+    before = misses(pair)
+    assert len(submit(pair, f"SELECT * FROM jobs WHERE {second.replace('99', '97')}").shards) == 1
+    assert misses(pair) == before
+
+
+def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: DatabasePair) -> None:
+    before = misses(pair)
+    for offset in range(5):
+        reply = submit(pair, f"SELECT id FROM t WHERE id > $1 ORDER BY id LIMIT 1 OFFSET {offset}", ["2"])
+        assert reply.results[0].rows == [[str(3 + offset)]]
+    assert misses(pair) == before + 2
+
+
+def test_a_description_shows_no_literal_as_a_parameter(pair: DatabasePair) -> None:
+    before = misses(pair)
+    for id in range(3):
+        (result,) = submit(pair, f"SELECT d FROM t WHERE id = {id}", is_described=True).results
+        assert result.description.parameters == []
+    assert misses(pair) == before + 1
+
+
+def test_a_schema_change_ends_a_template(pair: DatabasePair) -> None:
+    pair.run("CREATE TABLE codes (id int PRIMARY KEY, code text)")
+    compare(pair, "INSERT INTO codes VALUES (@, '0@') RETURNING code", "12")
+    pair.run("ALTER TABLE codes ALTER code TYPE int USING 0")
+    compare(pair, "INSERT INTO codes VALUES (@, '0@') RETURNING code", "34")
+
+
+# -- random statements, which replace the tables above
+
+
+def with_other_literals(sql: str, rng: random.Random, known: dict[str, list[str]]) -> str:
+    split = SplitText(sql)
+    positions = [at for at, kind in enumerate(split.kinds) if kind]
+    for at in positions:
+        known.setdefault(split.kinds[at], []).append(split.literals[at])
+    return split.replaced({at: rng.choice(known[split.kinds[at]]) for at in rng.sample(positions, len(positions[:1]))})
+
+
+def rolled_back(pair: DatabasePair, sql: str) -> tuple[Any, ...]:
+    transaction = pair.ours.client.transaction()
+    transaction.begin()
+    try:
+        (result,) = transaction.submit([Statement(sql, as_text=True)])
+    except StoreError as error:
+        return error.info.sqlstate, error.info.message, error.info.detail.get("position")
+    finally:
+        transaction.rollback()
+    return result.columns, sorted(map(repr, result.rows)), result.row_count
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("shared", ["event loop"], indirect=True)
+def test_a_template_answers_as_the_statements_own_plan_does(with_table: DatabasePair, seed: int) -> None:
+    rng, known, hits = random.Random(seed), dict[str, list[str]](), 0
+    generator = Generator(rng)
+    for number in range(ROUNDS):
+        sql = generator.select() if rng.random() < 0.5 else generator.write()
+        sql = gathered(sql) if number % 4 == 0 else sql
+        rolled_back(with_table, sql)
+        for other in sorted({with_other_literals(sql, rng, known) for _ in range(3)} - {sql}):
+            before, answer = misses(with_table), rolled_back(with_table, other)
+            if misses(with_table) == before:
+                hits += 1
+                assert answer == rolled_back(with_table, f"{other} -- new{hits}"), f"{other} after {sql}"
+    assert hits > ROUNDS // 10
