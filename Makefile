@@ -36,7 +36,7 @@ help:
 	@echo "Examples and benchmarks:"
 	@echo "make compiled       compile the nodes for their next start; needs gcc and python3-dev"
 	@echo "make analytics      compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
-	@echo "make bench          run the benchmarks, side by side with PostgreSQL"
+	@echo "make bench          run the benchmarks, side by side with PostgreSQL (ARGS=\"--only shop\")"
 	@echo "make coordination   measure locks and notifications beside etcd and ZooKeeper; needs root to install them"
 	@echo "make tpcc           run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
 	@echo "make tpch           compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
@@ -194,7 +194,7 @@ tpch: venv
 	$(PYTHON) -m tests.sql.tpc.h $(ARGS)
 
 bench: packages compiled
-	$(PYTHON) -m benchmarks
+	$(PYTHON) -m benchmarks $(ARGS)
 
 coordination: compiled
 	@sh txstore/bootstrap.sh packages etcd-server zookeeper

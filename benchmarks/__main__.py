@@ -1,6 +1,7 @@
-"""Compares cross-shard transfers with psycopg's two-phase commit over two PostgreSQL servers.
+"""Compares txstore with PostgreSQL. It begins with a Django shop and pgbench (`shop/`), which run only once.
 
-It uses the Python client, REST and the SQL server, and also measures idle cost and startup time.
+Then it compares cross-shard transfers with psycopg's two-phase commit over two PostgreSQL servers. It uses the Python
+client, REST and the SQL server, and also measures idle cost and startup time.
 
 In each round, every subject starts in a new directory, is loaded, and is measured with each number of clients. Subjects
 with a target then run side by side with their baseline (`pairs.py`), each with its best number of clients. The command
@@ -115,22 +116,24 @@ class BenchmarkRun:
         self.running: dict[str, dict[str, Any]] = {}
 
     def run_rounds(self) -> None:
-        only = self.options.only
+        if "shop" in self.options.only:
+            print(shop.tables(self._read_metrics(1, "shop")), flush=True)
+        only = [name for name in self.options.only if name != "shop"]
         for round_no in range(1, self.options.rounds + 1):
             for name in only:
                 if name in SUBJECTS:
                     self._measure(round_no, name)
                 else:
-                    self._read_metrics(round_no, name)
+                    print(f"round {round_no} {name}: {self._read_metrics(round_no, name)}", flush=True)
             for target in report.RATIO_TARGETS if self.options.pairs else ():
                 if target.subject in only and target.baseline in only:
                     self._compare(round_no, target.subject, target.baseline)
 
-    def _read_metrics(self, round_no: int, name: str) -> None:
+    def _read_metrics(self, round_no: int, name: str) -> dict[str, Any]:
         with self._directory(f"{name}-{round_no}") as directory:
             metrics = METRICS[name](directory, self.options)
         self.metrics.append({"round": round_no, "subject": name} | metrics)
-        print(f"round {round_no} {name}: {metrics}", flush=True)
+        return metrics
 
     def _measure(self, round_no: int, name: str) -> None:
         """Measures one subject with each number of clients."""

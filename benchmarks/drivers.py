@@ -84,13 +84,17 @@ class StandbySubject(contended.PostgresSubject):
 
 
 @contextmanager
-def side_by_side(directory: Path) -> Iterator[list[str]]:
+def side_by_side(directory: Path, standbys: int = 1) -> Iterator[list[str]]:
     """Yields the connection strings of an empty store and of an empty PostgreSQL."""
     subjects = PgwireSubject(directory / "store", READS), StandbySubject(directory, READS)
     with ExitStack() as stack:
         for subject in subjects:
             stack.callback(subject.stop)
             subject.start()
+        for number in range(1, standbys):
+            standby = Standby(directory / f"p{2 + number}", subjects[1].server)
+            stack.callback(standby.stop)
+            standby.start()
         yield [subject.arguments()["dsn"] for subject in subjects]
 
 

@@ -39,7 +39,7 @@ class LauncherProcess:
         self.environment = {
             **os.environ, "TXSTORE_HOME": str(directory), "TXSTORE_WEB_PORT": str(self.web_port),
             "TXSTORE_NODE_PORT": str(first), "TXSTORE_NODES": str(NODES), "TXSTORE_SHARDS": str(SHARDS),
-            "TXSTORE_REPLICAS": "3",
+            "TXSTORE_REPLICAS": "3", "TXSTORE_COMPILE": "0",
         }  # fmt: skip
         self._process: subprocess.Popen[bytes] | None = None
 

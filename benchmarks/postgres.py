@@ -126,19 +126,20 @@ class PostgresServer:
 
 
 class Standby(PostgresServer):
-    """Replicates `primary`, whose commits then wait until this server has synced them too."""
+    """Replicates `primary`, whose commits then wait until one of its standbys has synced them too."""
 
     def __init__(self, directory: Path, primary: PostgresServer) -> None:
         super().__init__(directory)
         self._primary = primary
 
     def start(self) -> None:
+        synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
+        others = _query_int(self._primary, synchronous)
         super().start()
         with psycopg.connect(self._primary.dsn, autocommit=True) as connection:
-            connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+            connection.execute("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
             connection.execute("SELECT pg_reload_conf()")
-        synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
-        eventually(lambda: _query_int(self._primary, synchronous))
+        eventually(lambda: _query_int(self._primary, synchronous) > others)
 
     def _init_command(self) -> list[str]:
         return ["pg_basebackup", "--dbname", self._primary.dsn, "--write-recovery-conf", "--checkpoint=fast"]

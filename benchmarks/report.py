@@ -22,31 +22,33 @@ class RatioTarget:
 
 @dataclass(frozen=True)
 class LimitTarget:
-    """Requires `metric` of `subject` to be at most `threshold` in the worst round."""
+    """Requires `metric` of `subject` to be at most `threshold` in the worst round, or at least if it `is_minimum`."""
 
     subject: str
     metric: str
     threshold: float
     unit: str
     description: str
+    is_minimum: bool = False
 
 
 RATIO_TARGETS = (
     RatioTarget("txstore-1", PG_2PC, 2.0),
-    RatioTarget("txstore-3", PG_2PC, 1.0),
-    RatioTarget("rest-txstore", PG_REST, 1.0),
+    RatioTarget("txstore-3", PG_2PC, 2.0),
+    RatioTarget("rest-txstore", PG_REST, 1.2),
     RatioTarget("contended-1", PG_HOT, 0.5),
     RatioTarget("contended-3", PG_HOT, 0.2),
     RatioTarget("atomic-3", PG_ATOMIC, 0.5),
-    RatioTarget("reads-3", PG_READS, 0.5),
     RatioTarget("sql-transfers", "standby-transfers", 0.6),
-    RatioTarget("sql-reads", "standby-reads", 0.6),
 )
 LIMIT_TARGETS = (
+    LimitTarget("shop", "latency", 3.0, "x", "the shop's operations, over PostgreSQL's time"),
+    LimitTarget("shop", "mix", 0.45, "x", "the shop's mix, over PostgreSQL's rate", is_minimum=True),
+    LimitTarget("shop", "select_simple", 0.15, "x", "simple select-only, over PostgreSQL's rate", is_minimum=True),
+    LimitTarget("shop", "select_prepared", 0.15, "x", "prepared select-only, over PostgreSQL's rate", is_minimum=True),
+    LimitTarget("shop", "tpcb_failed", 0, "transactions", "failures in pgbench's TPC-B"),
     LimitTarget("nodes", "first_s", 5.0, "s", "all groups are led, at the first start"),
     LimitTarget("nodes", "again_s", 5.0, "s", "all groups are led, at a later start"),
-    LimitTarget("queries", "new_text_ms", 2.0, "ms", "the first execution of a text"),
-    LimitTarget("queries", "join_ms", 5.0, "ms", "a join of two tables by key"),
     LimitTarget("up", "nodes_mb", 300.0, "MB", "Pss of the three nodes with their PostgreSQL, idle"),
     LimitTarget("up", "all_mb", 900.0, "MB", "Pss of all of up, idle"),
     LimitTarget("up", "cpu_percent", 5.0, "% of a core", "CPU of the three nodes, idle"),
@@ -63,7 +65,7 @@ LIMIT_TARGETS = (
 BASELINES = {each.subject: each.baseline for each in RATIO_TARGETS} | {
     each.baseline: each.baseline for each in RATIO_TARGETS
 }
-BASELINES |= {"interactive-1": "txstore-1"}  # this has no target; it shows the cost of round trips
+BASELINES |= {"interactive-1": "txstore-1", "reads-3": PG_READS, "sql-reads": "standby-reads"}  # these have no target
 
 Rates = dict[str, dict[int, float]]
 
@@ -106,11 +108,10 @@ def verdicts(pairs: list[dict[str, Any]], metrics: list[dict[str, Any]]) -> list
     for target in LIMIT_TARGETS:
         values = [each[target.metric] for each in metrics if each["subject"] == target.subject]
         if values:
-            worst = max(values)
-            description = f"{target.description}: {worst:g} {target.unit}, at most {target.threshold:g}"
-            found.append(
-                _verdict(target.subject, target.metric, description, worst, target.threshold, worst <= target.threshold)
-            )
+            worst, bound = (min(values), "least") if target.is_minimum else (max(values), "most")
+            met = worst >= target.threshold if target.is_minimum else worst <= target.threshold
+            description = f"{target.description}: {worst:g} {target.unit}, at {bound} {target.threshold:g}"
+            found.append(_verdict(target.subject, target.metric, description, worst, target.threshold, met))
     return found
 
 

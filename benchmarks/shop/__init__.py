@@ -1,4 +1,7 @@
-"""Measures what users run, beside PostgreSQL with a standby: an ordinary Django shop, and pgbench."""
+"""Measures what users run, beside PostgreSQL with two standbys: an ordinary Django shop, and pgbench.
+
+Each figure is a pair of txstore's value and PostgreSQL's. The load alternates between the two in short windows.
+"""
 
 from __future__ import annotations
 
@@ -6,26 +9,56 @@ import argparse
 import json
 import subprocess
 import sys
-import time
 from pathlib import Path
+from statistics import geometric_mean
 from typing import Any
 
 from benchmarks.drivers import side_by_side
-from benchmarks.postgres import BINARIES
+from benchmarks.shop import pgbench
 
-
-def initialize_pgbench(dsn: str) -> float:
-    """Returns the seconds of `pgbench -i`, which truncates its tables inside a transaction."""
-    started = time.monotonic()
-    target = f"{dsn} options='-c txstore.commit_before_ddl=on'"
-    subprocess.run([BINARIES / "pgbench", "--initialize", target], check=True, capture_output=True)
-    return time.monotonic() - started
+CLIENTS, WINDOWS = 8, 3
+RATES = {
+    "mix": "shop: the mix",
+    "select_simple": "pgbench select-only, simple",
+    "select_prepared": "pgbench select-only, prepared",
+    "tpcb_simple": "pgbench TPC-B, simple",
+    "tpcb_prepared": "pgbench TPC-B, prepared",
+}
+STEPS = {"bulk_create": "shop: `bulk_create`", "report": "shop: a repeated report", "pgbench_init": "`pgbench -i`"}
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the `seconds` of both sides for each step, and their ratio under the name of the step."""
-    with side_by_side(directory) as dsns:
-        command = [sys.executable, "-m", "benchmarks.shop", *dsns, str(options.rows // 5)]
-        seconds = json.loads(subprocess.check_output(command))
-        seconds["pgbench_init"] = [round(initialize_pgbench(each), 3) for each in dsns]
-    return {"seconds": seconds} | {name: round(ours / theirs, 1) for name, (ours, theirs) in seconds.items()}
+    """Returns the pairs in `seconds`, `latency_ms`, `per_second` and `failed`, and each ratio under its own name."""
+    windows = max(1, min(WINDOWS, options.pairs))
+    with side_by_side(directory, standbys=2) as dsns:
+        sizes = map(str, (options.rows // 5, windows, options.window))
+        found = json.loads(subprocess.check_output([sys.executable, "-m", "benchmarks.shop", *dsns, *sizes]))
+        found["seconds"]["pgbench_init"] = [round(pgbench.initialize(each), 3) for each in dsns]
+        for name in pgbench.WORKLOADS:
+            found["per_second"][name], found["failed"][name] = pgbench.compare(
+                dsns, name, CLIENTS, windows, options.window
+            )
+    pairs = found["seconds"] | found["per_second"] | {"latency": _mean_latency_ms(found)}
+    ratios = {name: round(ours / theirs, 3) for name, (ours, theirs) in pairs.items()}
+    return found | ratios | {"tpcb_failed": sum(found["failed"][name][0] for name in ("tpcb_simple", "tpcb_prepared"))}
+
+
+def _mean_latency_ms(found: dict[str, Any]) -> list[float]:
+    return [geometric_mean(side) for side in zip(*found["latency_ms"].values(), strict=True)]
+
+
+def tables(found: dict[str, Any]) -> str:
+    """Formats the result of `measure` as Markdown: first each operation, and then the summary for the README."""
+    head = ["", "| | txstore | PostgreSQL | ratio |", "|---|---|---|---|"]
+    lines = [*head, *(_duration(name, pair, "ms") for name, pair in found["latency_ms"].items()), *head]
+    lines.append(_duration("shop: eight operations, geometric mean", _mean_latency_ms(found), "ms"))
+    for name, title in RATES.items():
+        sides = zip(found["per_second"][name], found["failed"][name], strict=True)
+        ours, theirs = (f"{rate:,.0f}/s, {failed} failed" for rate, failed in sides)
+        lines.append(f"| {title}, {CLIENTS} clients | {ours} | {theirs} | {found[name]:.2f} x the rate |")
+    lines += [_duration(title, found["seconds"][name], "s") for name, title in STEPS.items()]
+    return "\n".join([*lines, ""])
+
+
+def _duration(title: str, pair: list[float], unit: str) -> str:
+    return f"| {title} | {pair[0]:.3g} {unit} | {pair[1]:.3g} {unit} | {pair[0] / pair[1]:.1f} x the time |"

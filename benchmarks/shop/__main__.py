@@ -1,5 +1,5 @@
-"""Runs the shop on two databases, and prints the seconds of each step as JSON. Django can be set up only once in a
-process, so this has its own. Its arguments are the two connection strings and the number of orders."""
+"""Runs the shop on two databases, and prints its figures as JSON. Django can be set up only once in a process, so this
+has its own. Its arguments are the two connection strings, the numbers of orders and windows, and a window's seconds."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def on_both(operation: Callable[..., Any], *arguments: Any) -> list[float]:
 
 def main() -> None:
     configure(sys.argv[1:3])
-    from benchmarks.shop import operations
+    from benchmarks.shop import clients, operations
 
     on_both(operations.create_tables)
     seconds = {"bulk_create": on_both(operations.bulk_create, int(sys.argv[3]))}
@@ -55,7 +55,12 @@ def main() -> None:
         on_both(operations.raise_a_price)
         reports.append(on_both(operations.report))
     seconds["report"] = [statistics.median(side) for side in zip(*reports, strict=True)]
-    print(json.dumps(seconds))
+    visitors, windows, window_s = [operations.Visitor(db) for db in ENGINES], int(sys.argv[4]), float(sys.argv[5])
+    share_s = window_s / len(operations.MIX)
+    latency_ms = {each.__name__: clients.median_ms(each, visitors, windows, share_s) for each in operations.MIX}
+    rates, failed = clients.run_mix(visitors, windows, window_s)
+    found = {"seconds": seconds, "latency_ms": latency_ms, "per_second": {"mix": rates}, "failed": {"mix": failed}}
+    print(json.dumps(found))
 
 
 if __name__ == "__main__":

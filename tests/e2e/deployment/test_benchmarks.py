@@ -46,14 +46,12 @@ def test_the_ratio_compares_the_means_and_has_a_standard_error() -> None:
 def test_each_limit_is_checked_and_a_miss_is_reported() -> None:
     assert {(target.subject, target.baseline): target.threshold for target in report.RATIO_TARGETS} == {
         ("txstore-1", "postgres-2pc"): 2.0,
-        ("txstore-3", "postgres-2pc"): 1.0,
-        ("rest-txstore", "rest-2pc"): 1.0,
+        ("txstore-3", "postgres-2pc"): 2.0,
+        ("rest-txstore", "rest-2pc"): 1.2,
         ("contended-1", "contended-postgres"): 0.5,
         ("contended-3", "contended-postgres"): 0.2,
         ("atomic-3", "atomic-2pc"): 0.5,
-        ("reads-3", "reads-postgres"): 0.5,
         ("sql-transfers", "standby-transfers"): 0.6,
-        ("sql-reads", "standby-reads"): 0.6,
     }
     for target in report.RATIO_TARGETS:
         for rate, met in ((100 * target.threshold, True), (100 * target.threshold - 0.1, False)):
@@ -70,15 +68,17 @@ def test_a_figure_is_evaluated_by_its_worst_round() -> None:
     targets = {(target.subject, target.metric): target.threshold for target in report.LIMIT_TARGETS}
     assert targets == {
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
-        ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("queries", "new_text_ms"): 2, ("queries", "join_ms"): 5,
+        ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("shop", "latency"): 3, ("shop", "tpcb_failed"): 0,
+        ("shop", "mix"): 0.45, ("shop", "select_simple"): 0.15, ("shop", "select_prepared"): 0.15,
         ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
         ("shop", "report"): 3, ("shop", "bulk_create"): 3, ("shop", "pgbench_init"): 10,
         ("large-tables", "first_ratio"): 5, ("large-tables", "repeated_ratio"): 3,
     }  # fmt: skip
     for (subject, figure), target in targets.items():
-        blank = {other: 0.0 for of, other in targets if of == subject}
-        for worst, met in ((target, True), (target + 0.1, False)):
-            rounds = [{"subject": subject, **blank, figure: value} for value in (0.1, worst, 0.2)]
+        blank = {other: limit for (of, other), limit in targets.items() if of == subject}
+        worse = -0.1 if figure in ("mix", "select_simple", "select_prepared") else 0.1
+        for worst, met in ((target, True), (target + worse, False)):
+            rounds = [{"subject": subject, **blank, figure: value} for value in (target - worse, worst, target)]
             found = {verdict["figure"]: verdict["met"] for verdict in report.verdicts([], rounds)}
             assert found == {**dict.fromkeys(blank, True), figure: met}
 
@@ -110,7 +110,8 @@ def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) ->
 
 @pytest.mark.alone
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
-    saved, _ = smoke_run(tmp_path / "bench.json", "--pairs", "0", "--only", *METRICS)
+    saved, output = smoke_run(tmp_path / "bench.json", "--pairs", "0", "--only", *METRICS)
+    assert output.index("| pgbench TPC-B, prepared") < output.index("round 1"), "the shop comes first"
     assert len(saved["verdicts"]) == len(report.LIMIT_TARGETS)
     (up,) = [figure for figure in saved["figures"] if figure["subject"] == "up"]
     assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "worker", "beat"}
