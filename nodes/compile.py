@@ -23,6 +23,7 @@ import sysconfig
 import tempfile
 from collections.abc import Iterable
 from contextlib import redirect_stdout
+from importlib.util import find_spec
 from itertools import groupby
 from pathlib import Path
 
@@ -42,9 +43,8 @@ FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-seman
 def main() -> int:
     output_dir = compiled.output_dir()
     if not output_dir.is_dir():
-        if reason := _missing_tool():
-            print(f"Nodes cannot be compiled here: {reason}. They run interpreted, only slower.", file=sys.stderr)
-            print("On Debian or Ubuntu:  apt-get install gcc python3-dev", file=sys.stderr)
+        if reason := missing_tool():
+            print(f"The nodes stay interpreted, which is slower, because {reason}", file=sys.stderr)
             return 2
         print("Compiling the nodes; this takes a few minutes", flush=True)
         compiled.BUILD_DIR.mkdir(parents=True, exist_ok=True)
@@ -73,11 +73,17 @@ def _make(output_dir: Path) -> None:
         copy.rename(output_dir)
 
 
-def _missing_tool() -> str | None:
+def missing_tool() -> str | None:
+    """Says what is missing, and how to install it."""
+    advice = "On Debian or Ubuntu:  apt-get install gcc python3-dev"
     if not shutil.which("gcc"):
-        return "there is no gcc"
+        return f"there is no gcc. {advice}"
     headers = sysconfig.get_path("include")
-    return None if Path(headers, "Python.h").is_file() else f"there is no Python.h in {headers}"
+    if not Path(headers, "Python.h").is_file():
+        return f"there is no Python.h in {headers}. {advice}"
+    if not find_spec("mypyc") or not find_spec("setuptools"):
+        return "mypy or setuptools is missing:  pip install -r requirements.txt"
+    return None
 
 
 def _compile(work_dir: Path) -> None:
@@ -86,6 +92,7 @@ def _compile(work_dir: Path) -> None:
     from setuptools import setup
 
     os.chdir(work_dir)
+    os.environ["TMPDIR"] = str(work_dir)  # the next run then deletes what a killed gcc has left
     modules = sorted(_modules(), key=_library_of)
     libraries: list[tuple[list[str], str | None]] = [
         ([str(module) for module in group], name) for name, group in groupby(modules, _library_of)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
@@ -12,6 +13,7 @@ from nodes import compiled
 pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "postgres", "skips", "tiers")]
 
 compiled.use_sources()  # subprocesses still run the compiled copy if there is one, as they do for a user
+os.environ["TXSTORE_COMPILE"] = "0"  # no `up` of a test makes that copy
 
 # A shell makes background jobs ignore these signals, and the programs that tests start would inherit that.
 for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

@@ -62,7 +62,7 @@ inside "apt-get install -y -qq --no-install-recommends python3-venv" >/dev/null 
 refuses "setpriv --reuid 65534 --regid 65534 --clear-groups make test" "sudo apt-get install --no-install-recommends"
 
 step "make up"
-inside "exec make up" >"$output" 2>&1 &
+inside "TXSTORE_COMPILE=0 exec make up" >"$output" 2>&1 &
 for _ in $(seq 240); do
     sleep 1
     ! grep -q "txstore is ready" "$output" || break

@@ -22,7 +22,7 @@ class Up:
     def __init__(self, data_dir: DataDir, **variables: str) -> None:
         self.data_dir = data_dir
         self.output_file = data_dir.path.with_name("output")
-        environment = {**os.environ, "TXSTORE_HOME": str(data_dir.path), **variables}
+        environment = {**os.environ, "TXSTORE_HOME": str(data_dir.path), "TXSTORE_COMPILE": "0", **variables}
         with self.output_file.open("wb") as output:
             self.process = subprocess.Popen(
                 [sys.executable, str(ROOT / "manage.py"), "up"], env=environment, stdout=output, stderr=output

@@ -38,7 +38,8 @@ _libc = ctypes.CDLL(None, use_errno=True)
 @dataclass(frozen=True)
 class Program:
     """Describes a program to keep running. Its stdout and stderr go to `log`. It is not restarted after the exit status
-    `final_code`. While it runs, it keeps the file `lock` locked."""
+    `final_code`. While it runs, it keeps the file `lock` locked. One with a `success_message` is done when it exits
+    with 0."""
 
     name: str
     command: Sequence[str]
@@ -48,6 +49,7 @@ class Program:
     restart_s_max: float = 1.0
     final_code: int | None = None
     lock: Path | None = None
+    success_message: str = ""
 
 
 class Supervisor:
@@ -198,6 +200,10 @@ class _Child:
 
     def _on_exit(self, now: float) -> None:
         code = self.reap()
+        if code == 0 and self.program.success_message:
+            self._due_at = None
+            self._report(self.program.success_message)
+            return
         how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
         if self.program.restart_s is None or code == self.program.final_code:
             self._due_at = None

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files
-from txstore.server.launcher import database, up
+from txstore.server.launcher import compiler, database, up
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
 
@@ -51,7 +51,9 @@ class Command(BaseCommand):
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()
-            self._run(data_dir, options, up.programs(data_dir, options, with_celery), steps)
+            programs = up.programs(data_dir, options, with_celery)
+            programs += compiler.programs(data_dir.log_file("compiler"), os.environ, steps.print_line)
+            self._run(data_dir, options, programs, steps)
 
     def _run(self, data_dir: DataDir, options: up.UpOptions, programs: list[Program], steps: ProgressDisplay) -> None:
         environment = up.environment_for(data_dir, options, os.environ)

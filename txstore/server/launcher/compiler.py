@@ -1,0 +1,55 @@
+"""Compiles the nodes in the background of `up`, or says why it cannot (nodes/compile.py).
+
+*Left out*: restarting the nodes afterwards, because that would abort their open transactions.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from nodes import compiled
+from nodes.compile import missing_tool
+from txstore.server.launcher.supervisor import Program, die_with_parent
+
+COMPILE = (sys.executable, "-m", "nodes.compile")
+DONE = "The nodes are compiled. They use the faster code from their next start: restart txstore when it suits you."
+
+
+def programs(log: Path, environment: Mapping[str, str], report: Callable[[str], None]) -> list[Program]:
+    """Returns the compiler if it is wanted, needed and able to run."""
+    if environment.get(compiled.INTERPRETED) or environment.get("TXSTORE_COMPILE") == "0":
+        return []
+    if compiled.output_dir().is_dir():
+        return []
+    if reason := _obstacle():
+        report(f"The nodes run interpreted, which is slower, because {reason}")
+        return []
+    report("Compiling the nodes in the background for their next start; this takes a few minutes.")
+    return [Program("compiler", [sys.executable, "-m", __name__, *COMPILE], log, restart_s=None, success_message=DONE)]
+
+
+def _obstacle() -> str | None:
+    if not (compiled.ROOT / "manage.py").is_file():
+        return "only a checkout can compile them. Use a checkout or the Docker image for full speed."
+    if not os.access(compiled.ROOT, os.W_OK):
+        return f"this user may not write to {compiled.ROOT}. Run `make compiled` as its owner."
+    return missing_tool()
+
+
+def run_in_background(command: list[str]) -> int:
+    """Runs the command on idle processors. If `up` is killed, this ends the whole process group, which includes gcc."""
+    signal.signal(signal.SIGTERM, lambda *_: os.killpg(os.getpid(), signal.SIGKILL))
+    die_with_parent(os.getppid(), signal.SIGTERM)
+    os.nice(19)
+    with suppress(OSError):  # a container may forbid these
+        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        Path("/proc/self/oom_score_adj").write_text("1000")  # the kernel should kill the compiler rather than a node
+    return subprocess.call(command, umask=0o022)  # `up` makes private files, but all users of the checkout need these
+
+
+if __name__ == "__main__":
+    sys.exit(run_in_background(sys.argv[1:]))
