@@ -155,6 +155,16 @@ def test_the_store_is_written_before_a_snapshot_is_read() -> None:
     assert [7] in decode_rows(answer.rows)[0].rows
 
 
+def test_a_read_of_a_key_prefix_flushes_only_for_a_change_below_that_prefix() -> None:
+    shard = SqlShard()
+    shard.run_sql(new_id(9), "UPDATE lines SET d = 7 WHERE a = 1 AND b = 1 AND c = 'x'")
+    shard.apply()
+    shard.append(encode(EndTxn(new_id(9), True, 50)))
+    for condition, flushes in (("a = 2", False), ("a = 1 AND b = 2", False), ("a = 1", True)):
+        shard.machine.state.flush_for([shard.fragment(f"SELECT d FROM lines WHERE {condition}")])
+        assert (shard.engine.applied == shard.machine.state.applied) == flushes
+
+
 def test_a_blocked_store_refuses_reads_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     def blocked() -> None:
         raise StoreBlocked("database or disk is full")

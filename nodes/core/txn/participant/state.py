@@ -20,7 +20,7 @@ import msgspec
 
 from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
 from nodes.core.entry import Entry
-from nodes.core.locks import Resource, X
+from nodes.core.locks import CONFLICT, IX, Resource, S
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
@@ -284,15 +284,16 @@ class WriteBuffer:
 
     *Invariant*: a statement that uses only full keys, none of them in `rows`, gets the same result with or without a
     flush. Its planned locks name every row that it reads and all nodes above them (nodes/sql/binding.py), and a
-    transaction that changed a row held X on one of those nodes.
+    transaction that changed a row held more than IX on one of those nodes. It held at least IX on the nodes above, so
+    the same is true for a read of key ranges that are not among the `ancestors` either.
 
     `prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
     `published` has the commit timestamps of transactions with spills.
     """
 
     __slots__ = (
-        "_changes", "_images", "advances_watermarks", "ended", "has_ddl", "members", "outcomes", "prepared",
-        "published", "rows",
+        "_changes", "_images", "advances_watermarks", "ancestors", "ended", "has_ddl", "members", "outcomes",
+        "prepared", "published", "rows",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -302,6 +303,7 @@ class WriteBuffer:
         self.published: dict[bytes, int] = {}
         self.members: Configuration | None = None
         self.rows: set[Resource] = set()
+        self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.advances_watermarks = False
         self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill] = []
@@ -313,7 +315,9 @@ class WriteBuffer:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
         self._images += len(images)
-        self.rows.update([(table, key) for table, key, mode in locks if mode == X])
+        for table, key, mode in locks:
+            if CONFLICT[mode][S]:
+                (self.ancestors if mode == IX else self.rows).add((table, key))
         self.has_ddl |= ddl is not None
 
     def spill(self, entry: Spill | UndoSpill, tables: Iterable[int]) -> None:
@@ -333,12 +337,19 @@ class WriteBuffer:
             return True
         rows = self.rows
         for fragment in fragments if rows else ():
-            if not fragment.point or fragment.rows is not None:
+            if (not fragment.point or fragment.rows is not None) and self._overlaps_ranges(fragment):
                 return True
             for lock in fragment.locks:
                 if (lock.table, lock.key) in rows:
                     return True
         return False
+
+    def _overlaps_ranges(self, fragment: Fragment) -> bool:
+        """A statement that writes or locks the rows that it finds may look beyond its planned locks."""
+        ranges = [(lock.table, lock.key) for lock in fragment.locks if lock.mode not in ("IS", "IX")]
+        if not ranges or fragment.writes or fragment.rows is not None:
+            ranges = [(table, b"") for table, _ in fragment.tables]
+        return any(each in self.ancestors or each in self.rows for each in ranges)
 
     def write(self, engine: Engine) -> None:
         """Writes the changes, between the engine's `begin` and `commit`."""
