@@ -51,6 +51,10 @@ class Host(Protocol):
         """Calls `callback(True)` after a new quorum round, or `callback(False)` if the leadership is lost. With
         `is_read`, it also waits until the read index is applied."""
 
+    def is_confirmed_by(self, node: int, epoch: int) -> bool:
+        """Returns whether this replica serves in `epoch`, and is a majority together with `node`. If that node's
+        replica was in `epoch` when it sent a request, no later leader existed then, so no quorum round is needed."""
+
     def timestamp(self, callback: Callable[[int], None]) -> None:
         """Calls `callback` with a timestamp that the oracle issued after this call."""
 

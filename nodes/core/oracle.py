@@ -25,12 +25,14 @@ def at_ms(clock_ms: int) -> int:
 
 
 class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
-    """Requests `count` timestamps. (boot, request_id) identifies the request, and stays the same when it is resent."""
+    """Requests `count` timestamps. (boot, request_id) identifies the request, and stays the same when it is resent.
+    `epoch` is that of the node's replica of `c1` (`Host.is_confirmed_by`)."""
 
     node: int
     boot: int
     request_id: int
     count: int
+    epoch: int = 0
 
 
 class TimestampResponse(msgspec.Struct, array_like=True, tag=18):

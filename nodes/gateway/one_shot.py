@@ -39,6 +39,7 @@ from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
+from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
@@ -267,6 +268,8 @@ class OneShotRequest:
         )
         self.snapshot = snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         snapshot.is_single_statement = len(self.bounds) == 1
+        if not (request.needs_snapshot_ts or request.session_token or request.max_staleness_ms):
+            snapshot.mode = LATEST
         try:
             results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
         except StoreError:

@@ -18,13 +18,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
+import msgspec
+
 from nodes.constants import SYSTEM_SHARD, Constants
 from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.engine import DecisionStore, Engine, Store, StoreBlocked, StoreManager
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, StateMachine
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Members, ReplicaAdded, decode_members, newer
-from nodes.core.oracle import TimestampBatcher, TimestampResponse
+from nodes.core.oracle import TimestampBatcher, TimestampRequest, TimestampResponse
 from nodes.core.paxos.replica import PaxosReplica
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import TICK_MS, LogEffects, LogFactory, LogPosition, NotLeader, ReplicatedLog, Timing
@@ -68,6 +70,7 @@ from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.router import Router, initial_placement
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
+from nodes.sql.schema import Fragment
 from txstore.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.ids import node_name
@@ -85,9 +88,8 @@ MAX_ROUNDS = 64
 class Group:
     """Connects one replica's log with its state machine. It is the machine's `Host`, and applies the log's effects.
 
-    Nothing waits for a follower to apply entries, so it collects them until the next tick. Batches are cheaper, and
-    follower reads then flush the store at most once per tick. It applies only one spill of a large transaction in
-    each turn of the event loop, however far it is behind.
+    A follower collects entries until the next tick, or until a local read needs them, because batches are cheaper. It
+    applies only one spill of a large transaction in each turn of the event loop, however far it is behind.
 
     *Invariants*: the machine leads once the leader's first own entry is applied. When the log changes its epoch or
     leader, the machine stops leading before it sees another message. It proposes only in the epoch that it serves.
@@ -178,6 +180,10 @@ class Group:
         self._read_callbacks[self._next_token] = callback
         self.log.read_index(self._next_token, is_read)
         self._mark_dirty()
+
+    def is_confirmed_by(self, node: int, epoch: int) -> bool:
+        members = self.log.configuration.members
+        return 0 < epoch == self.served_epoch and len({self.node, node}.intersection(members.voters)) >= members.quorum
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
         self.driver.timestamp(callback)
@@ -408,6 +414,16 @@ class Group:
             if callback is not None:
                 callback(confirmed and self.served_epoch != 0)
 
+    def catch_up(self, chosen: LogPosition) -> None:
+        """Applies the entries up to a chosen one now, as far as they are durable here, unless they are many."""
+        if isinstance(self.log, RaftReplica) and 0 < chosen.slot - self.applied_slot <= FOLLOWER_BATCH:
+            self.log.on_chosen(chosen)
+            self.driver.drain(self)
+            if self._unapplied and not self.stopped:
+                self._is_apply_due = True
+                self.driver.drain(self)
+            self.driver.wake()
+
     def _must_apply(self) -> bool:
         """A leader applies at once because answers wait for it, and `s0` because every node reads the catalog."""
         if self.log.is_leader or self.group == "s0":
@@ -605,6 +621,25 @@ class Driver:
         replica = self.groups.get(ids.group_code(group))
         return -1 if replica is None or replica.stop_reason else replica.applied_slot
 
+    def epoch_of(self, group: str) -> int:
+        replica = self.groups.get(ids.group_code(group))
+        return 0 if replica is None or replica.stopped else replica.log.epoch
+
+    def read_replica(self, shard: str, chosen: LogPosition, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
+        if self.applied_slot(shard) < 0:
+            return None
+        replica = self.groups[ids.group_code(shard)]
+        replica.catch_up(chosen)
+        if replica.stopped or replica.applied_slot < chosen.slot:
+            return None
+        reader = cast(Shard, replica.machine).reader
+        try:
+            rows = reader.try_inline(fragments, ts)
+            return rows if reader.is_file_current() else None
+        except ReplicaStopped as error:
+            replica.fail(error)
+            return None
+
     def explain_timeout(self, group: str) -> str:
         return self.router.explain_timeout(group, self.node, self.network.is_connected)
 
@@ -675,7 +710,7 @@ class Driver:
                 except ReplicaStopped as error:
                     group.fail(error)
         for request in self.timestamps.overdue(self.now, REPEAT_TIMESTAMP_TICKS):
-            self.to_leader(ORACLE_GROUP, request)
+            self._ask_oracle(request)
         self.gateway.tick()
         self.placement.tick()
         self.compaction.tick()
@@ -712,6 +747,9 @@ class Driver:
         rounds = 0
         while rounds < MAX_ROUNDS and (self._deliver_local() or self._flush_timestamps() or self._drain_groups()):
             rounds += 1
+        if rounds == MAX_ROUNDS:  # a long chain of local reads must not hold back the logs and the oracle
+            self._flush_timestamps()
+            self._drain_groups()
         self.network.flush()  # a client gets its attempt's id before any of the attempt is written or sent
         if rounds < MAX_ROUNDS and (states := self.compaction.records()):
             self._records += states
@@ -725,7 +763,7 @@ class Driver:
     def _deliver_local(self) -> bool:
         if not self._local:
             return False
-        while self._local:
+        for _ in range(len(self._local)):
             code, message = self._local.popleft()
             self._deliver(self.node, code, message)
         return True
@@ -756,8 +794,12 @@ class Driver:
             return False
         request = self.timestamps.flush(self.now)
         assert request is not None, "a batcher with callers must produce a request"
-        self.to_leader(ORACLE_GROUP, request)
+        self._ask_oracle(request)
         return True
+
+    def _ask_oracle(self, request: TimestampRequest) -> None:
+        request.epoch = self.epoch_of(ORACLE_GROUP)
+        self.to_leader(ORACLE_GROUP, request)
 
     def _drain_groups(self) -> bool:
         """Drains each touched group once. If the effects give its log more to do, the group is touched again."""
@@ -766,8 +808,11 @@ class Driver:
         for group in dirty:
             if not group.stopped and group.needs_drain():
                 is_busy = True
-                self._apply_effects(group, group.log.drain())
+                self.drain(group)
         return is_busy
+
+    def drain(self, group: Group) -> None:
+        self._apply_effects(group, group.log.drain())
 
     def _apply_effects(self, group: Group, effects: LogEffects) -> None:
         code = group.code

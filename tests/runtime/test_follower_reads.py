@@ -61,6 +61,9 @@ class FakeHost:
     def applied_slot(self, group: str) -> int:
         return self.applied.get(group, -1)
 
+    def epoch_of(self, group: str) -> int:
+        return 0
+
     def leader_of(self, group: str) -> int:
         return 2
 

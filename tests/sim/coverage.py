@@ -34,6 +34,7 @@ from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.gateway.dispatch.follower_reads import ClosedTimestamps, FollowerRead
+from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.gateway.dispatch.reads import LeaderRead
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.gateway import Gateway
@@ -127,6 +128,8 @@ TRANSACTIONS = (
     "spills undone by a new leader",
     "transaction ended while it spilled",
     "snapshot read beside spills",
+    "latest rows read without the oracle",
+    "fresh read at a local replica",
     "historical read",
     "historical read at replicas",
     "historical read in the future refused",
@@ -528,6 +531,8 @@ def _reads(self: LocalReader, message: Any) -> Iterator[str]:
 
 
 _before(LeaderRead, "_on_follower_rows")(lambda self, rows: _if(rows is not None, "historical read at replicas"))
+_before(LeaderRead, "on_rows")(lambda self, message: _if(message.ts, "latest rows read without the oracle"))
+_after(LocalReads, "read")(lambda self, rows, *arguments: _if(rows is not None, "fresh read at a local replica"))
 _before(FollowerRead, "on_refused")(lambda self, message: iter(["follower read refused: the leaders are asked"]))
 _after(FollowerRead, "on_rows")(lambda self, result, message: _if(not self._missing, "follower read"))
 

@@ -63,7 +63,7 @@ RANDOM_PROFILES = (
 MESSAGES = (
     "Execute", "Execute", "Execute", "Voted", "Finished", "Refused", "Decide", "Decided", "Outcome", "Acknowledge",
     "InDoubt", "InDoubtResponse", "Wound", "SnapshotRead", "TimestampRequest", "TimestampResponse", "TxnStatusResponse",
-    "TxnStatusRequest", "ClosedTimestampRequest", "ClosedTimestampResponse",
+    "TxnStatusRequest", "ClosedTimestampRequest", "ClosedTimestampResponse", "ReadIndexRequest", "ReadIndexResponse",
 )  # fmt: skip
 
 CONSENSUS_MESSAGES = ("RequestVote", "Vote", "Append", "Appended", "Prepare", "Promise", "Accept", "Accepted")

@@ -23,7 +23,8 @@ from tests.support.mutants import MUTANTS, ROOT, copy_with
 
 MAX_SEEDS = 200
 SEEDS_FILE = Path(__file__).with_name("mutant_seeds.json")
-SIMULATED = [name for name, mutant in MUTANTS.items() if mutant.simulated]
+SIMULATED = [name for name, mutant in MUTANTS.items() if mutant.simulated and not mutant.script]
+SCRIPTED = [name for name, mutant in MUTANTS.items() if mutant.script]
 _SEEDS_BY_PREFIX = {"shop": traffic.BUSY_SEEDS, "spills": spills.SEEDS}  # the keys are first words of mutants' names
 
 _SEARCH = """
@@ -70,6 +71,15 @@ def search(name: str, max_seeds: int = MAX_SEEDS) -> Finding | None:
     is_outdated = re.match(r"NameError|AttributeError\(.(?!'NoneType')", finding.violation)
     assert not is_outdated, f"the mutant uses a name that no longer exists: {finding.violation}"
     return finding
+
+
+def run_script(name: str) -> str:
+    """Runs the mutant's script, and returns the last line of its traceback, or "" if it passes."""
+    module, _, function = MUTANTS[name].script.partition(".")
+    program = f"from tests.sim.{module} import {function}; {function}()"
+    with tempfile.TemporaryDirectory() as directory:
+        done = run_python(copy_with(name, Path(directory)), "-c", program)
+    return done.stderr.splitlines()[-1] if done.returncode else ""
 
 
 def _record(name: str, seed: int) -> None:

@@ -6,7 +6,7 @@ import ast
 
 import pytest
 
-from tests.sim.mutants import SIMULATED, recorded_seeds, search
+from tests.sim.mutants import SCRIPTED, SIMULATED, recorded_seeds, run_script, search
 from tests.support.mutants import MUTANTS, mutated_files
 
 
@@ -25,3 +25,9 @@ def test_every_recorded_seed_belongs_to_a_mutant() -> None:
 @pytest.mark.parametrize("name", recorded_seeds())
 def test_the_simulator_finds_the_mutant(name: str) -> None:
     assert search(name) is not None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", SCRIPTED)
+def test_a_script_finds_the_mutant(name: str) -> None:
+    assert run_script(name).startswith("AssertionError")

@@ -130,6 +130,7 @@ class Request(msgspec.Struct, array_like=True):
     session_token: int = 0  # comes from a reply; this request sees everything that the earlier one read or wrote
     conditions: list[Statement] = []
     load_ts: int = 0  # names the load that this batch belongs to, by the commit timestamp of its first batch
+    needs_snapshot_ts: bool = True  # False saves a round trip, but the reply's `ts` may be outdated for other rows
 
 
 class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):

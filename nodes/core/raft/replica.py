@@ -156,6 +156,11 @@ class RaftReplica(ReplicatedLog):
     def on_peer_lost(self, peer: int) -> None:
         self.role.on_peer_lost(peer)
 
+    def on_chosen(self, position: LogPosition) -> None:
+        """Learns that an entry is chosen, before a heartbeat says so. A log that has it also has all earlier ones."""
+        if isinstance(self.role, Follower) and position.slot > self.commit_index and self.log.has(*position):
+            self.advance_commit(position.slot)
+
     # -- voting, in every role
 
     def _is_up_to_date(self, message: RequestPreVote | RequestVote) -> bool:

@@ -245,7 +245,10 @@ class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
 
 class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
     """Reads fragments at `ts` for `user`. `request_id` is unique at its gateway. If `slot` is 0, only the leader
-    answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it."""
+    answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it.
+
+    If `ts` is 0, the leader reads the latest rows, or answers BUSY if it needs a timestamp. `epoch` is that of the
+    gateway's replica when the message left (`Host.is_confirmed_by`)."""
 
     request_id: int
     gateway: int
@@ -254,6 +257,7 @@ class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
     timeout_ms: int
     slot: int = 0
     user: int = 0
+    epoch: int = 0
 
 
 class CancelRead(msgspec.Struct, array_like=True, tag=28):
@@ -264,11 +268,12 @@ class CancelRead(msgspec.Struct, array_like=True, tag=28):
 
 
 class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
-    """`rows` is an encoded list[ShardRows] with one result for each fragment."""
+    """`rows` is an encoded list[ShardRows] with one result for each fragment. `ts` is set if the leader chose it."""
 
     request_id: int
     shard: str
     rows: msgspec.Raw
+    ts: int = 0
 
 
 class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
@@ -340,6 +345,25 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
     slot: int
 
 
+class ReadIndexRequest(msgspec.Struct, array_like=True, tag=220):
+    """A gateway asks a shard's leader what its own replica needs for reads at `ts`. `epoch` is as in SnapshotRead."""
+
+    gateway: int
+    ts: int
+    epoch: int
+
+
+class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
+    """States that the log up to the chosen entry (`slot`, `epoch`) contains all commits of the shard at or below `ts`,
+    except for writes under `locks`, which is None if they are too many. This stays true forever."""
+
+    shard: str
+    ts: int
+    slot: int
+    epoch: int
+    locks: list[tuple[int, bytes, int]] | None
+
+
 class WatchTable(msgspec.Struct, array_like=True, tag=200):
     """A gateway wants TableChanged as soon as a replica has applied a commit to the table above `ts`."""
 
@@ -375,6 +399,7 @@ Message = (
     Execute | Voted | StepResponse | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt
     | InDoubtResponse | Wound | TxnStatusRequest | TxnStatusResponse | SnapshotRead | SnapshotRows | SnapshotRefused
     | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
+    | ReadIndexRequest | ReadIndexResponse
     | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
     | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat | TxnHeartbeat | SchemaChangeHeartbeat
 )  # fmt: skip

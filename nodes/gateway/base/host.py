@@ -6,11 +6,15 @@ import random
 from collections.abc import Callable
 from typing import Any, Protocol
 
+import msgspec
+
 from nodes.constants import Constants
+from nodes.core.replicated_log import LogPosition
 from nodes.core.work import Work, WorkCallback
 from nodes.environment import Environment
 from nodes.recorders.activity import RequestCounters
 from nodes.recorders.trace import TraceRecorder
+from nodes.sql.schema import Fragment
 
 
 class GatewayHost(Protocol):
@@ -43,6 +47,12 @@ class GatewayHost(Protocol):
 
     def applied_slot(self, group: str) -> int:
         """Returns the applied slot of the local replica, or -1 if there is no replica."""
+
+    def epoch_of(self, group: str) -> int:
+        """Returns the current epoch of the local replica, or 0 if there is none (see `Host.is_confirmed_by`)."""
+
+    def read_replica(self, shard: str, chosen: LogPosition, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
+        """Reads the local replica at once. Returns None if it cannot apply `chosen` now, or the read fails."""
 
     def explain_timeout(self, group: str) -> str:
         """Explains why the group might not answer, for an error message."""

@@ -2,6 +2,7 @@
 
 The timestamp is fresh from the oracle, or a past one that the oracle is known to have reached. Replicas serve a past
 timestamp if it is closed. Otherwise the leaders do, and after a leader change the read is resent at the same timestamp.
+A read of the LATEST rows needs no oracle, and the later rounds of a snapshot try this node's replicas (local_reads.py).
 """
 
 from __future__ import annotations
@@ -12,13 +13,17 @@ from typing import Any
 
 import msgspec
 
+from nodes.core.host import GATEWAY
+from nodes.core.limits import may_run_inline
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import (
+    BUSY,
     FAILED,
     NOT_LEADER,
     STALE,
     CancelRead,
     ClosedTimestampResponse,
+    ReadIndexResponse,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -28,10 +33,14 @@ from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.tasks import Canceller, Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import ClosedTimestamp, ClosedTimestamps, FollowerRead, StalenessBound
+from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.sql.schema import Fragment
 from txstore.errors import BadRequest, StoreError, Unavailable
 
 RESEND_TICKS = 20
+# The `mode` of a fresh read says what will follow it. After MULTI_ROUND, more rounds are likely. After LATEST, nobody
+# may read at its timestamp again, because that may be outdated for other shards.
+SNAPSHOT, MULTI_ROUND, LATEST = range(3)
 Rows = dict[str, msgspec.Raw]  # each shard's rows, encoded as in SnapshotRows
 AddCanceller = Callable[[Canceller], None]  # receives the function that stops a read
 Parts = dict[str, list[Fragment]]
@@ -68,8 +77,14 @@ class LeaderRead:
         callback: Callable[[int, Rows, StoreError | None, int], None],
         try_followers: Callable[[int, Callable[[Rows | None], None]], bool] = no_followers,
         user: int = 0,
+        *,
+        local: LocalReads | None = None,
+        mode: int = SNAPSHOT,
     ) -> None:
         self.is_done = False
+        self._local = local
+        self._mode = mode if as_of is None else SNAPSHOT
+        self._is_latest = False  # whether the leader is being asked without a timestamp
         self._host = host
         self._request_id = request_id
         self._parts = {shard: _ShardRead(fragments) for shard, fragments in parts.items()}
@@ -90,13 +105,20 @@ class LeaderRead:
         """`newest_ts` is the newest timestamp that this gateway has seen."""
         if self._as_of is not None and 0 < self._as_of.ts <= newest_ts:
             self._on_timestamp(newest_ts)
+        elif self._mode == LATEST and self._is_short():
+            self._is_latest = True
+            self._read_from_leaders()
         else:
             self._host.timestamp(self._on_timestamp)
+
+    def _is_short(self) -> bool:
+        return len(self._parts) == 1 and all(may_run_inline(part.fragments) for part in self._parts.values())
 
     def on_rows(self, message: SnapshotRows) -> None:
         part = self._parts.get(message.shard)
         if self.is_done or part is None:
             return
+        self._ts = message.ts or self._ts
         part.rows = message.rows
         if all(p.rows is not None for p in self._parts.values()):
             self._end(None)
@@ -107,6 +129,10 @@ class LeaderRead:
             return
         if message.cause == NOT_LEADER:
             part.sent_to = 0
+        elif message.cause == BUSY:
+            if self._is_latest:  # otherwise this is a duplicate
+                self._is_latest = False
+                self._host.timestamp(self._on_timestamp)
         elif message.cause == STALE:
             self._end(None, message.version)
         elif message.cause == FAILED and message.error is not None:
@@ -125,7 +151,7 @@ class LeaderRead:
         now = self._host.now
         if now >= self._deadline:
             self._end(Unavailable(f"{self._explain_timeout()}; it was a read, nothing was changed"))
-        elif self._ts and not self._is_at_followers:
+        elif self._is_latest or (self._ts and not self._is_at_followers):
             for shard, part in self._parts.items():
                 leader = self._host.leader_of(shard)
                 is_due = leader != part.sent_to or now - part.sent_at >= RESEND_TICKS
@@ -133,9 +159,10 @@ class LeaderRead:
                     self._send(shard)
 
     def _explain_timeout(self) -> str:
-        pending = [shard for shard, part in self._parts.items() if part.rows is None] if self._ts else ["c1"]
+        is_sent = self._is_latest or self._ts > 0
+        pending = [shard for shard, part in self._parts.items() if part.rows is None] if is_sent else ["c1"]
         reason = "; ".join(map(self._host.explain_timeout, pending))
-        return f"no {'rows' if self._ts else 'timestamp'} by the deadline: {reason}"
+        return f"no {'rows' if is_sent else 'timestamp'} by the deadline: {reason}"
 
     def _on_timestamp(self, newest: int) -> None:
         if self.is_done:
@@ -150,8 +177,22 @@ class LeaderRead:
             and not self._as_of.is_recent
             and self._try_followers(self._ts, self._on_follower_rows)
         )
+        if self._local is not None and self._mode == MULTI_ROUND:
+            self._local.prefetch(self._ts)
         if not self._is_at_followers:
-            self._read_from_leaders()
+            for shard in self._parts:
+                self._read_nearest(shard)
+
+    def _read_nearest(self, shard: str) -> None:
+        """Reads the local replica if a read index allows that, and asks the leader otherwise."""
+        local, host = self._local, self._host
+        if self.is_done or (local and local.wait_for_index(shard, self._ts, partial(self._read_nearest, shard))):
+            return
+        rows = None if local is None else local.read(shard, self._parts[shard].fragments, self._ts)
+        if rows is None:
+            self._send(shard)
+        else:  # a message lets the driver interrupt a long chain of rounds
+            host.send(host.node, GATEWAY, SnapshotRows(self._request_id, shard, rows))
 
     def _on_follower_rows(self, rows: Rows | None) -> None:
         self._is_at_followers = False
@@ -172,6 +213,7 @@ class LeaderRead:
         part = self._parts[shard]
         left_ms = max(1, self._deadline - self._host.now) * TICK_MS
         message = SnapshotRead(self._request_id, self._host.node, self._ts, part.fragments, left_ms, 0, self._user)
+        message.epoch = self._host.epoch_of(shard)
         part.sent_to = self._host.to_leader(shard, message)
         part.sent_at = self._host.now
 
@@ -199,14 +241,22 @@ class ReadRouter:
         self._newest_ts = newest_ts
         self._observe = observe
         self._closed = ClosedTimestamps(host, observe)
+        self._local = LocalReads(host)
         self.handlers: dict[type, Callable[[int, Any], None]] = {
             SnapshotRows: self._on_rows,
             SnapshotRefused: self._on_refused,
             ClosedTimestampResponse: lambda sender, message: self._closed.on_closed(message),
+            ReadIndexResponse: lambda sender, message: self._local.on_response(message),
         }
 
     async def read(
-        self, parts: Parts, deadline: int, as_of: AsOf | None, staleness: StalenessBound | None, user: int
+        self,
+        parts: Parts,
+        deadline: int,
+        as_of: AsOf | None,
+        staleness: StalenessBound | None,
+        user: int,
+        mode: int = SNAPSHOT,
     ) -> tuple[int, Rows]:
         """Returns a timestamp and the rows at that timestamp. Raises StalePlan or a StoreError."""
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
@@ -214,7 +264,7 @@ class ReadRouter:
         def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
             done.resolve((ts, rows, error, stale))
 
-        self.begin(parts, deadline, as_of, on_done, done.cancellers.append, staleness, user)
+        self.begin(parts, deadline, as_of, on_done, done.cancellers.append, staleness, user, mode)
         ts, rows, error, stale = await done
         if stale >= 0:
             raise StalePlan(stale)
@@ -231,12 +281,13 @@ class ReadRouter:
         add_canceller: AddCanceller,
         staleness: StalenessBound | None = None,
         user: int = 0,
+        mode: int = SNAPSHOT,
     ) -> None:
         """Reads from replicas if they have the `staleness` snapshot, or else from leaders. See LeaderRead for
         `callback`."""
         closed = None if staleness is None else self._closed.find(parts, staleness)
         if not closed:
-            self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user)
+            self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user, mode)
             return
         ts = min(closed.values()).ts
 
@@ -249,6 +300,7 @@ class ReadRouter:
         self._read_from_replicas(parts, closed, deadline, on_done, add_canceller, user)
 
     def tick(self) -> None:
+        self._local.tick()
         for read in list(self.running.values()):
             read.tick()
         self._closed.tick()
@@ -279,6 +331,7 @@ class ReadRouter:
         callback: ReadCallback,
         add_canceller: AddCanceller,
         user: int,
+        mode: int = SNAPSHOT,
     ) -> None:
         """Starts a LeaderRead. It still tries replicas first for a past time that all shards have closed."""
         request_id = self._next_request_id()
@@ -295,7 +348,9 @@ class ReadRouter:
             callback(ts, rows, error, stale)
 
         add_canceller(partial(self._cancel, request_id))
-        run = LeaderRead(self._host, request_id, parts, deadline, as_of, on_done, try_followers, user)
+        run = LeaderRead(
+            self._host, request_id, parts, deadline, as_of, on_done, try_followers, user, local=self._local, mode=mode
+        )
         self.running[request_id] = run
         run.begin(self._newest_ts())
 

@@ -12,7 +12,7 @@ from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
-from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.dispatch.reads import LATEST, SNAPSHOT, ReadRouter
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.constraints import ConstraintCheck, merge_check
@@ -40,6 +40,7 @@ class SnapshotAccess:
         self, reads: ReadRouter, user: int, as_of: AsOf | None = None, staleness: StalenessBound | None = None
     ) -> None:
         self.ts = 0
+        self.mode = SNAPSHOT  # see nodes/gateway/dispatch/reads.py
         self.is_single_statement = False
         self.bytes_read = 0
         self.shards: set[str] = set()
@@ -48,8 +49,9 @@ class SnapshotAccess:
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         as_of, staleness = self._as_of, self._staleness
         if self.ts:
+            assert self.mode != LATEST, "the timestamp of the latest rows serves only one round"
             as_of, staleness = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None), None
-        self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user)
+        self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user, mode=self.mode)
         self.shards.update(rows)
         for encoded in rows.values():
             self.bytes_read += len(encoded)

@@ -11,6 +11,7 @@ import msgspec
 from nodes.core.limits import MAX_BYTES
 from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.errors import StalePlan, table_changed
+from nodes.gateway.dispatch.reads import MULTI_ROUND
 from nodes.gateway.execution import explain
 from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor
@@ -41,6 +42,8 @@ class Executor:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
         if all(bound.is_direct for bound in bounds):
             return await self._direct(bounds)
+        if isinstance(self._access, SnapshotAccess):
+            self._access.mode = MULTI_ROUND
         results: list[Result | msgspec.Raw] = []
         size = 0
         for is_direct, batch in groupby(bounds, lambda bound: bound.is_direct):

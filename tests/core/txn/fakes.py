@@ -52,6 +52,9 @@ class FakeHost:
     def read_index(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
         self.confirms.append(callback)
 
+    def is_confirmed_by(self, node: int, epoch: int) -> bool:
+        return False
+
     def timestamp(self, callback: Callable[[int], None]) -> None:
         self.timestamp_waiters.append(callback)
 

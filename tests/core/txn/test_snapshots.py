@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from nodes.core.txn.entries import AdvanceWatermarks, encode
 from nodes.core.txn.messages import (
+    BUSY,
     NOT_LEADER,
     STALE,
     TIMED_OUT,
     CatalogVersionRequest,
     CatalogVersionResponse,
     Outcome,
+    ReadIndexRequest,
+    ReadIndexResponse,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
 )
+from nodes.core.txn.participant import snapshot_reads
 from nodes.sql.schema import AddColumns, ColumnDef, Fragment, Lock
 from nodes.workers.tasks import decode_rows
 from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
@@ -35,7 +40,8 @@ def results(shard: ShardReplica) -> list[list[list[int]]]:
 
 def read(shard: ShardReplica, ts: int, *fragments: Fragment) -> list[list[list[int]]]:
     send_read(shard, ts, *fragments)
-    shard.host.answer_confirm()
+    if shard.host.confirms:
+        shard.host.answer_confirm()
     return results(shard)
 
 
@@ -83,7 +89,6 @@ def test_o09_a_read_waits_for_a_one_shard_commit_that_asks_or_is_appended() -> N
     assert read(shard, 100) == []
     shard.host.answer_timestamp(90)
     send_read(shard, 100, number=2)
-    shard.host.answer_confirm()
     assert results(shard) == []
     shard.apply()
     assert results(shard) == 2 * [[[1, 90]]]
@@ -231,8 +236,45 @@ def test_a_repeated_message_does_not_restart_a_long_read() -> None:
     shard, scan = ShardReplica(), msgspec.structs.replace(select(1), point=False)
     shard.host.is_slow = True
     for _ in range(3):
-        send_read(shard, 50, scan)
-        shard.host.answer_confirm()
+        read(shard, 50, scan)
     assert len(shard.host.queued_work) == 1
     shard.host.run_queued_work()
     assert len(results(shard)) == 1
+
+
+# -- fewer round trips
+
+
+def test_one_confirmation_serves_all_reads_up_to_its_timestamp() -> None:
+    shard = ShardReplica()
+    read(shard, 100)
+    for ts, rounds in ((100, 0), (99, 0), (101, 1), (0, 2)):
+        send_read(shard, ts, number=ts)
+        assert len(shard.host.confirms) == rounds
+
+
+def test_the_latest_rows_are_read_at_the_largest_timestamp_or_the_horizon() -> None:
+    shard = prepared(min_commit_ts=100)
+    assert read(shard, 0) == []
+    end(shard, True, 110)
+    assert [each.ts for each in shard.host.take_sent(SnapshotRows)] == [110]
+    shard.append(encode(AdvanceWatermarks(0, 0, 120)))
+    assert read(shard, 0) == [[[1, 90]]]
+
+
+def test_the_latest_rows_are_refused_if_another_writer_is_in_flight_by_then() -> None:
+    shard = prepared()
+    send_read(shard, 0)
+    shard.receive(execute(NEXT, update(1, 5)))
+    end(shard, True, 80)
+    shard.host.answer_confirm()
+    assert [each.cause for each in shard.host.take_sent(SnapshotRefused)] == [BUSY]
+
+
+def test_a_read_index_says_when_the_locks_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_reads, "MAX_REPORTED_LOCKS", 1)
+    shard = prepared(min_commit_ts=100)
+    for ts, locks in ((100, []), (101, None)):
+        shard.receive(ReadIndexRequest(GATEWAY_NODE, ts, 0))
+        shard.host.answer_confirm()
+        assert [each.locks for each in shard.host.take_sent(ReadIndexResponse)] == [locks]

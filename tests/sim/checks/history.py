@@ -185,9 +185,11 @@ class SerialRun:
             ):
                 continue  # it read a time before the setup was complete
             elif isinstance(operation.response, Reply) and not operation.response.repeated:
-                # A locking read draws no timestamp. It is ordered after everything answered before it began.
+                # A locking read draws no timestamp, and a read of one shard need not. Such a read is ordered after
+                # everything answered before it began.
                 ts = operation.response.ts
-                if operation.reads_a_snapshot:
+                needs_ts = operation.request.needs_snapshot_ts or len(operation.response.shards) > 1
+                if operation.reads_a_snapshot and needs_ts:
                     require(ts > operation.start_ts, STRICT, f"operation {operation.number} read an outdated snapshot")
                 steps.append((max(ts, operation.start_ts), 1, operation))
         return steps

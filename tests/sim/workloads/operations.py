@@ -78,6 +78,7 @@ class Operation:
         self.request = Request(
             statements, self.timeout_ms, read_only, self.key, self.as_of, self.staleness_ms, self.session_token
         )
+        self.request.needs_snapshot_ts = self.number % 2 == 0
 
     @property
     def title(self) -> str:

@@ -343,11 +343,14 @@ class Coordinator:
         serve = partial(self._serve_timestamps, leadership, message)
 
         def callback(confirmed: bool) -> None:
-            # The round began after the request arrived, so a deposed leader never answers.
+            # A leader that was deposed before the request was sent never answers.
             if confirmed and self.leadership is leadership and not serve():
                 self._defer(leadership, serve)
 
-        self.host.read_index(callback, is_read=False)
+        if self.host.is_confirmed_by(message.node, message.epoch):
+            callback(True)
+        else:
+            self.host.read_index(callback, is_read=False)
 
     def _serve_timestamps(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> bool:
         """Sends the timestamps, or returns False if the reservation is used up."""

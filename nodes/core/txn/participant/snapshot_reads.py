@@ -1,7 +1,9 @@
 """A shard's leader serves repeatable reads at a timestamp, without locks (docs/architecture/5-shard-transactions.md).
 
-A read waits for a quorum round that began after its arrival. It also waits for the transactions that were in flight on
-its arrival, overlap with it, and may commit at or below its `ts`.
+A read needs a confirmation that no later leader existed when its `ts` had been drawn. That is the gateway's epoch, the
+confirmation of an equal or later timestamp, or a new quorum round. It also waits for the transactions that were in
+flight on its arrival, overlap with it, and may commit at or below its `ts`. These include every commit that is chosen
+but not applied here.
 
 *Invariants*: a transaction with commit_ts <= ts was in flight on all its shards before ts was drawn, so the read finds
 it in flight or finished. A transaction commits above its `min_commit_ts`, so the read can ignore it if min_commit_ts >=
@@ -19,10 +21,11 @@ import msgspec
 from nodes.core.engine import StoreBlocked
 from nodes.core.host import GATEWAY, Host
 from nodes.core.limits import INLINE_BUDGET_MS, may_run_inline
-from nodes.core.locks import MODES, S
+from nodes.core.locks import CONFLICT, MODES, S
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import (
     BEHIND,
+    BUSY,
     FAILED,
     NOT_LEADER,
     STALE,
@@ -31,6 +34,8 @@ from nodes.core.txn.messages import (
     CatalogVersionResponse,
     ClosedTimestampRequest,
     ClosedTimestampResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -39,16 +44,17 @@ from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING, LockLi
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.work import ReadRows
-from nodes.sql.schema import CATALOG_TABLE
+from nodes.sql.schema import CATALOG_TABLE, Fragment
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import SnapshotTooOld, StoreError
 
 NO_TIMESTAMP = 1 << 63  # exceeds every timestamp, so the read waits for all conflicting transactions in flight
 CATALOG_WAIT_TICKS = 200
+MAX_REPORTED_LOCKS = 256  # with more locks in flight, reading at the leader is cheaper than sending them
 
 
 class WaitingRead:
-    """A read waits for its quorum round and for the transactions in `blockers`. It ends with `run` or `refuse`."""
+    """A read waits for its confirmation and for the transactions in `blockers`. It ends with `run` or `refuse`."""
 
     __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers")
 
@@ -70,6 +76,7 @@ class LeaderReads:
         self.reader = reader
         self.host = host
         self.waiting: dict[tuple[int, int], WaitingRead] = {}
+        self._confirmed_ts = 0  # no later leader existed when this timestamp had been drawn
 
     def on_read(self, message: SnapshotRead) -> None:
         deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
@@ -78,11 +85,45 @@ class LeaderReads:
             (message.gateway, message.request_id),
             WaitingRead(
                 deadline,
-                self._in_flight_below(required, message.ts),
-                lambda: self.reader.read(message),
+                self._in_flight_below(required, message.ts or NO_TIMESTAMP),
+                lambda: self.reader.read(message) if message.ts else self._read_latest(message, required),
                 lambda cause: self.reader.refuse(message, cause),
             ),
+            message.epoch,
+            message.ts,
         )
+
+    def _read_latest(self, message: SnapshotRead, required: LockList) -> None:
+        """Rows that no transaction in flight writes are the same at the shard's largest timestamp as at a fresh one. No
+        worker may read them, because the horizon could pass that timestamp at any moment."""
+        state = self.participant.state
+        ts = max(state.largest_ts, state.watermarks.horizon)
+        is_contended = bool(self._in_flight_below(required, NO_TIMESTAMP))
+        rows = None if is_contended or not ts else self.reader.try_inline(message.fragments, ts)
+        if rows is None:
+            self.reader.refuse(message, BUSY)
+        else:
+            self.host.send(message.gateway, GATEWAY, SnapshotRows(message.request_id, self.host.group, rows, ts))
+
+    def on_read_index_request(self, message: ReadIndexRequest) -> None:
+        """Reports the applied slot and the locks in flight, both as they are now, once the leadership is confirmed."""
+        state, ts = self.participant.state, message.ts
+        self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
+        response = ReadIndexResponse(self.host.group, ts, state.applied, state.epoch, self._write_locks_below(ts))
+
+        def respond(confirmed: bool) -> None:
+            if confirmed:
+                self.host.send(message.gateway, GATEWAY, response)
+
+        self._confirm(message.gateway, message.epoch, ts, respond)
+
+    def _write_locks_below(self, ts: int) -> list[tuple[int, bytes, int]] | None:
+        participant = self.participant
+        txns = [each for each in (*participant.active, *participant.state.prepared) if self._may_commit_below(each, ts)]
+        held = [participant.locks.held_by(each) for each in txns]
+        if sum(map(len, held)) > MAX_REPORTED_LOCKS:
+            return None
+        return [(table, key, mode) for each in held for (table, key), mode in each.items() if CONFLICT[mode][S]]
 
     def on_catalog_version_request(self, message: CatalogVersionRequest) -> None:
         """Reports the catalog version. Like a snapshot, it waits for DDL in flight, which may already be committed."""
@@ -119,7 +160,7 @@ class LeaderReads:
         ]
         return unprepared + [prepared.min_commit_ts for prepared in self.participant.state.prepared.values()]
 
-    def _enqueue(self, key: tuple[int, int], read: WaitingRead) -> None:
+    def _enqueue(self, key: tuple[int, int], read: WaitingRead, epoch: int = 0, ts: int = 0) -> None:
         if key in self.waiting:
             return
         self.waiting[key] = read
@@ -130,7 +171,20 @@ class LeaderReads:
             read.confirmed = confirmed
             self._run_if_ready(key)
 
-        self.host.read_index(callback)
+        self._confirm(key[0], epoch, ts, callback)
+
+    def _confirm(self, gateway: int, epoch: int, ts: int, callback: Callable[[bool], None]) -> None:
+        """Confirms that no later leader existed when `ts` had been drawn or, if it is 0, when the request was sent."""
+
+        def on_confirmed(confirmed: bool) -> None:
+            if confirmed:
+                self._confirmed_ts = max(self._confirmed_ts, ts)
+            callback(confirmed)
+
+        if 0 < ts <= self._confirmed_ts or self.host.is_confirmed_by(gateway, epoch):
+            on_confirmed(True)
+        else:
+            self.host.read_index(on_confirmed)
 
     @property
     def is_any_waiting(self) -> bool:
@@ -200,26 +254,18 @@ class LocalReader:
         is_inline = may_run_inline(message.fragments)
         try:
             self.state.flush_for(message.fragments) if is_inline else self.state.flush()
-        except StoreBlocked as error:
+            stale = self._stale_version(message.fragments, message.ts)
+        except (StoreBlocked, SnapshotTooOld) as error:
             self._respond(message, None, error)
             return
-        engine = self.state.engine
-        for fragment in message.fragments:
-            for table, version in (*fragment.tables, *fragment.dependencies):
-                try:
-                    is_valid = engine.check_version(table, version, message.ts)
-                except SnapshotTooOld as error:
-                    self._respond(message, None, error)
-                    return
-                if not is_valid:
-                    current = engine.table(table)
-                    self.refuse(message, STALE, version=0 if current is None else current.version)
-                    return
+        if stale is not None:
+            self.refuse(message, STALE, version=stale)
+            return
 
         work = ReadRows(message.fragments, message.ts)
         if is_inline:
             try:
-                self._respond(message, work.run(engine, INLINE_BUDGET_MS), None)
+                self._respond(message, work.run(self.state.engine, INLINE_BUDGET_MS), None)
                 return
             except StoreError as error:
                 self._respond(message, None, error)
@@ -237,13 +283,34 @@ class LocalReader:
 
         self._running[key] = work, self.host.work(work, message.user, message.timeout_ms, callback)
 
+    def try_inline(self, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
+        """Reads on the event loop. Returns None for any failure, which an ordinary read will then handle."""
+        try:
+            self.state.flush_for(fragments)
+            if self._stale_version(fragments, ts) is not None:
+                return None
+            return ReadRows(fragments, ts).run(self.state.engine, INLINE_BUDGET_MS)
+        except (StoreError, BudgetExceeded):
+            return None
+
+    def _stale_version(self, fragments: list[Fragment], ts: int) -> int | None:
+        """Returns the version (0: missing) of a table that does not fit the plan, or None. Raises SnapshotTooOld."""
+        engine = self.state.engine
+        for fragment in fragments:
+            for table, version in (*fragment.tables, *fragment.dependencies):
+                is_valid = engine.check_version(table, version, ts)
+                if not is_valid:
+                    current = engine.table(table)
+                    return 0 if current is None else current.version
+        return None
+
     def cancel(self, gateway: int, request_id: int) -> None:
         """Cancels a read that nobody waits for."""
         if (running := self._running.pop((gateway, request_id), None)) is not None:
             running[1]()
 
     def _respond(self, message: SnapshotRead, rows: msgspec.Raw | None, error: StoreError | None) -> None:
-        if rows is not None and message.slot and not self._is_file_current():
+        if rows is not None and message.slot and not self.is_file_current():
             self.refuse(message, BEHIND)
             return
         response: SnapshotRows | SnapshotRefused
@@ -254,7 +321,7 @@ class LocalReader:
             response = SnapshotRefused(message.request_id, self.host.group, FAILED, error=error.info)
         self.host.send(message.gateway, GATEWAY, response)
 
-    def _is_file_current(self) -> bool:
+    def is_file_current(self) -> bool:
         """Raises ReplicaStopped if the file has fallen back to an older state, which a follower would otherwise notice
         only when it writes. Returns False if the file cannot be checked."""
         if self.host.store is not self.state.engine:  # a copy has replaced it while a worker was reading

@@ -268,8 +268,9 @@ class TransactionManager:
             request.as_of = str(block.snapshot or settings[guc.AS_OF])
         else:
             request.max_staleness_ms = int(settings[guc.STALENESS])
+        request.needs_snapshot_ts = is_read_only and (block is self.block or statement.page is not None)
         reply = await self._submit(request, [command])
-        block.snapshot = block.snapshot or (reply.ts if reply.shards and is_read_only else 0)
+        block.snapshot = block.snapshot or (reply.ts if reply.shards and request.needs_snapshot_ts else 0)
         return result_sets.results_of(reply)[0]
 
     async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:

@@ -1,0 +1,115 @@
+"""Runs a simulated cluster in which only messages take time, all the same, and only the test causes faults.
+
+So a script does not depend on a seed, and the time of a call counts its sequential round trips. n1 leads `c1` and `s0`,
+n2 leads `s1`, and n3 leads `s2`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from nodes.constants import Constants
+from nodes.messages import peer_codec
+from tests.sim.env.cluster import NODES, SimCluster, SimProcess
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.workloads.operations import as_received
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.requests import Request, Statement
+
+HOP = 1  # microseconds, so that no tick falls into a statement
+Call = Callable[[Callable[[Any], None]], Any]
+
+
+class LockstepCluster(SimCluster):
+    """Messages between nodes are lost if their type is in `dropped`, and arrive twice if it is in `doubled`."""
+
+    dropped: tuple[type, ...] = ()
+    doubled: tuple[type, ...] = ()
+
+    def post(self, delay: int, sender: int, peer: int, data: bytes, label: str = "") -> None:
+        items = [item for item in peer_codec.decode(data) if not isinstance(item[1], self.dropped)]
+        items += [item for item in items if isinstance(item[1], self.doubled)]
+        super().post(HOP, sender, peer, peer_codec.encode(items), label)
+
+    def isolate(self, node: int, group: str) -> None:
+        """Cuts a replica off from its group, and stops its timers, so that it never notices."""
+        code = ids.group_code(group)
+        self.network_faults.cut_logs |= {(*pair, code) for peer in NODES for pair in ((node, peer), (peer, node))}
+        self.drivers()[node - 1].groups[code].tick = lambda clock_ms: None  # type: ignore[method-assign]
+
+    def depose(self, group: str) -> int:
+        """Lets the others elect a new leader, and returns the old one, which still believes that it leads."""
+        old = self.drivers()[0].leader_of(group)
+        self.isolate(old, group)
+        while sum(driver.groups[ids.group_code(group)].served_epoch > 0 for driver in self.drivers()) < 2:
+            self.run(100 * MS)
+        return old
+
+
+@contextmanager
+def lockstep(*setup: str) -> Iterator[LockstepCluster]:
+    later = SimProcess.later
+    with (
+        patch.object(SimProcess, "later", lambda self, delay, callback: later(self, 0, callback)),
+        closing(LockstepCluster(7, 2, lambda process: None, constants=Constants())) as cluster,
+    ):
+        cluster.run(SECOND)
+        client = Client(cluster, 1)
+        assert [client.driver.leader_of(group) for group in ("c1", "s1", "s2")] == [1, 2, 3]
+        for sql in setup:
+            client.rounds(sql)
+        cluster.run(200 * MS)  # every node gets the catalog
+        yield cluster
+
+
+class Client:
+    """Uses the gateway of one node. `response` is the answer to the last call."""
+
+    def __init__(self, cluster: LockstepCluster, node: int) -> None:
+        self.cluster = cluster
+        self.driver = cluster.drivers()[node - 1]
+        self.response: Any = None
+
+    def request(self, sql: str, *params: Any, needs_snapshot_ts: bool = False, timeout_ms: int = 300) -> Call:
+        request = Request([Statement(sql, list(params))], timeout_ms, needs_snapshot_ts=needs_snapshot_ts)
+        return partial(self.driver.gateway.submit, request, 0, False, b"", lambda id: None)
+
+    def rows(self, sql: str, *params: Any, **options: Any) -> Any:
+        """Returns the rows of a statement, or the code of its error."""
+        self._run(self.request(sql, *params, **options))
+        return self.response.info.code if isinstance(self.response, StoreError) else self.response.results[0].rows
+
+    def rounds(self, sql: str, *params: Any, **options: Any) -> float:
+        """Returns the round trips of a statement, which must succeed."""
+        return self._count(self.request(sql, *params, timeout_ms=5_000, **options))
+
+    def txn_rounds(self, sql: str, *params: Any) -> list[float]:
+        """Returns the round trips of BEGIN, of the statement, and of COMMIT."""
+        interactive = self.driver.gateway.interactive
+        begin = self._count(partial(interactive.begin, 0, b""))
+        id = self.response.id
+        calls = TxnRequest(0, id, RUN, 0, [Statement(sql, list(params))]), TxnRequest(0, id, COMMIT, 0, [])
+        return [begin, *[self._count(partial(interactive.handle, each)) for each in calls]]
+
+    def _count(self, call: Call) -> float:
+        duration = self._run(call)
+        assert not isinstance(self.response, StoreError), self.response
+        return duration / (2 * HOP)
+
+    def _run(self, call: Call) -> int:
+        """The cluster runs on afterwards, so that the next call does not meet this one's locks."""
+        timeline, ends = self.cluster.timeline, list[Any]()
+        begun_at = timeline.now
+        call(lambda response: ends.append((as_received(response), timeline.now)))
+        self.driver.wake()
+        while not ends:
+            self.cluster.run(MS // 10)
+        self.cluster.run(MS // 10)
+        ((self.response, ended_at),) = ends
+        return ended_at - begun_at

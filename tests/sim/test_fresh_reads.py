@@ -1,0 +1,109 @@
+"""The rules that save a read its round trips never let it miss a commit. Mutants name these scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from nodes.core.membership import Members
+from nodes.core.replicated_log import LogPosition
+from nodes.core.txn.messages import Outcome, ReadIndexResponse
+from tests.sim.env.timeline import MS
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from txstore.protocol import ids
+
+BY_KEY = "SELECT balance FROM accounts WHERE id = $1"
+JOIN = "SELECT b.balance FROM accounts a JOIN accounts b ON b.id = a.partner WHERE a.id = $1"
+DEPOSIT = "UPDATE accounts SET balance = 1 WHERE id = $1"
+NO_ANSWER = "unavailable"
+
+
+@contextmanager
+def bank() -> Iterator[tuple[LockstepCluster, int, int, int]]:
+    """Yields an account on `s1`, and two on `s2` whose partner it is. Every node has read the first one's balance."""
+    create = "CREATE TABLE accounts (id int PRIMARY KEY, partner int, balance int)"
+    with lockstep(create) as cluster:
+        client, accounts = Client(cluster, 1), dict[str, list[int]]()
+        for id in range(10):
+            client.rounds("INSERT INTO accounts VALUES ($1, 0, 0)", id)
+            accounts.setdefault(client.response.shards[0], []).append(id)
+        (account, *_), (other, third, *_) = accounts["s1"], accounts["s2"]
+        client.rounds("UPDATE accounts SET partner = $1", account)
+        for node in cluster.nodes:
+            assert Client(cluster, node).rows(JOIN, other) == [[0]]
+        yield cluster, account, other, third
+
+
+def test_a_deposed_leader_serves_no_fresh_read() -> None:
+    with bank() as (cluster, account, other, _):
+        old = cluster.depose("s1")
+        voter = Client(cluster, 1)
+        voter.rounds(DEPOSIT, account)
+        voter.driver.router.add_local("s1", lambda: old)
+        for client in (Client(cluster, old), voter):
+            assert client.rows(BY_KEY, account) == NO_ANSWER
+            assert client.rows(BY_KEY, account, needs_snapshot_ts=True) == NO_ANSWER
+            assert client.rows(JOIN, other) == NO_ANSWER
+
+
+def test_a_deposed_oracle_issues_no_timestamp() -> None:
+    with lockstep() as cluster:
+        old, issued = cluster.depose("c1"), list[int]()
+        for driver in cluster.drivers():
+            driver.router.add_local("c1", lambda: old)
+            driver.timestamp(issued.append)
+        cluster.run(MS)
+        assert issued == []
+
+
+def test_only_a_majority_of_the_current_voters_confirms_a_leader() -> None:
+    with lockstep() as cluster:
+        for name in ("c1", "s0"):
+            leader = cluster.drivers()[0].groups[ids.group_code(name)]
+            for members, confirming in (
+                (Members((1, 2, 3), (4,)), [2, 3]),
+                (Members((1, 2, 3, 4)), []),
+                (Members((1, 2, 4), former=(3,)), [2, 4]),
+            ):
+                leader.reconfigure(members)
+                leader.driver.wake()
+                cluster.run(MS)
+                assert [node for node in range(1, 5) if leader.is_confirmed_by(node, leader.served_epoch)] == confirming
+
+
+def test_reads_wait_for_a_commit_that_their_shard_has_not_heard_of() -> None:
+    with bank() as (cluster, account, other, third):
+        client = Client(cluster, 1)
+        cluster.dropped = (Outcome,)
+        client.rounds("UPDATE accounts SET balance = 1 WHERE id IN ($1, $2)", account, third)
+        assert client.rows(BY_KEY, other) == [[0]]
+        assert (client.rows(BY_KEY, account), client.rows(JOIN, other)) == (NO_ANSWER, NO_ANSWER)
+        cluster.dropped = ()
+        assert client.rows(BY_KEY, account, timeout_ms=5_000) == [[1]]
+
+
+def test_a_join_asks_the_leader_if_the_local_replica_lags() -> None:
+    with bank() as (cluster, account, other, _):
+        client = Client(cluster, 1)
+        cluster.isolate(1, "s1")
+        client.rounds(DEPOSIT, account)
+        for cluster.dropped in ((ReadIndexResponse,), ()):
+            assert client.rows(JOIN, other) == [[1]]
+
+
+def test_a_replica_catches_up_only_with_the_entry_that_was_chosen() -> None:
+    with bank() as (cluster, account, _, _):
+        Client(cluster, 1).rounds(DEPOSIT, account)
+        replica = cluster.drivers()[0].groups[ids.group_code("s1")]
+        slot, epoch = replica.log.last_slot, replica.log.epoch
+        replica.catch_up(LogPosition(slot, epoch + 1))
+        assert replica.applied_slot < slot
+        replica.catch_up(LogPosition(slot, epoch))
+        assert replica.applied_slot == slot
+
+
+def test_a_failed_read_of_the_latest_rows_is_repeated_at_a_fresh_timestamp() -> None:
+    with bank() as (cluster, account, _, _):
+        client = Client(cluster, 1)
+        client.rows("SELECT 1 / balance FROM accounts WHERE id = $1", account)
+        assert client.response.info.sqlstate == "22012"
