@@ -58,6 +58,9 @@ class Host(Protocol):
     def timestamp(self, callback: Callable[[int], None]) -> None:
         """Calls `callback` with a timestamp that the oracle issued after this call."""
 
+    def new_txn_id(self, ts: int) -> bytes:
+        """Returns a new id for a transaction that this group commits. Its time is at least the oracle value `ts`."""
+
     def send(self, node: int, target: str, message: Any) -> None:
         """Sends a message to a node. `target` is the name of a group, or GATEWAY."""
 

@@ -73,7 +73,7 @@ class Gateway(Services):
         self.statements = StatementProcessor(host, catalog, self.rpc, attempts, self._deadlines)
         self.statistics = self.statements.statistics
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
-        self.sequences = SequenceAllocator(host, attempts, self._deadlines)
+        self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host)
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)

@@ -188,6 +188,11 @@ class Group:
     def timestamp(self, callback: Callable[[int], None]) -> None:
         self.driver.timestamp(callback)
 
+    def new_txn_id(self, ts: int) -> bytes:
+        attempts = self.driver.gateway.attempts
+        attempts.observe(ts)
+        return attempts.new_txn_id(self.group, 0)
+
     def send(self, node: int, target: str, message: Any) -> None:
         self.driver.send(node, target, message)
 

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from nodes.sql.schema import BIGINT, ColumnDef, SequenceDef, TableDef
+from nodes.sql.binding import KeyLocator, placeholders
+from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, SequenceDef, TableDef
 
 COLUMNS = tuple([ColumnDef(name, BIGINT, True) for name in ("one", "last_value", "is_called")])
 
@@ -101,3 +102,24 @@ def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) ->
         return SequenceUpdate('"next" = ?2', to_row(sequence, state), f'"next" {behind} ?2' if only_ahead else "1")
     condition = f"last_value {behind} ?2 OR last_value = ?2 AND NOT is_called" if only_ahead else "1"
     return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(sequence, state), condition)
+
+
+def locks_of(sequence: TableDef) -> list[Lock]:
+    keys = KeyLocator(sequence, (0,), 1)
+    return keys.locks(Lock(sequence.id, b"", "IX"), keys.path([sequence.id]), "IX", "X")
+
+
+def fragments_of(sequence: TableDef, update: SequenceUpdate) -> list[Fragment]:
+    """The fragments create the row if it is missing, read it, and update it."""
+    name, tables, locks = sequence.physical, [(sequence.id, sequence.version)], locks_of(sequence)
+    columns = ", ".join([each.sql for each in sequence.columns[1:]])
+    row = [sequence.id, *to_row(sequence, initial(sequence))]
+    params_sql = placeholders(len(row), 1, 0)[1:-1]
+    create = f'INSERT INTO {name} ("one", {columns}) SELECT {params_sql} WHERE NOT EXISTS (SELECT 1 FROM {name})'
+    head = f"UPDATE {name} SET {update.assignments}"
+    sql, values = f'{head} WHERE "one" = ?1 AND ({update.condition})', [sequence.id, *update.values]
+    return [
+        Fragment(0, create, row, tables, locks, writes=True, point=True),
+        Fragment(0, f"SELECT {columns} FROM {name}", [], tables, locks, writes=False, point=True),
+        Fragment(0, sql, values, tables, locks, writes=True, point=True, condition=(len(head), len(sql))),
+    ]

@@ -64,6 +64,7 @@ MESSAGES = (
     "Execute", "Execute", "Execute", "Voted", "Finished", "Refused", "Decide", "Decided", "Outcome", "Acknowledge",
     "InDoubt", "InDoubtResponse", "Wound", "SnapshotRead", "TimestampRequest", "TimestampResponse", "TxnStatusResponse",
     "TxnStatusRequest", "ClosedTimestampRequest", "ClosedTimestampResponse", "ReadIndexRequest", "ReadIndexResponse",
+    "SequenceRequest", "SequenceResponse",
 )  # fmt: skip
 
 CONSENSUS_MESSAGES = ("RequestVote", "Vote", "Append", "Appended", "Prepare", "Promise", "Accept", "Accepted")

@@ -45,10 +45,10 @@ CASES: dict[str, tuple[int, int, Callable[[Client, int], float]]] = {
     "read by key with a timestamp": (2, 2, lambda client, n: client.rounds(BY_KEY, n, needs_snapshot_ts=True)),
     "read by index": (2, 2, lambda client, n: client.rounds(BY_INDEX, f"c{n}")),
     "join by keys": (2, 2, lambda client, n: client.rounds(JOIN, n)),
-    "autocommit INSERT": (9, 4, lambda client, n: client.rounds(INSERT, f"a{n}", 0, n)),
+    "autocommit INSERT": (7, 4, lambda client, n: client.rounds(INSERT, f"a{n}", 0, n)),
     "save()": (6, 3, lambda client, n: client.rounds(SAVE, f"o{n}", 5, n, n)),
     "BEGIN": (1, 0, lambda client, n: client.txn_rounds(INSERT, f"b{n}", 0, n)[0]),
-    "INSERT in a transaction": (4, 2, lambda client, n: client.txn_rounds(INSERT, f"i{n}", 0, n)[1]),
+    "INSERT in a transaction": (2, 2, lambda client, n: client.txn_rounds(INSERT, f"i{n}", 0, n)[1]),
     "COMMIT": (4, 3, lambda client, n: client.txn_rounds(INSERT, f"t{n}", 0, n)[2]),
 }
 

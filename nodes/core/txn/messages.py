@@ -31,6 +31,7 @@ import msgspec
 
 from nodes.core.oracle import TimestampRequest, TimestampResponse
 from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.sequences import SequenceState
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 
@@ -364,6 +365,28 @@ class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
     locks: list[tuple[int, bytes, int]] | None
 
 
+class SequenceRequest(msgspec.Struct, array_like=True, tag=222):
+    """Takes `count` values of a sequence. `ts` is a recent oracle timestamp, and `epoch` is as in SnapshotRead."""
+
+    request_id: int
+    gateway: int
+    sequence: int
+    version: int
+    count: int
+    ts: int
+    epoch: int
+
+
+class SequenceResponse(msgspec.Struct, array_like=True, tag=223):
+    """Has the `state` before the values, or None if the gateway must take them in a transaction. Without `is_leader`,
+    `leader` is a hint."""
+
+    request_id: int
+    state: SequenceState | None
+    is_leader: bool = True
+    leader: int = 0
+
+
 class WatchTable(msgspec.Struct, array_like=True, tag=200):
     """A gateway wants TableChanged as soon as a replica has applied a commit to the table above `ts`."""
 
@@ -399,7 +422,7 @@ Message = (
     Execute | Voted | StepResponse | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt
     | InDoubtResponse | Wound | TxnStatusRequest | TxnStatusResponse | SnapshotRead | SnapshotRows | SnapshotRefused
     | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
-    | ReadIndexRequest | ReadIndexResponse
+    | ReadIndexRequest | ReadIndexResponse | SequenceRequest | SequenceResponse
     | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
     | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat | TxnHeartbeat | SchemaChangeHeartbeat
 )  # fmt: skip

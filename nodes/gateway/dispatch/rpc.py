@@ -25,6 +25,8 @@ from nodes.core.txn.messages import (
     CatalogVersionResponse,
     KeyStatusRequest,
     KeyStatusResponse,
+    SequenceRequest,
+    SequenceResponse,
     TableChanged,
     TxnStatusRequest,
     TxnStatusResponse,
@@ -46,6 +48,7 @@ from nodes.messages import (
     SpoolResponse,
 )
 from nodes.sql.gather.pages import spool_lost
+from nodes.sql.schema import TableDef
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.requests import (
@@ -78,6 +81,7 @@ RESPONSES = (
     GatewayStatusResponse,
     TableChanged,
     SpoolResponse,
+    SequenceResponse,
 )
 
 
@@ -164,6 +168,37 @@ class WatchRpc(Rpc):
 
     def on_response(self, message: TableChanged) -> None:
         self.end(message, None)
+
+
+class SequenceRpc(Rpc):
+    """Asks for values of a sequence, and ends with the state before them, or with None if the leader declines."""
+
+    response_type = SequenceResponse
+
+    def __init__(
+        self,
+        host: GatewayHost,
+        request_id: int,
+        shard: str,
+        sequence: TableDef,
+        count: int,
+        ts: int,
+        deadline: int,
+        callback: RpcCallback,
+    ) -> None:
+        self._name = sequence.name
+        message = SequenceRequest(request_id, host.node, sequence.id, sequence.version, count, ts, host.epoch_of(shard))
+        super().__init__(host, shard, message, deadline, callback)
+
+    def is_from_leader(self, message: SequenceResponse) -> bool:
+        return message.is_leader
+
+    def on_response(self, message: SequenceResponse) -> None:
+        self.end(message.state, None)
+
+    def timeout_error(self) -> StoreError:
+        reason = self._host.explain_timeout(self.group)
+        return Unavailable(f"no value of {self._name} by the deadline: {reason}; nothing happened")
 
 
 class SpoolRpc(Rpc):
@@ -465,6 +500,9 @@ class RpcClient:
         shards = [f"s{number}" for number in range(1, self._host.shards + 1)]
         rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, on_done) for shard in shards])
         return stop
+
+    def draw(self, shard: str, sequence: TableDef, count: int, ts: int, deadline: int, callback: RpcCallback) -> None:
+        self._start(SequenceRpc, (shard, sequence, count, ts), deadline, callback)
 
     def fetch_spooled(self, node: int, page: PageRequest, user: int, deadline: int, callback: RpcCallback) -> None:
         self._start(SpoolRpc, (node, page, user), deadline, callback)

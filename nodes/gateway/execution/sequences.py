@@ -2,7 +2,8 @@
 
 So, as in PostgreSQL, no transaction waits for another one's values, and values that are not used leave gaps. A node
 takes exactly as many values as its statements need, so they rise in the order of the statements. With CACHE it takes
-more, and keeps them.
+more, and keeps them. It asks the row's leader first (nodes/core/txn/participant/sequences.py), and runs the
+transaction itself only if that one declines, for example because it would have to wait for a lock.
 
 *Invariant*: a sequence's transaction inherits the priority of the oldest transaction that needs its values. Otherwise
 it could wait behind a schema change which waits for that transaction, and no wound would end that cycle.
@@ -22,13 +23,14 @@ from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.tasks import Deadlines, Future, Task
 from nodes.gateway.dispatch.attempts import AttemptRegistry
+from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.sql import sequences
-from nodes.sql.binding import KeyLocator, placeholders
+from nodes.sql.binding import KeyLocator
 from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import GatherStatement
-from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.schema import TableDef
 from nodes.sql.sequences import SequenceState, SequenceUpdate, after, definition_of
 from txstore.errors import StoreError, Unavailable
 
@@ -39,7 +41,8 @@ class SequenceAllocator:
     """The statements that ask while a sequence is being advanced share the next transaction, if they have the same
     lock timeout."""
 
-    def __init__(self, host: GatewayHost, attempts: AttemptRegistry, deadlines: Deadlines) -> None:
+    def __init__(self, host: GatewayHost, attempts: AttemptRegistry, deadlines: Deadlines, rpc: RpcClient) -> None:
+        self._rpc = rpc
         self._host, self._attempts, self._deadlines = host, attempts, deadlines
         self._waiting: dict[tuple[int, int, int], _Waiters] = {}  # by id, version and lock timeout
         self._cached: dict[int, tuple[int, SequenceState, int]] = {}  # maps an id to its version, state and values left
@@ -64,7 +67,7 @@ class SequenceAllocator:
         if version == sequence.version and 0 < count <= left:
             self._cached[sequence.id] = version, after(sequence, state, count), left - count
             return state
-        shard = _locate(sequence, self._host.shards)[1]
+        shard = _shard_of(sequence, self._host.shards)
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
         taken.cancellers.append(lambda: None)
         key = sequence.id, sequence.version, lock_timeout_ms
@@ -97,7 +100,7 @@ class SequenceAllocator:
         taken = max(needed, definition.cache) if needed else 0
         deadline = max(deadline for _, deadline, _ in waiters)
         Task(
-            self._commit(sequence, sequences.update_to_advance(sequence, taken), deadline, lock_timeout_ms),
+            self._advance(sequence, taken, deadline, lock_timeout_ms),
             partial(self._on_taken, sequence, lock_timeout_ms, waiters, taken),
         )
 
@@ -113,12 +116,26 @@ class SequenceAllocator:
                 future.resolve(state and StoreError.of(state.info))
         self._serve(sequence, lock_timeout_ms)
 
+    async def _advance(
+        self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int
+    ) -> SequenceState | None:
+        """Returns the state before `count` values, or None if the sequence has changed."""
+        if not sequences.keeps_only_next(sequence):  # such a row cannot express every state
+            if not self._attempts.has_recent_timestamp():
+                await self._attempts.fetch_timestamp(deadline)
+            drawn: Future[SequenceState | None] = Future()
+            shard = _shard_of(sequence, self._host.shards)
+            self._rpc.draw(shard, sequence, count, self._attempts.newest_ts, deadline, drawn.resolve)
+            if (state := await drawn) is not None:
+                return state
+        return await self._commit(sequence, sequences.update_to_advance(sequence, count), deadline, lock_timeout_ms)
+
     async def _commit(
         self, sequence: TableDef, update: SequenceUpdate, deadline: int, lock_timeout_ms: int
     ) -> SequenceState | None:
         """Returns the state before the update, or None if the sequence has changed."""
         attempts, host = self._attempts, self._host
-        shard, fragments = _fragments(sequence, update, host.shards)
+        shard, fragments = _shard_of(sequence, host.shards), sequences.fragments_of(sequence, update)
         while host.now < deadline:
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
@@ -157,28 +174,8 @@ async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadConte
     return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
 
 
-def _locate(sequence: TableDef, shards: int) -> tuple[list[bytes], str]:
-    """Returns the lock path of the sequence's row, and its shard."""
-    path, shard = KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)
-    return path, f"s{shard}"
-
-
-def _fragments(sequence: TableDef, update: SequenceUpdate, shards: int) -> tuple[str, list[Fragment]]:
-    """The fragments create the row if it is missing, read it, and update it."""
-    keys, name, tables = KeyLocator(sequence, (0,), 1), sequence.physical, [(sequence.id, sequence.version)]
-    path, shard = _locate(sequence, shards)
-    locks = keys.locks(Lock(sequence.id, b"", "IX"), path, "IX", "X")
-    columns = ", ".join([each.sql for each in sequence.columns[1:]])
-    row = [sequence.id, *sequences.to_row(sequence, sequences.initial(sequence))]
-    params_sql = placeholders(len(row), 1, 0)[1:-1]
-    create = f'INSERT INTO {name} ("one", {columns}) SELECT {params_sql} WHERE NOT EXISTS (SELECT 1 FROM {name})'
-    head = f"UPDATE {name} SET {update.assignments}"
-    sql, values = f'{head} WHERE "one" = ?1 AND ({update.condition})', [sequence.id, *update.values]
-    return shard, [
-        Fragment(0, create, row, tables, locks, writes=True, point=True),
-        Fragment(0, f"SELECT {columns} FROM {name}", [], tables, locks, writes=False, point=True),
-        Fragment(0, sql, values, tables, locks, writes=True, point=True, condition=(len(head), len(sql))),
-    ]
+def _shard_of(sequence: TableDef, shards: int) -> str:
+    return f"s{KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)[1]}"
 
 
 class SequenceRanges:

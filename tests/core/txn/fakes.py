@@ -55,6 +55,9 @@ class FakeHost:
     def is_confirmed_by(self, node: int, epoch: int) -> bool:
         return False
 
+    def new_txn_id(self, ts: int) -> bytes:
+        return new_id(ts, self.group)
+
     def timestamp(self, callback: Callable[[int], None]) -> None:
         self.timestamp_waiters.append(callback)
 

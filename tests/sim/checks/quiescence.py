@@ -26,6 +26,8 @@ def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
             if leading is not None and group.group[0] == "s":
                 if leading.participant.active or len(leading.participant.locks):
                     return f"locks are held at {group.group}"
+                if leading.sequences.waiting() or any(each.left for each in leading.sequences.reservations.values()):
+                    return f"values of sequences are reserved or awaited at {group.group}"
             elif leading is not None and (leading.unacknowledged or machine.state.unacknowledged):  # type: ignore[attr-defined]
                 return f"decisions are unfinished at {group.group}"
         gateway = driver.gateway

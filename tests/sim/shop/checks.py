@@ -3,7 +3,7 @@
 *Invariants checked*:
 - After every commit, each index has exactly the entries of its table's rows, and each child has its parent. This reads
   the logs, so it also covers states that no client has seen.
-- No sequence gives out a value twice.
+- No sequence gives out a value twice. Without CACHE, its values rise.
 - A request fails with a violated constraint only if that was true at some time between its start and its answer.
 """
 
@@ -12,6 +12,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Iterator
+from itertools import combinations
 from typing import Any
 
 from nodes.sql.gather import indexes
@@ -91,6 +92,13 @@ def _check_sequences(operations: list[Operation]) -> None:
         ):
             issued.update((step_name, value) for (value,) in (result.rows if step_name in NEXTVAL_STEPS else ()))
     require(max(issued.values(), default=1) == 1, SEQUENCES, f"a value was given twice: {issued.most_common(1)}")
+    tickets = sorted(
+        (each.response.results[0].rows[0][0], each.begun_at, each.responded_at)
+        for each in operations
+        if each.steps[0][0] == "ticket" and isinstance(each.response, Reply)
+    )
+    for (lower, begun_at, _), (higher, _, responded_at) in combinations(tickets, 2):
+        require(begun_at <= responded_at, SEQUENCES, f"the ticket {lower} was drawn after {higher}")
 
 
 def _check_violations(model: ReferenceModel, operations: list[Operation]) -> None:

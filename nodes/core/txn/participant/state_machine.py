@@ -36,6 +36,8 @@ from nodes.core.txn.messages import (
     Outcome,
     ReadIndexRequest,
     Refused,
+    SequenceRequest,
+    SequenceResponse,
     SnapshotHeartbeat,
     SnapshotRead,
     TableChanged,
@@ -47,6 +49,7 @@ from nodes.core.txn.messages import (
 )
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.recovery import InDoubtResolver
+from nodes.core.txn.participant.sequences import SequenceServer
 from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.retention import RetentionClock
@@ -60,6 +63,7 @@ class ShardLeadership:
     def __init__(self, state: ShardState, reader: LocalReader, host: Host) -> None:
         self.participant = Participant(state, host)
         self.snapshots = LeaderReads(self.participant, reader, host)
+        self.sequences = SequenceServer(self.participant, host)
         self.resolver = InDoubtResolver(state, host)
         self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by commit group
         self.fences: dict[bytes, list[TxnStatusRequest]] = {}
@@ -79,6 +83,7 @@ class Shard:
             UpdatePriority: self._on_priority,
             SnapshotRead: lambda leadership, message: leadership.snapshots.on_read(message),
             ReadIndexRequest: lambda leadership, message: leadership.snapshots.on_read_index_request(message),
+            SequenceRequest: self._on_sequence_request,
             Outcome: self._on_outcome,
             InDoubtResponse: self._on_in_doubt_response,
             TxnStatusRequest: self._on_status_request,
@@ -100,6 +105,7 @@ class Shard:
                 self._on_applied(leadership, decoded)
             leadership.participant.spiller.resume()
             leadership.participant.run()
+            leadership.sequences.resume()
 
     def become_leader(self) -> None:
         self.leadership = ShardLeadership(self.state, self.reader, self.host)
@@ -114,6 +120,8 @@ class Shard:
         assert leadership is not None, "only a leader stops leading"
         leadership.participant.step_down()
         leadership.snapshots.step_down()
+        for message in leadership.sequences.waiting():
+            self._refuse(message.gateway, message)
         self.gc.participant = None
 
     @property
@@ -144,6 +152,7 @@ class Shard:
             self.leadership.participant.spiller.tick()
             self.leadership.participant.tick()
             self.leadership.snapshots.tick()
+            self.leadership.sequences.tick()
             self.leadership.resolver.tick()
             self.leadership.participant.end_batcher.propose()
             self._flush_acknowledged(self.leadership)
@@ -165,6 +174,8 @@ class Shard:
             self.host.send(message.gateway, GATEWAY, Refused(message.txn, group, NOT_LEADER, leader))
         elif isinstance(message, SnapshotRead):
             self.reader.refuse(message, NOT_LEADER)
+        elif isinstance(message, SequenceRequest):
+            self.host.send(sender, GATEWAY, SequenceResponse(message.request_id, None, is_leader=False, leader=leader))
         elif isinstance(message, TxnStatusRequest):
             redirect = TxnStatusResponse(message.request_id, message.txn, "", 0, "", leader=leader)
             self.host.send(message.gateway, GATEWAY, redirect)
@@ -175,7 +186,22 @@ class Shard:
 
     def _on_execute(self, leadership: ShardLeadership, message: Execute) -> None:
         self._on_priority(leadership, message)
-        leadership.participant.on_execute(message)
+        if not leadership.sequences.delays(message):
+            leadership.participant.on_execute(message)
+
+    def _on_sequence_request(self, leadership: ShardLeadership, message: SequenceRequest) -> None:
+        """A deposed leader still has reserved values, but they are below those of its successor."""
+
+        def draw(confirmed: bool) -> None:
+            if confirmed and self.leadership is leadership:
+                leadership.sequences.on_request(message)
+            else:
+                self._refuse(message.gateway, message)
+
+        if self.host.is_confirmed_by(message.gateway, message.epoch):
+            draw(True)
+        else:
+            self.host.read_index(draw, is_read=False)
 
     def _on_priority(self, leadership: ShardLeadership, message: UpdatePriority | Execute) -> None:
         """Adopts the priority that the gateway assigned (priorities.py). A resent Execute has it too, in case

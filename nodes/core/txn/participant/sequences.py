@@ -1,0 +1,190 @@
+"""A shard's leader hands out the values of its sequences from durable reservations (docs/architecture/8-sql.md).
+
+It advances a sequence's row in transactions of its own, and from the second draw on takes more values than are needed.
+It writes the true state back before any other transaction may lock the row, and when the sequence is idle. So `setval`
+and ALTER SEQUENCE know nothing of reservations. A new leader skips the reserved values, like PostgreSQL after a crash.
+
+*Invariants*: a value is handed out only if the applied row is at or beyond it, and no write-back has begun. While a
+reservation exists, no other transaction holds or requests a lock on its row. So its own transactions wait for no lock,
+and nothing that waits here can be part of a deadlock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from nodes.core.host import GATEWAY, Host
+from nodes.core.locks import MODES
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn import priorities
+from nodes.core.txn.messages import COMMIT, Execute, SequenceRequest, SequenceResponse
+from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING
+from nodes.core.txn.participant.execution import Participant
+from nodes.sql import sequences
+from nodes.sql.schema import Fragment, TableDef
+from nodes.sql.sequences import SequenceState, SequenceUpdate
+
+RESERVED_VALUES = 32  # as in PostgreSQL; more are reserved in the background when half of them are left
+IDLE_TICKS = 3_000 // TICK_MS
+TIMEOUT_MS = 5_000
+MAX_RESPONSES = 1_000
+
+
+class SequenceReservation:
+    """The row is `left` values beyond `state`, which is None until the first transaction has read the row."""
+
+    def __init__(self, sequence: TableDef, now: int) -> None:
+        self.sequence = sequence
+        self.state: SequenceState | None = None
+        self.left = 0
+        self.used_at = now
+        self.is_in_use = False  # whether it has handed out a value
+        self.is_closing = False
+        self.txn = b""  # the running transaction on the row
+        self.added = 0  # what its commit adds to `left`
+
+
+class SequenceServer:
+    """Each leadership has its own instance."""
+
+    def __init__(self, participant: Participant, host: Host) -> None:
+        self.reservations: dict[int, SequenceReservation] = {}
+        self._participant = participant
+        self._host = host
+        self._requests: list[SequenceRequest] = []
+        self._delayed: list[Execute] = []
+        self._responses: dict[tuple[int, int], SequenceResponse] = {}  # so that a duplicate leaves no gap
+
+    def waiting(self) -> list[SequenceRequest | Execute]:
+        return [*self._requests, *self._delayed]
+
+    def on_request(self, request: SequenceRequest) -> None:
+        """Answers a request for which the leadership is confirmed, or keeps it for `resume`."""
+        self._participant.max_seen_ts = max(self._participant.max_seen_ts, request.ts)
+        if (response := self._responses.get((request.gateway, request.request_id))) is not None:
+            self._host.send(request.gateway, GATEWAY, response)
+            return
+        sequence = self._participant.state.engine.table(request.sequence)
+        if sequence is None or sequence.version != request.version:
+            self._respond(request, None)
+        elif sequence.id in self.reservations:
+            self._draw(self.reservations[sequence.id], request)
+        else:
+            self._open(sequence, request)
+
+    def _open(self, sequence: TableDef, request: SequenceRequest) -> None:
+        """Waits for the transactions of other draws, which would otherwise keep each other going under load."""
+        participant = self._participant
+        users = [each for each in participant.active.values() if sequence.id in _locked_tables(each.fragments)]
+        is_brief = any(each.finish == COMMIT and each.state in (TIMESTAMPING, APPENDED) for each in users)
+        if is_brief or any(sequence.id in _locked_tables(each.fragments) for each in self._delayed):
+            self._requests.append(request)
+        elif users or not self._is_unlocked(sequence):
+            self._respond(request, None)
+        else:
+            reservation = self.reservations[sequence.id] = SequenceReservation(sequence, self._host.now)
+            self._draw(reservation, request)
+
+    def _is_unlocked(self, sequence: TableDef) -> bool:
+        required = [((lock.table, lock.key), MODES[lock.mode]) for lock in sequences.locks_of(sequence)]
+        txn = self._new_txn_id()
+        return self._participant.locks.is_free(txn, priorities.provisional_priority(txn), required)
+
+    def _draw(self, reservation: SequenceReservation, request: SequenceRequest) -> None:
+        state, count = reservation.state, request.count
+        spare = RESERVED_VALUES if reservation.is_in_use and count else 0
+        reservation.used_at = self._host.now
+        if state is None or count > reservation.left or reservation.is_closing:
+            self._requests.append(request)
+            self._reserve(reservation, count + (spare if reservation.left < spare // 2 else 0))
+            return
+        reservation.state = sequences.after(reservation.sequence, state, count)
+        reservation.left -= count
+        reservation.is_in_use |= count > 0
+        self._respond(request, state)
+        if reservation.left < spare // 2:
+            self._reserve(reservation, spare)
+
+    def _respond(self, request: SequenceRequest, state: SequenceState | None) -> None:
+        response = self._responses[request.gateway, request.request_id] = SequenceResponse(request.request_id, state)
+        if len(self._responses) > MAX_RESPONSES:
+            del self._responses[next(iter(self._responses))]
+        self._host.send(request.gateway, GATEWAY, response)
+
+    # -- writing the row
+
+    def _reserve(self, reservation: SequenceReservation, count: int) -> None:
+        if not reservation.txn:
+            self._write(reservation, sequences.update_to_advance(reservation.sequence, count), count)
+
+    def _close(self, reservation: SequenceReservation) -> None:
+        """Ends the reservation, or else leaves a transaction running, whose end calls this again."""
+        sequence, state = reservation.sequence, reservation.state
+        reservation.is_closing = True
+        if reservation.txn:
+            return
+        if state is not None and reservation.left:
+            self._write(reservation, sequences.update_to_set(sequence, state, only_ahead=False), -reservation.left)
+        else:
+            del self.reservations[sequence.id]
+
+    def _write(self, reservation: SequenceReservation, update: SequenceUpdate, added: int) -> None:
+        txn = reservation.txn = self._new_txn_id()
+        reservation.added = added
+        priority, fragments = priorities.provisional_priority(txn), sequences.fragments_of(reservation.sequence, update)
+        self._participant.on_execute(Execute(txn, priority, self._host.node, COMMIT, fragments, TIMEOUT_MS))
+
+    def _new_txn_id(self) -> bytes:
+        return self._host.new_txn_id(self._participant.max_seen_ts)
+
+    def _on_written(self, reservation: SequenceReservation) -> None:
+        sequence, outcome = reservation.sequence, self._participant.state.outcome(reservation.txn)
+        reservation.txn = b""
+        if outcome is None or not outcome.commit:  # the gateways' own transactions will report the reason
+            del self.reservations[sequence.id]
+            for request in self._requests:
+                if request.sequence == sequence.id:
+                    self._respond(request, None)
+            return
+        if reservation.state is None:
+            reservation.state = sequences.from_row(sequence, outcome.rows[1].rows[0])
+        reservation.left += reservation.added
+        if reservation.is_closing:
+            self._close(reservation)
+
+    # -- other transactions, applied entries and time
+
+    def delays(self, message: Execute) -> bool:
+        """Ends the reservations whose rows the message locks. Returns True if it has to wait for that."""
+        if not self.reservations:
+            return False
+        reserved = [table for table in _locked_tables(message.fragments) if table in self.reservations]
+        for table in reserved:
+            self._close(self.reservations[table])
+        is_delayed = any(table in self.reservations for table in reserved)
+        if is_delayed:
+            self._delayed.append(message)
+        return is_delayed
+
+    def resume(self) -> None:
+        """Handles the transactions that have ended, and then tries again everything that waits."""
+        for reservation in [each for each in self.reservations.values() if each.txn]:
+            if reservation.txn not in self._participant.active:
+                self._on_written(reservation)
+        delayed, self._delayed = self._delayed, []
+        for message in delayed:
+            if not self.delays(message):
+                self._participant.on_execute(message)
+        requests, self._requests = self._requests, []
+        for request in requests:
+            self.on_request(request)
+
+    def tick(self) -> None:
+        for reservation in [each for each in self.reservations.values() if self._host.now - each.used_at >= IDLE_TICKS]:
+            self._close(reservation)
+        self.resume()
+
+
+def _locked_tables(fragments: Sequence[Fragment]) -> dict[int, None]:
+    """Leaves out IS, with which a statement only keeps the definition from changing."""
+    return {lock.table: None for fragment in fragments for lock in fragment.locks if lock.mode != "IS"}
