@@ -107,3 +107,10 @@ def test_a_failed_read_of_the_latest_rows_is_repeated_at_a_fresh_timestamp() -> 
         client = Client(cluster, 1)
         client.rows("SELECT 1 / balance FROM accounts WHERE id = $1", account)
         assert client.response.info.sqlstate == "22012"
+
+
+def test_a_read_of_a_key_prefix_sees_a_row_in_the_write_buffer() -> None:
+    with lockstep("CREATE TABLE lines (a int, b int, PRIMARY KEY (a, b))") as cluster:
+        client = Client(cluster, 1)
+        client.rounds("INSERT INTO lines VALUES (1, 2)")
+        assert client.rows("SELECT b FROM lines WHERE a = 1") == [[2]]
