@@ -93,7 +93,7 @@ def _check_sequences(operations: list[Operation]) -> None:
             issued.update((step_name, value) for (value,) in (result.rows if step_name in NEXTVAL_STEPS else ()))
     require(max(issued.values(), default=1) == 1, SEQUENCES, f"a value was given twice: {issued.most_common(1)}")
     tickets = sorted(
-        (each.response.results[0].rows[0][0], each.begun_at, each.responded_at)
+        (each.response.results[0].rows[0][0], each.opened_at or each.begun_at, each.responded_at)
         for each in operations
         if each.steps[0][0] == "ticket" and isinstance(each.response, Reply)
     )

@@ -70,6 +70,7 @@ class Operation:
     as_of: str = ""  # the past time that it reads
     staleness_ms: int = 0  # the allowed staleness
     session_token: int = 0
+    opened_at: int = 0  # of an interactive transaction, whose `begun_at` is the start of its commit
 
     def __post_init__(self) -> None:
         statements = [statement(step_name, arguments) for step_name, arguments in self.steps]

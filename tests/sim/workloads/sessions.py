@@ -244,6 +244,7 @@ class SessionClient:
             return
         number, steps = len(simulation.operations), list(self.steps)
         operation = Operation(number, steps, self.node, locked=True, timeout_ms=TIMEOUT_MS)
+        operation.opened_at = self.begun_at
         operation.start_ts, operation.begun_at = simulation.max_acknowledged_ts, simulation.cluster.timeline.now
         operation.txns = [ids.from_text(self.id)]
         simulation.monitor.by_txn[operation.txns[0]] = operation
