@@ -31,6 +31,7 @@ import msgspec
 
 from nodes.core.oracle import TimestampRequest, TimestampResponse
 from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.sequences import SequenceState
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 
@@ -311,7 +312,10 @@ class TxnStatusResponse(msgspec.Struct, array_like=True, tag=13):
 
 class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
     """Reads fragments at `ts` for `user`. `request_id` is unique at its gateway. If `slot` is 0, only the leader
-    answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it."""
+    answers. Otherwise `ts` is closed as of `slot`, and any replica answers, with BEHIND if it has not applied it.
+
+    If `ts` is 0, the leader reads the latest rows, or answers BUSY if it needs a timestamp. `epoch` is that of the
+    gateway's replica when the message left (`Host.is_confirmed_by`)."""
 
     request_id: int
     gateway: int
@@ -320,6 +324,7 @@ class SnapshotRead(msgspec.Struct, array_like=True, tag=14):
     timeout_ms: int
     slot: int = 0
     user: int = 0
+    epoch: int = 0
     txn: bytes = b""  # an interactive transaction that holds locks while it waits for this read
 
 
@@ -331,11 +336,12 @@ class CancelRead(msgspec.Struct, array_like=True, tag=28):
 
 
 class SnapshotRows(msgspec.Struct, array_like=True, tag=15):
-    """`rows` is an encoded list[ShardRows] with one result for each fragment."""
+    """`rows` is an encoded list[ShardRows] with one result for each fragment. `ts` is set if the leader chose it."""
 
     request_id: int
     shard: str
     rows: msgspec.Raw
+    ts: int = 0
 
 
 class SnapshotRefused(msgspec.Struct, array_like=True, tag=16):
@@ -407,6 +413,47 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
     slot: int
 
 
+class ReadIndexRequest(msgspec.Struct, array_like=True, tag=220):
+    """A gateway asks a shard's leader what its own replica needs for reads at `ts`. `epoch` is as in SnapshotRead."""
+
+    gateway: int
+    ts: int
+    epoch: int
+
+
+class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
+    """States that the log up to the chosen entry (`slot`, `epoch`) contains all commits of the shard at or below `ts`,
+    except for writes under `locks`, which is None if they are too many. This stays true forever."""
+
+    shard: str
+    ts: int
+    slot: int
+    epoch: int
+    locks: list[tuple[int, bytes, int]] | None
+
+
+class SequenceRequest(msgspec.Struct, array_like=True, tag=222):
+    """Takes `count` values of a sequence. `ts` is a recent oracle timestamp, and `epoch` is as in SnapshotRead."""
+
+    request_id: int
+    gateway: int
+    sequence: int
+    version: int
+    count: int
+    ts: int
+    epoch: int
+
+
+class SequenceResponse(msgspec.Struct, array_like=True, tag=223):
+    """Has the `state` before the values, or None if the gateway must take them in a transaction. Without `is_leader`,
+    `leader` is a hint."""
+
+    request_id: int
+    state: SequenceState | None
+    is_leader: bool = True
+    leader: int = 0
+
+
 class WatchTable(msgspec.Struct, array_like=True, tag=200):
     """A gateway wants TableChanged as soon as a replica has applied a commit to the table above `ts`."""
 
@@ -442,6 +489,7 @@ Message = (
     Execute | Voted | StepResponse | Finished | Refused | Decide | Decided | Outcome | Acknowledge | InDoubt
     | InDoubtResponse | Wound | TxnStatusRequest | TxnStatusResponse | SnapshotRead | SnapshotRows | SnapshotRefused
     | TimestampRequest | TimestampResponse | CatalogVersionRequest | CatalogVersionResponse | LeaderRedirect
+    | ReadIndexRequest | ReadIndexResponse | SequenceRequest | SequenceResponse
     | KeyStatusRequest | KeyStatusResponse | ClosedTimestampRequest | ClosedTimestampResponse | UpdatePriority
     | CancelRead | WatchTable | TableChanged | SnapshotHeartbeat | TxnHeartbeat | SchemaChangeHeartbeat
     | WaitGraph | WaitGraphRequest | SkipQueue | Deadlock | GiveWay

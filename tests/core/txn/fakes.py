@@ -52,6 +52,12 @@ class FakeHost:
     def read_index(self, callback: Callable[[bool], None], is_read: bool = True) -> None:
         self.confirms.append(callback)
 
+    def is_confirmed_by(self, node: int, epoch: int) -> bool:
+        return False
+
+    def new_txn_id(self, ts: int) -> bytes:
+        return new_id(ts, self.group)
+
     def timestamp(self, callback: Callable[[int], None]) -> None:
         self.timestamp_waiters.append(callback)
 
