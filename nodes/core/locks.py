@@ -138,7 +138,7 @@ class LockTable:
         return self._grant_waiters(list(replaced))
 
     def skip_queue(self, txn: bytes) -> list[bytes]:
-        """Lets the request of `txn` wait only for holders."""
+        """Lets the request of `txn` wait only for holders, and puts all other waiters behind it."""
         self._waiters[txn].skips_queue = True
         return self._grant_waiters([resource for resource, _ in self._waiters[txn].requested])
 
@@ -159,6 +159,9 @@ class LockTable:
 
     def held_by(self, txn: bytes) -> dict[Resource, int]:
         return self._held.get(txn, {})
+
+    def requested_by(self, txn: bytes) -> list[tuple[Resource, int]]:
+        return self._waiters[txn].requested
 
     def victims_of(self, txn: bytes) -> dict[bytes, Resource]:
         """Maps each younger holder that blocks `txn` to a node on which they conflict."""
@@ -255,13 +258,13 @@ class LockTable:
         return False
 
     def _ahead_of(self, waiter: Waiter, resource: Resource, target: int) -> bytes:
-        """Returns an older transaction that wants `resource` in a mode that conflicts with `target`, or b""."""
+        """Returns an earlier waiter that wants `resource` in a mode that conflicts with `target`, or b""."""
         held = self.held_by(waiter.txn)
         if waiter.skips_queue or held.get(resource) == target:
             return b""
         for other in self._queues.get(resource, {}).values():
-            is_ahead = other.priority < waiter.priority and self._clashes(other, {resource: target})
-            if is_ahead and not self._clashes(other, held):
+            is_ahead = other.skips_queue or other.priority < waiter.priority
+            if is_ahead and self._clashes(other, {resource: target}) and not self._clashes(other, held):
                 return other.txn
         for priority, reservation in self.reservations.items():
             mode = reservation.locks.get(resource)
@@ -322,7 +325,7 @@ class LockTable:
         for resource in touched:
             candidates.update(self._queues.get(resource, {}))
         granted = []
-        for waiter in sorted(candidates.values(), key=lambda w: w.priority):
+        for waiter in sorted(candidates.values(), key=lambda w: (not w.skips_queue, w.priority)):
             if not self._is_blocked(waiter):
                 self._drop_waiter(waiter.txn)
                 self._grant(waiter)

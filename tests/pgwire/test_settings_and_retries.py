@@ -36,7 +36,7 @@ def holder(server: SqlServer, tables: None) -> Iterator[Connection]:
     """Yields a session whose transaction has locked the first row."""
     with server.connect() as holder:
         holder.execute("DELETE FROM kids; DELETE FROM t; INSERT INTO t VALUES (1, 0), (2, 0)")
-        holder.execute("BEGIN; UPDATE t SET n = 1 WHERE id = 1")
+        holder.execute("BEGIN; UPDATE t SET n = 1 WHERE id = 1; SELECT FROM t WHERE id = 1 FOR UPDATE")
         yield holder
         holder.execute("ROLLBACK")
 
@@ -294,7 +294,7 @@ def test_a_pipeline_does_not_repeat_what_was_seen_or_lasts(server, holder, conne
         raw.socket.sendall(b"".join([*ONE, *between, *NAMED, SYNC]))
         eventually(lambda: has_added(connection))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
-        assert raw.responses()[-2:] == ["E 40001", "Z b'I'"]
+        assert raw.responses()[-2:] == ["E 40P01", "Z b'I'"]
 
 
 def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder, connection) -> None:

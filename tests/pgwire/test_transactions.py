@@ -65,14 +65,15 @@ def test_a_read_only_transaction_reads_one_snapshot_without_locks(server: SqlSer
         assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 0
 
 
-def test_the_loser_of_a_conflict_gets_40001(server: SqlServer, connection: Connection, table: str) -> None:
-    with server.connect() as younger:
+def test_the_loser_of_a_deadlock_gets_40p01(server: SqlServer, connection: Connection, table: str) -> None:
+    with server.connect() as younger, ThreadPoolExecutor(1) as pool:
         for each in (connection, younger):
             each.execute(f"BEGIN; SELECT sum(balance) FROM {table}")
-        connection.execute(f"UPDATE {table} SET balance = 0 WHERE id = 1; COMMIT")
-        with pytest.raises(errors.SerializationFailure):
+        older = pool.submit(connection.execute, f"UPDATE {table} SET balance = 0 WHERE id = 1; COMMIT")
+        with pytest.raises(errors.DeadlockDetected):
             younger.execute(f"UPDATE {table} SET balance = 0 WHERE id = 2; COMMIT")
         younger.execute("ROLLBACK")
+        older.result()
     assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 900
 
 
@@ -92,7 +93,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
                         session.execute(f"UPDATE {table} SET balance = balance - 1 WHERE id = %s", [source])
                         session.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
                         session.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
-                except errors.SerializationFailure:
+                except (errors.SerializationFailure, errors.DeadlockDetected):
                     continue
                 committed.add(id)
 

@@ -75,8 +75,8 @@ def search(name: str, max_seeds: int = MAX_SEEDS) -> Finding | None:
 
 def run_script(name: str) -> str:
     """Runs the mutant's script, and returns the last line of its traceback, or "" if it passes."""
-    module, _, function = MUTANTS[name].script.partition(".")
-    program = f"from tests.sim.{module} import {function}; {function}()"
+    module, _, call = MUTANTS[name].script.partition(".")
+    program = f"from tests.sim.{module} import *; {call}"
     with tempfile.TemporaryDirectory() as directory:
         done = run_python(copy_with(name, Path(directory)), "-c", program)
     return done.stderr.splitlines()[-1] if done.returncode else ""

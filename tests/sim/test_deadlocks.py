@@ -29,6 +29,8 @@ class Stage(SqlClient):
         super().__init__(Simulation(7, "calm"))
         by_shard = {keys.shard_of_slot(keys.shard_slot(["INT"], [id]), self.driver.shards): id for id in range(1, 10)}
         self.one, self.two, *_ = by_shard.values()
+        self.rows("CREATE TABLE t (id INT PRIMARY KEY, code INT UNIQUE, a INT)")
+        self.rows("INSERT INTO t SELECT n, n, 0 FROM generate_series(1, 9) n")
 
     def transactions(self, count: int, is_read_committed: bool = False) -> list[SqlTransaction]:
         """Begins them at different nodes, oldest first."""
@@ -54,8 +56,6 @@ class Stage(SqlClient):
 def stage() -> Iterator[Stage]:
     stage = Stage()
     with closing(stage.simulation.cluster):
-        stage.rows("CREATE TABLE t (id INT PRIMARY KEY, code INT UNIQUE, a INT)")
-        stage.rows("INSERT INTO t SELECT n, n, 0 FROM generate_series(1, 9) n")
         yield stage
 
 
@@ -126,6 +126,28 @@ def test_a_restarted_statement_keeps_the_locks_of_earlier_ones(stage: Stage) -> 
     assert narrow.response().info.sqlstate == "40P01"
 
 
+def test_restarts_do_not_hide_a_real_deadlock(stage: Stage) -> None:
+    older, younger = both = stage.transactions(2)
+    for each in both:
+        each.rows(READ(1))
+    for each in both:
+        each.start("UPDATE t SET a = 5 WHERE code = 1")
+    stage.simulation.cluster.run(SECOND)
+    assert [each.info.sqlstate for each in younger.responses] == ["40P01"]
+    older.result()
+
+
+def test_many_statements_that_give_way_let_the_winner_through(stage: Stage) -> None:
+    *readers, writer = stage.transactions(21)
+    writer.rows(ADD(stage.one))
+    for each in readers:
+        each.start(SUM)
+    stage.simulation.cluster.run(SECOND // 4)
+    writer.rows(ADD(stage.two))
+    writer.commit()
+    assert [each.result() for each in readers] == [[[2]]] * 20
+
+
 def test_locking_an_index_before_its_row_is_no_deadlock(stage: Stage) -> None:
     by_key, by_index = stage.transactions(2)
     by_key.rows(ADD(1))
@@ -190,6 +212,7 @@ def test_a_new_child_keeps_only_the_key_of_its_parent(stage: Stage, key: str) ->
     for sql in (
         ADD(1),
         "UPDATE t SET a = 1",
+        f"WITH u AS ({ADD(1)}) SELECT 1",
         "UPDATE t SET a = length(md5('')), id = 1, code = 1 WHERE id = 1",
         READ(1) + " FOR NO KEY UPDATE",
         "INSERT INTO t VALUES (1) ON CONFLICT (id) DO UPDATE SET a = 2",

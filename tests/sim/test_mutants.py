@@ -30,4 +30,4 @@ def test_the_simulator_finds_the_mutant(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTED)
 def test_a_script_finds_the_mutant(name: str) -> None:
-    assert run_script(name).startswith("AssertionError")
+    assert run_script(name).partition(":")[0].endswith(("AssertionError", "Violation"))

@@ -42,7 +42,9 @@ def shard(account):
 def test_a_full_key_locks_the_key_on_its_shard(ledger):
     where = "WHERE note = 'x' AND account = $1 AND (number = 7 AND true)"
     written = {shard(5): [("IX", b""), ("IX", key(7)), ("X", key(7, 5))]}
-    assert locks(ledger, f"UPDATE ledger SET note = 'y' {where}", [5]) == written
+    assert locks(ledger, f"UPDATE ledger SET note = 'y' {where}", [5]) == {
+        shard(5): [("IX", b""), ("IX", key(7)), ("NX", key(7, 5))]
+    }
     assert locks(ledger, f"DELETE FROM ledger {where}", [5]) == written
     assert locks(ledger, f"SELECT * FROM ledger {where}", [5]) == {
         shard(5): [("IS", b""), ("IS", key(7)), ("S", key(7, 5))]

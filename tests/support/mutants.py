@@ -34,7 +34,7 @@ class Mutant(msgspec.Struct, forbid_unknown_fields=True):
     edits: list[Edit]
     invariant: str = ""  # if set, the simulator must find the bug with this check
     simulated: bool = True  # false if only a test with real processes looks for the bug
-    script: str = ""  # MODULE.FUNCTION of a test in tests/sim that finds the bug without a seed
+    script: str = ""  # MODULE.FUNCTION(ARGUMENTS) of a test in tests/sim that finds the bug without a seed
 
 
 MUTANTS = msgspec.convert(tomllib.loads(Path(__file__).with_suffix(".toml").read_text()), dict[str, Mutant])

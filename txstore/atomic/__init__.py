@@ -98,14 +98,15 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         require_plain_function(function)
 
-        @transaction.non_atomic_requests(using=using)
         @wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
             call = partial(function, *args, **kwargs)
-            return (
-                _with_retries(begin, call) if transaction.get_autocommit(using) else transaction.atomic(using)(call)()
-            )
+            if transaction.get_autocommit(using):
+                return _with_retries(begin, call)
+            with transaction.atomic(using):
+                return call()
 
+        transaction.non_atomic_requests(using=using)(wrapper)
         return wrapper
 
     return decorate

@@ -39,6 +39,10 @@ from txstore.protocol import ids
 # ends, without an entry, a transaction that wrote on no shard.
 COMMIT, PREPARE, KEEP_OPEN, CONFIRM = 1, 2, 3, 4
 
+# `Execute.restart` takes these values. RELEASE gives up the locks of the statement. AWAIT then requests the locks that
+# it was waiting for, so that a real deadlock stays visible, and the statement does not run into the same wait again.
+RELEASE, AWAIT = 1, 2
+
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
 NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK = range(1, 11)
 
@@ -50,7 +54,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     `base_step` (0: none). `incarnation` repeats the first `StepResponse` (0: none yet), and `savepoints` lists the
     steps to keep. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
 
-    The steps of one `statement` have the same number. A step that `releases` first gives up that statement's locks.
+    The steps of one `statement` have the same number. Two empty steps `restart` it after a deadlock.
     A transaction `is_interactive` if a client holds it open. The server cannot retry it, so it is never wounded.
     """
 
@@ -66,7 +70,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     savepoints: tuple[int, ...] = ()
     lock_timeout_ms: int = 0
     statement: int = 0
-    releases: bool = False
+    restart: int = 0
     is_interactive: bool = False
 
 

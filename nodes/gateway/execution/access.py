@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 from msgspec.structs import replace
 
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
-from nodes.core.txn.messages import RESTART, StepResponse
+from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, StepResponse
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
@@ -105,20 +105,24 @@ class LockingAccess:
         """Runs `work`, and again whenever it must release its locks to break a deadlock. So it must undo its steps when
         it fails, and keep nothing that it has read."""
         self._is_in_statement = True
+        awaited: FragmentsByShard = {}
         try:
             while True:
                 self.session.begin_statement()
                 with suppress(_Restart):
+                    if awaited:
+                        await self._step(awaited, deadline, AWAIT)
                     return await work()
-                await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, releases=True)
+                awaited = {self.session.blocked_at: [NO_OP]}
+                await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RELEASE)
         finally:
             self._is_in_statement = False
 
-    async def _step(self, parts: FragmentsByShard, deadline: int, releases: bool = False) -> Rows:
+    async def _step(self, parts: FragmentsByShard, deadline: int, restart: int = 0) -> Rows:
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
         if self.session.state != DONE:
-            self.session.run(parts, deadline, lambda rows, refusal: response.resolve((rows, refusal)), releases)
+            self.session.run(parts, deadline, lambda rows, refusal: response.resolve((rows, refusal)), restart)
         if self._record is not None:
             self._record.shards = sorted(self.session.shards)
             self._record.add_locks(parts)

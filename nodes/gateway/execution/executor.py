@@ -149,7 +149,8 @@ class Executor:
         assert isinstance(access, LockingAccess), "only writes are checked"
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
         try:
-            await access.with_verified_errors(reads.check(access.deferred), self._deadline)
+            checking = access.as_statement(partial(reads.check, access.deferred), self._deadline)
+            await access.with_verified_errors(checking, self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
         try:

@@ -133,7 +133,7 @@ class ScanCollector:
         if found is None:
             return
         scan = Scan(found[0], writes=int(at) in tree.numbers(self.statement["resultRelations"]))
-        scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] == "update" else ""
+        scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] != "delete" else ""
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == at and mark["strength"] != "0":
                 scan.row_mode = "NX" if int(mark["strength"]) == FOR_NO_KEY_UPDATE else ""

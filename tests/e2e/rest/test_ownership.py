@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
@@ -184,10 +185,12 @@ def test_a_fence_of_a_key_stops_nobody_else(alice: ApiClient, mallory: ApiClient
 
 
 def test_a_priority_is_accepted_only_from_the_user_who_received_it(alice: ApiClient, mallory: ApiClient) -> None:
-    older = post(alice, PATH, mode="interactive").headers["location"]
-    younger = begin(alice, 7)
-    assert post(alice, f"{older}/statements", statements=[{"sql": ADD, "params": [0, 7]}]).status == 200
-    priority = check_problem(post(alice, f"{younger}/commit"), 409, "conflict")["age"]
+    older, younger = begin(alice, 6), begin(alice, 7)
+    with ThreadPoolExecutor(1) as pool:
+        won = pool.submit(post, alice, f"{older}/statements", statements=[{"sql": ADD, "params": [0, 7]}])
+        lost = post(alice, f"{younger}/statements", statements=[{"sql": ADD, "params": [0, 6]}])
+    assert won.result().status == 200
+    priority = check_problem(lost, 409, "conflict", "40P01")["age"]
     assert priority.startswith(ids.priority_of(ids.from_text(younger.rpartition("/")[2])).hex())
     problem = check_problem(post(mallory, PATH, mode="interactive", age=priority), 400, "bad_request", "22023")
     assert "age belongs to another user" in problem["detail"]

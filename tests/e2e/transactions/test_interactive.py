@@ -211,32 +211,40 @@ def test_a_younger_transaction_waits_for_an_older_one(bank: Cluster, local_clust
     bank.execute(ADD, [-11, 6])
 
 
-def test_a_wounded_transaction_can_keep_its_priority_for_the_retry(bank: Cluster, local_cluster: LocalCluster) -> None:
+def deadlock(winner: Transaction, loser: Transaction, amount: int) -> Conflict:
+    """Both read a row, and then add to it."""
+    for each in winner, loser:
+        each.execute(READ, [7])
+    with ThreadPoolExecutor(1) as threads:
+        won = threads.submit(winner.execute, ADD, [amount, 7], expect_rows=1)
+        with pytest.raises(Conflict) as lost:
+            loser.execute(ADD, [100, 7])
+    won.result()
+    return lost.value
+
+
+def test_a_deadlocks_victim_can_keep_its_priority_for_the_retry(bank: Cluster, local_cluster: LocalCluster) -> None:
     before = balance(bank, 7)
     with local_cluster.client(2) as client:
         older, younger = client.transaction(), client.transaction()
         older.begin()
         younger.begin()
-        younger.execute(ADD, [10, 7])
-        older.execute(ADD, [1, 7], expect_rows=1)
-        with pytest.raises(Conflict) as lost:
-            younger.execute(READ, [1])
-        conflict = lost.value.info.conflict
+        lost = deadlock(older, younger, 1)
+        conflict = lost.info.conflict
         assert conflict is not None
         assert (conflict.transaction, conflict.table, conflict.key, conflict.cause) == (
             older.id,
             "wallets",
             [7],
-            "wounded",
+            "deadlock",
         )
-        priority = lost.value.info.detail["age"]
+        priority = lost.info.detail["age"]
         assert priority.startswith(ids.priority_of(ids.from_text(younger.id)).hex())
         older.commit()
         third = client.transaction()
         third.begin()
-        third.execute(ADD, [100, 7])
         with client.transaction(priority=priority) as again:  # it is now older than `third`
-            again.execute(ADD, [10, 7], expect_rows=1)
+            deadlock(again, third, 10)
         with pytest.raises(Conflict):
             third.commit()
     assert balance(bank, 7) == before + 11

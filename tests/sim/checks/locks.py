@@ -274,7 +274,7 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
     for older in locks._waiters.values():
         own = locks.held_by(waiter.txn)
         is_behind = any(at in own and CONFLICT[own[at]][target_mode(older, at, mode)] for at, mode in older.requested)
-        is_ahead = older.priority < waiter.priority and not is_behind and not waiter.skips_queue
+        is_ahead = (older.skips_queue or older.priority < waiter.priority) and not is_behind and not waiter.skips_queue
         for resource, mode in older.requested if is_ahead else ():
             queued.setdefault(resource, []).append((older, mode))
     for resource, mode in waiter.requested:

@@ -188,7 +188,9 @@ def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgre
     theirs = _execute(spec, permutation, postgres)
     if theirs.tables == ours.tables and all(map(SuiteReply.equals, theirs.replies(), replies)):
         return Outcome(EQUAL, subject)
-    survivors = [each for each in ours.transactions if all(reply.error != "40001" for _, reply in each.answers)]
+    survivors = [
+        each for each in ours.transactions if all(reply.error not in ("40001", "40P01") for _, reply in each.answers)
+    ]
     if difference := serial_difference(spec, History(survivors, ours.tables), postgres):
         return Outcome(DIFFERENT, subject, difference)
     if survivors != ours.transactions:

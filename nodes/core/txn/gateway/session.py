@@ -23,6 +23,7 @@ from nodes.core.txn.messages import (
     ENDED,
     KEEP_OPEN,
     NOT_LEADER,
+    RELEASE,
     Deadlock,
     Execute,
     GiveWay,
@@ -67,7 +68,8 @@ class TxnSession:
         self.is_interactive = False  # see Execute
         self.statement = 0
         self.statement_shards: dict[str, None] = {}  # those that the current statement has asked
-        self._releases = False
+        self.blocked_at = ""  # the shard whose wait has last made a step give way
+        self._restart = 0
         self._is_giving_way = False
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
         self.shards: dict[str, ShardSteps] = {}
@@ -85,14 +87,12 @@ class TxnSession:
         self.statement += 1
         self.statement_shards = {}
 
-    def run(
-        self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback, releases: bool = False
-    ) -> None:
+    def run(self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback, restart: int = 0) -> None:
         """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a
         failed answer. The step's changes are discarded unless the caller then calls `keep`. See also Execute."""
         assert self.state == OPEN, "the session must be open, with no step running"
         self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
-        self._releases = releases
+        self._restart = restart
         self._is_giving_way = False
         for shard, fragments in parts.items():
             self.statement_shards[shard] = None
@@ -160,8 +160,11 @@ class TxnSession:
         own = message.cycle[0]
         if self.state == DONE or (own.statement and (own.statement != self.statement or self.state != RUNNING)):
             return  # that wait is over
+        if self._restart == RELEASE:
+            return  # the statement has given way already
         if message.restarts:
             self._is_giving_way = True
+            self.blocked_at = own.source
             for shard in self.statement_shards:
                 self._give_way(shard)
         else:
@@ -208,7 +211,7 @@ class TxnSession:
             saved,
             self.lock_timeout_ms,
             self.statement,
-            self._releases,
+            self._restart,
             self.is_interactive,
         )
         progress.sent_to = self._sender.to_leader(shard, message)

@@ -65,7 +65,7 @@ class ActiveTxn:
         "ddl", "deadline", "deferred_wounders", "staged", "early_outcome", "finish", "fragments", "gateway",
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
-        "waits_since", "write_sets", "is_interactive", "is_woundable", "statement",
+        "waits_since", "write_sets", "is_interactive", "is_woundable", "statement", "awaited",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
@@ -76,6 +76,7 @@ class ActiveTxn:
         self.state = LOCKING
         self.is_interactive = message.is_interactive
         self.is_woundable = not message.is_interactive
+        self.awaited: list[tuple[Resource, int]] = []  # the request with which its statement has given way
         self.statement = 0  # the one at whose beginning its locks have their checkpoint
         self.step = 0  # the latest step of an interactive transaction
         self.incarnation = incarnation  # identifies this incarnation of an interactive transaction
@@ -104,6 +105,8 @@ class ActiveTxn:
         self.waits_since, self.waited_ticks = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
         self.lock_timeout_ms = message.lock_timeout_ms
+        if not message.restart:
+            self.awaited = []
         if message.step:
             self.step, self.last_response = message.step, None
             self.write_sets = {

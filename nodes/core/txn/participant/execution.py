@@ -28,6 +28,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import trace_events
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, encode
 from nodes.core.txn.messages import (
+    AWAIT,
     BUSY,
     COMMIT,
     CONFIRM,
@@ -37,6 +38,7 @@ from nodes.core.txn.messages import (
     KEEP_OPEN,
     NOT_LEADER,
     PREPARE,
+    RELEASE,
     RESTART,
     STALE,
     TIMED_OUT,
@@ -88,7 +90,7 @@ MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard
 MAX_ACTIVE = 4_096
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4
-RESERVED_TICKS = 6  # a transaction that gives way keeps its place in the queue for this long
+RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
 ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or the deadline can abort these states
 
 
@@ -298,6 +300,7 @@ class Participant:
             self.locks.reserve(message.txn, holder.priority, self.host.now + RESERVED_TICKS)
         if active is not None and self.locks.is_waiting(active.txn):
             if active.step:
+                active.awaited = self.locks.requested_by(active.txn)
                 self._fail_wait(active, RESTART)
             else:
                 self._end(active, DEADLOCK, self.locks.blocker_of(active.txn))
@@ -460,8 +463,9 @@ class Participant:
 
     def tick(self) -> None:
         now = self.host.now
-        for priority in [key for key, each in self.locks.reservations.items() if each.until <= now]:
-            self._granted.extend(self.locks.unreserve(priority))
+        for priority, reservation in list(self.locks.reservations.items()):
+            if reservation.until <= now and reservation.txn not in self.active:
+                self._granted.extend(self.locks.unreserve(priority))
         if not self.active:
             return
         self.interactive.tick()
@@ -703,9 +707,13 @@ class StepRunner:
         self._participant.spiller.prepare_step(active, message.base_step, lambda: self._on_step_ready(active, message))
 
     def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
-        if message.releases:
+        if message.restart == RELEASE:
             self._participant.release_statement(active.txn)
-        if active.finish == KEEP_OPEN:
+        if message.restart == AWAIT:
+            active.transition(LOCKING)
+            self._participant.acquire(active, active.awaited)
+            self._participant.run()
+        elif active.finish == KEEP_OPEN:
             active.transition(LOCKING)
             self._participant.begin(active)
         elif active.finish == CONFIRM:

@@ -122,7 +122,7 @@ async def _lock(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
     tokens.take("table")
     tables, block = _tables(tokens), session.transactions.current_block()
     if not (tokens.take("in access share mode") and block.is_read_only):
-        raise NotSupported("LOCK TABLE: every transaction is serializable, and FOR UPDATE locks rows")
+        raise NotSupported("LOCK TABLE: a serializable transaction locks what it reads, and FOR UPDATE locks rows")
     tokens.take("nowait")
     tokens.end()
     if not block.is_explicit:
