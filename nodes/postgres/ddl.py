@@ -44,9 +44,10 @@ from nodes.sql.schema import (
     TYPE,
     VIEW,
     IndexDef,
+    SequenceState,
     TableDef,
 )
-from nodes.sql.sequences import SequenceState, definition_of
+from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
 

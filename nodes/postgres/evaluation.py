@@ -32,8 +32,8 @@ from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan
-from nodes.sql.schema import TEXT, TableDef
-from nodes.sql.sequences import SequenceState, definition_of
+from nodes.sql.schema import TEXT, SequenceState, TableDef
+from nodes.sql.sequences import definition_of
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from txstore.protocol.json_values import large_as_text

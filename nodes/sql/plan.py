@@ -13,8 +13,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, TableDef
-from nodes.sql.sequences import SequenceState
+from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, SequenceState, TableDef
 from txstore.errors import ErrorInfo
 from txstore.protocol.requests import DEFAULT_TIMES, Column, Description, PageRequest, TimeSettings
 

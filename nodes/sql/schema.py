@@ -136,6 +136,13 @@ class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
     is_called: bool = False
 
 
+class SequenceState(msgspec.Struct, array_like=True, frozen=True):
+    """Says how far a sequence has come. Unless it `is_called`, `last_value` is also its next value."""
+
+    last_value: int
+    is_called: bool
+
+
 class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
     """Names the table that a copy or a TRUNCATE has replaced. If all rows have kept their values, `columns` has the old
     position of each column, or -1 for a new one."""

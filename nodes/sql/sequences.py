@@ -11,16 +11,9 @@ from collections.abc import Sequence
 import msgspec
 
 from nodes.sql.binding import KeyLocator, placeholders
-from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, SequenceDef, TableDef
+from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, SequenceDef, SequenceState, TableDef
 
 COLUMNS = tuple([ColumnDef(name, BIGINT, True) for name in ("one", "last_value", "is_called")])
-
-
-class SequenceState(msgspec.Struct, array_like=True, frozen=True):
-    """Says how far a sequence has come. Unless it `is_called`, `last_value` is also its next value."""
-
-    last_value: int
-    is_called: bool
 
 
 class SequenceUpdate(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import SequenceRequest
 from nodes.core.txn.participant.sequences import IDLE_TICKS, RESERVED_VALUES
 from nodes.gateway.base.tasks import Task
-from nodes.sql.sequences import SequenceState
+from nodes.sql.schema import SequenceState
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.workloads.operations import as_received

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from nodes.sql import sequences
 from nodes.sql.ddl.introspection import PLACEHOLDER_COLUMNS, PgObject, entry
-from nodes.sql.schema import SequenceDef, TableDef
-from nodes.sql.sequences import SequenceState, SequenceUpdate
+from nodes.sql.schema import SequenceDef, SequenceState, TableDef
+from nodes.sql.sequences import SequenceUpdate
 
 
 def updated(sequence: TableDef, state: SequenceState, update: SequenceUpdate) -> SequenceState:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -25,8 +26,9 @@ def filled(disk: Path, is_greedy: bool = False) -> Iterator[None]:
     filler, stopping = disk / "filler", threading.Event()
 
     def fill() -> None:
+        """Takes only what is free now. On a slow machine, it would otherwise also get the reserves of the nodes."""
         with filler.open("ab", buffering=0) as file, suppress(OSError):
-            while not stopping.is_set():
+            for _ in range(shutil.disk_usage(disk).free // (1 << 16) + 1):
                 file.write(bytes(1 << 16))
 
     def refill() -> None:

@@ -30,8 +30,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.oracle import TimestampRequest, TimestampResponse
-from nodes.sql.schema import Fragment, ShardRows
-from nodes.sql.sequences import SequenceState
+from nodes.sql.schema import Fragment, SequenceState, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 

@@ -32,8 +32,8 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import RereadRows
 from nodes.sql.plan import IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
-from nodes.sql.schema import SEQUENCE, TableDef
-from nodes.sql.sequences import SequenceState, initial
+from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
+from nodes.sql.sequences import initial
 from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Statement
 

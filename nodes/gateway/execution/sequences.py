@@ -30,8 +30,8 @@ from nodes.sql.binding import KeyLocator
 from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import GatherStatement
-from nodes.sql.schema import TableDef
-from nodes.sql.sequences import SequenceState, SequenceUpdate, after, definition_of
+from nodes.sql.schema import SequenceState, TableDef
+from nodes.sql.sequences import SequenceUpdate, after, definition_of
 from txstore.errors import StoreError, Unavailable
 
 _Waiters = list[tuple[int, int, Future[SequenceState | None]]]  # the count, deadline and result of each statement

@@ -13,7 +13,7 @@ from nodes.sql import schema, sequences
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
-from nodes.sql.sequences import SequenceState
+from nodes.sql.schema import SequenceState
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.classifier import is_truncate

@@ -22,8 +22,19 @@ from nodes.sql.ddl.diff import DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
-from nodes.sql.schema import CATALOG_TABLE, SEQUENCE, SYSTEM_TABLE, TABLE, Change, Fragment, Lock, TableDef, TableOrigin
-from nodes.sql.sequences import SequenceState, definition_of
+from nodes.sql.schema import (
+    CATALOG_TABLE,
+    SEQUENCE,
+    SYSTEM_TABLE,
+    TABLE,
+    Change,
+    Fragment,
+    Lock,
+    SequenceState,
+    TableDef,
+    TableOrigin,
+)
+from nodes.sql.sequences import definition_of
 from nodes.sql.text import has_not_valid
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings

@@ -18,6 +18,7 @@ from typing import IO, Annotated, Any
 
 import msgspec
 
+from nodes.sql.schema import SequenceState
 from txstore.protocol.requests import SchemaObject
 from txstore.server.config.data_dir import sync
 

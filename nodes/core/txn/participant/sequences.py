@@ -21,8 +21,8 @@ from nodes.core.txn.messages import COMMIT, Execute, SequenceRequest, SequenceRe
 from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING
 from nodes.core.txn.participant.execution import Participant
 from nodes.sql import sequences
-from nodes.sql.schema import Fragment, TableDef
-from nodes.sql.sequences import SequenceState, SequenceUpdate
+from nodes.sql.schema import Fragment, SequenceState, TableDef
+from nodes.sql.sequences import SequenceUpdate
 
 RESERVED_VALUES = 32  # as in PostgreSQL; more are reserved in the background when half of them are left
 IDLE_TICKS = 3_000 // TICK_MS
