@@ -18,7 +18,6 @@ from typing import IO, Annotated, Any
 
 import msgspec
 
-from nodes.sql.schema import SequenceState
 from txstore.protocol.requests import SchemaObject
 from txstore.server.config.data_dir import sync
 

@@ -7,7 +7,6 @@ import gzip
 from functools import partial
 from pathlib import Path
 
-from nodes.sql.schema import SequenceState
 from txstore.client import Cluster
 from txstore.client.loading import Progress
 from txstore.errors import SnapshotTooOld, StoreError
