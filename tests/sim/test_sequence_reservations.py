@@ -13,6 +13,8 @@ from nodes.sql.schema import SequenceState
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.workloads.operations import as_received
+from txstore.protocol.messages import COMMIT, RUN, TxnRequest
+from txstore.protocol.requests import Request, Statement
 
 NEXTVAL = "SELECT nextval('s')"
 IN_USE = ("CREATE SEQUENCE s", NEXTVAL, NEXTVAL, NEXTVAL)
@@ -84,3 +86,24 @@ def test_concurrent_draws_leave_no_gap_while_reservations_end_and_requests_arriv
             cluster.run(rng.randint(0, 4))
         cluster.run(MS)
         assert sorted(as_received(each).results[0].rows[0][0] for each in replies) == list(range(4, 104))
+
+
+def test_a_batch_that_runs_again_draws_again_after_its_setval() -> None:
+    tables = "CREATE TABLE t (id int PRIMARY KEY DEFAULT nextval('s'), v int)", "CREATE TABLE u (id int PRIMARY KEY)"
+    with lockstep("CREATE SEQUENCE s", *tables) as cluster:
+        client, replies = Client(cluster, 1), list[Any]()
+        gateway = client.driver.gateway
+
+        def run(call: Any, *arguments: Any) -> None:
+            call(*arguments, lambda reply: replies.append(as_received(reply)))
+            client.driver.wake()
+            cluster.run(100 * MS)
+
+        run(gateway.interactive.begin, 0, b"")
+        older = replies[0].id
+        batch = "SELECT setval('s', 100)", "INSERT INTO t (v) VALUES (1)", "INSERT INTO u VALUES (1)"
+        run(gateway.interactive.handle, TxnRequest(0, older, RUN, 0, [Statement("SELECT * FROM u", [])]))
+        run(gateway.submit, Request([Statement(sql, []) for sql in batch], 5_000), 0, False, b"", None)
+        run(gateway.interactive.handle, TxnRequest(0, older, RUN, 0, [Statement("SELECT * FROM t", [])]))
+        run(gateway.interactive.handle, TxnRequest(0, older, COMMIT, 0, []))
+        assert (client.rows("SELECT id FROM t"), client.rows(NEXTVAL)) == ([[101]], [[102]])

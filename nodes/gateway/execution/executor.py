@@ -45,6 +45,9 @@ class Executor:
             return await self._direct(bounds)
         if isinstance(self._access, SnapshotAccess):
             self._access.mode = MULTI_ROUND
+        for later in bounds[1:]:  # if the batch runs again, an earlier statement may set their sequences back
+            if later.gathered is not None:
+                later.gathered.drawn = []
         results: list[Result | msgspec.Raw] = []
         size = 0
         for is_direct, batch in groupby(bounds, lambda bound: bound.is_direct):
