@@ -166,6 +166,7 @@ class InlineSelect(msgspec.Struct, array_like=True, tag="select"):
     """The `query` runs over the gathered rows (nodes/sql/inline/evaluation.py)."""
 
     query: ShardSql
+    folded: ShardSql  # see `InlineUpdate`
 
 
 class InlineInsert(msgspec.Struct, array_like=True, tag="insert"):

@@ -63,3 +63,11 @@ def test_a_value_that_needs_postgresql_gets_its_answer(databases):
         with pytest.raises(ConstraintViolation) as ours:
             databases.ours.execute(sql)
         assert ours.value.info.detail["more"] == theirs.value.diag.message_detail
+
+
+def test_a_join_without_rows_reports_the_errors_of_its_parameters(databases):
+    databases.run("CREATE TABLE t (id INT PRIMARY KEY, up INT)")
+    for tail in ("HAVING count(*) + 1 > 1 / ($1 + 1)", "GROUP BY a.id + 1 / ($1 + 1)", "LIMIT 0 OFFSET $1"):
+        sql = f"SELECT count(*) FROM t AS a JOIN t AS b ON b.id = a.up {tail}"
+        for value in (-1, 1):
+            assert not difference(*databases.query(sql, [value]), is_ordered=False)

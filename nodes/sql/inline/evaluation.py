@@ -65,6 +65,11 @@ def _query(sql: ShardSql, values: list[Value]) -> list[Row]:
     return found
 
 
+def _check_folded(folded: ShardSql, values: list[Value]) -> None:
+    if folded.current:
+        _query(ShardSql(f"SELECT {folded.current}", values=folded.values), values)
+
+
 def _parameters(gathered: GatherStatement) -> list[Value]:
     """Returns the values as the engine stores them."""
     values = list(gathered.values)
@@ -111,7 +116,9 @@ def select(gathered: GatherStatement, inline: InlineSelect, packed: list[PackedR
             count = len(table.columns)
             sql = f"INSERT INTO {scratch_table(at, table)} ({_columns(count)}) VALUES ({','.join('?' * count)})"
             connection.executemany(sql, map(tuple, rows.unpack(table, packed[at])))
-        return _query(inline.query, _parameters(gathered))
+        values = _parameters(gathered)
+        _check_folded(inline.folded, values)
+        return _query(inline.query, values)
     finally:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
@@ -188,8 +195,7 @@ class RowUpdate:
         self._inline = inline
         self._stored = gathered.plan.tables[gathered.plan.written[0]]
         self._values = _parameters(gathered)
-        if inline.folded.current:
-            _query(ShardSql(f"SELECT {inline.folded.current}", values=inline.folded.values), self._values)
+        _check_folded(inline.folded, self._values)
         router = KeyRouter(self._stored.table, inline.route)
         ((shard, self._locks),) = router.targets(self._values + inline.constants, context.shards).items()
         self.shard = f"s{shard}"

@@ -69,10 +69,13 @@ class InlinePlanner:
         if not select.is_grouped:  # ties come in the order of the keys, in which PostgreSQL would get the rows
             select.order += [(f"r{number}.rowid", "") for number in tables]
         sql = f"{select.select_list()} FROM {sources}{condition}{select.groups()}{select.sorts()}"
-        for keyword, node, default in (("LIMIT", query["limitCount"], -1), ("OFFSET", query["limitOffset"], 0)):
-            # The engine refuses NULL here, so that PostgreSQL gets to report a negative value.
-            sql += f" {keyword} {f'nullif(max({scope.translate(node).sql}, -1), -1)' if node else default}"
-        return InlineSelect(shard_sql(_short(sql)))
+        # The engine refuses NULL here, so that PostgreSQL gets to report a negative value.
+        limit, offset = (
+            f"nullif(max({scope.translate(node).sql}, -1), -1)" if node else default
+            for node, default in ((query["limitCount"], "-1"), (query["limitOffset"], "0"))
+        )
+        sql += f" LIMIT {limit} + 0 * {offset} OFFSET {offset}"  # it skips the OFFSET after LIMIT 0
+        return InlineSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
 
     def _add_tables(self, scope: Scope) -> dict[str, str]:
         """Returns the scratch table of each range table entry, by its number."""
@@ -187,10 +190,16 @@ class InlinePlanner:
 
     def _folded(self, scope: Scope) -> str:
         """Lists the calls that PostgreSQL evaluates even if it finds no row."""
-        nodes = tree.walk([self._query["targetList"], self._query["jointree"]])
+        nodes = tree.walk([self._query[part] for part in ("targetList", "jointree", "havingQual", "rtable")])
         calls = [each for each in nodes if each[""] in ("FUNCEXPR", "OPEXPR")]
-        items = [scope.translate(each) for each in calls if all(part[""] != "VAR" for part in tree.walk(each))]
+        items = [scope.translate(each) for each in calls if _is_folded(each, self._names)]
         return ", ".join([item.sql for item in items if item.may_fail])
+
+
+def _is_folded(call: Node, names: OidResolver) -> bool:
+    """An ESCAPE clause is translated only together with its LIKE."""
+    is_escape = call[""] == "FUNCEXPR" and names.function(call["funcid"]) == "like_escape"
+    return not is_escape and all(part[""] not in ("VAR", "AGGREF", "CASETESTEXPR") for part in tree.walk(call))
 
 
 def _from_item(scope: Scope, node: Node, tables: dict[str, str]) -> str:
