@@ -25,7 +25,7 @@ from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, Inline
 from nodes.sql.schema import DEFERRED, ForeignKeyDef, Fragment, ShardRows
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
-from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
+from txstore.errors import ErrorInfo, LockNotAvailable, StoreError, internal_error
 from txstore.protocol.requests import Result
 
 SAVEPOINT = "inline".ljust(64)  # no client can use so long a name
@@ -57,7 +57,7 @@ class InlineExecutor:
         return None if found is None else self._result(found, len(found), [])
 
     def _result(self, returned: list[rows.Row], count: int, checks: list[ConstraintCheck]) -> GatherResult:
-        result = merge(self._bound, {0: ShardRows(returned, count)})
+        result = _as_result(self._bound, ShardRows(returned, count))
         return GatherResult(msgspec.Raw(msgspec.msgpack.encode(result)), count, checks=checks)
 
     # -- writes in steps
@@ -189,7 +189,16 @@ class SingleRound:
                 parents = [row[1] for shard, at in places for row in decoded(found[shard])[at].rows]
                 _verify_parents(check, parents, writes.added)
         self._bound.row_count = returned.row_count
-        return merge(self._bound, {0: returned})
+        return _as_result(self._bound, returned)
+
+
+def _as_result(bound: BoundStatement, returned: ShardRows) -> Result:
+    try:
+        return merge(bound, {0: returned})
+    except StoreError:
+        raise
+    except Exception as error:  # a value that triggers a bug must not crash the node
+        raise internal_error(error) from error
 
 
 def _verify_parents(check: ConstraintCheck, parents: list[bytes], children: list[rows.Row]) -> None:
