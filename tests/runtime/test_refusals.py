@@ -10,6 +10,7 @@ import pytest
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import (
     BUSY,
+    DEADLOCK,
     ENDED,
     FAILED,
     NOT_LEADER,
@@ -107,7 +108,7 @@ def test_long_values_are_truncated_only_in_the_message() -> None:
 
 
 def test_every_cause_has_a_name_for_the_counters() -> None:
-    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TXN_TOO_OLD}, (
+    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TXN_TOO_OLD, DEADLOCK}, (
         "CAUSES omits only NOT_LEADER and FAILED"
     )
     assert NOT_LEADER not in CAUSES

@@ -127,7 +127,7 @@ def test_an_update_of_key_columns_locks_the_common_prefix_of_the_old_and_new_key
     (found,) = locks(store, f"UPDATE lines SET c = 'y', b = b + 1 {where}").values()
     assert found == [("IX", b""), ("SIX", key(7))]
     (found,) = locks(store, f"UPDATE lines SET d = 2 {where}").values()
-    assert [mode for mode, _ in found] == ["IX", "IX", "IX", "X"]
+    assert [mode for mode, _ in found] == ["IX", "IX", "IX", "NX"]
 
 
 def test_too_many_keys_escalate_to_a_coarser_lock(ledger):
