@@ -68,7 +68,7 @@ def held_lock(testbed: DrillTestbed) -> Iterator[str]:
                 time.sleep(5)
                 txn.execute(ADD, [0, 0])  # An idle transaction would be rolled back.
 
-        time.sleep(2)  # It becomes the oldest transaction, so that no other one can wound it.
+        time.sleep(2)  # It becomes the oldest transaction, so that it gets its locks first.
         txn.execute_many([(ADD, [0, account]) for account in range(20)])
         holder = thread.submit(hold)
         yield "holds a lock on accounts"
