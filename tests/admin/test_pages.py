@@ -11,7 +11,7 @@ from django.test import Client
 
 from tests.support.fake_admin import OTHER, STEPS, TXN, FakeCluster, node, status, transaction
 from txstore.errors import NotFound, Unavailable
-from txstore.protocol.requests import TxnSummaryPage
+from txstore.protocol.requests import TraceStep, TxnSummaryPage
 
 PAGES = ["/admin/cluster/", "/admin/transactions/", f"/admin/transactions/{TXN}/"]
 FRAGMENTS = ["/admin/cluster/live/", "/admin/transactions/live/"]
@@ -145,6 +145,13 @@ def test_the_transaction_page_shows_all_details(admin_client: Client, cluster: F
     ):
         assert expected in text
     assert f'href="/admin/transactions/{OTHER}/"' in response.content.decode()
+
+
+def test_the_page_of_a_victim_shows_the_deadlock(admin_client: Client, cluster: FakeCluster) -> None:
+    waits = [{"waiter": TXN, "behind": OTHER, "statement": "DELETE FROM a"}, {"waiter": OTHER, "behind": TXN}]
+    cluster.responses["trace"].steps = [TraceStep(1, 1, "", "deadlock", each | {"lock": "table a"}) for each in waits]
+    text = text_of(admin_client.get(f"/admin/transactions/{TXN}/"))
+    assert f"{TXN} (this one) waited for table a behind {OTHER} DELETE FROM a {OTHER} waited" in text
 
 
 def test_the_page_says_when_no_node_remembers_a_transaction(admin_client: Client, cluster: FakeCluster) -> None:

@@ -62,10 +62,10 @@ class SqlClient:
     def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.driver = simulation, simulation.cluster.drivers()[0]
 
-    def send(self, sql: str, limit_ms: int = 0) -> Operation:
+    def send(self, sql: str, limit_ms: int = 0, priority: bytes = b"") -> Operation:
         operation = Operation(len(self.simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
         operation.request.statements[0].lock_timeout_ms = limit_ms
-        return self.simulation.send(operation)
+        return self.simulation.send(operation, priority)
 
     def query(self, sql: str, limit_ms: int = 0) -> Any:
         return wait_for_response(self.simulation, self.send(sql, limit_ms))

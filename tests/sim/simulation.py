@@ -222,7 +222,7 @@ class Simulation:
         operation.start_ts = self.max_acknowledged_ts
         return self.send(operation)
 
-    def send(self, operation: Operation) -> Operation:
+    def send(self, operation: Operation, priority: bytes = b"") -> Operation:
         operation.begun_at = self.cluster.timeline.now
         self.operations.append(operation)
         node, request = operation.node, operation.request
@@ -245,7 +245,7 @@ class Simulation:
             driver = process.driver
             assert driver is not None, "a running node has a driver"
             self.cluster.log_event(operation.title, node, ">")
-            driver.gateway.submit(request, 0, operation.no_retry, b"", lambda name: None, response)
+            driver.gateway.submit(request, 0, operation.no_retry, priority, lambda name: None, response)
             driver.wake()
 
         process.execute(begin)

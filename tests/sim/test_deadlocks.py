@@ -23,12 +23,13 @@ SUM = "SELECT sum(a) FROM t"
 
 
 class Stage(SqlClient):
-    """`one` and `two` are keys of the table t on different shards."""
+    """`one` and `two` are keys of the table t on different shards. `beside_two` is an unused key on the second."""
 
     def __init__(self) -> None:
         super().__init__(Simulation(7, "calm"))
-        by_shard = {keys.shard_of_slot(keys.shard_slot(["INT"], [id]), self.driver.shards): id for id in range(1, 10)}
-        self.one, self.two, *_ = by_shard.values()
+        shards = {id: keys.shard_of_slot(keys.shard_slot(["INT"], [id]), self.driver.shards) for id in range(1, 99)}
+        self.one, self.two, *_ = {shards[id]: id for id in range(1, 10)}.values()
+        self.beside_two = max(id for id in shards if shards[id] == shards[self.two])
         self.rows("CREATE TABLE t (id INT PRIMARY KEY, code INT UNIQUE, a INT)")
         self.rows("INSERT INTO t SELECT n, n, 0 FROM generate_series(1, 9) n")
 
@@ -123,7 +124,7 @@ def test_a_restarted_statement_keeps_the_locks_of_earlier_ones(stage: Stage) -> 
     wide.blocked(f"UPDATE t SET a = 5 WHERE id IN ({stage.one}, {stage.two})")
     assert narrow.rows(READ(stage.two)) == [[0]]
     narrow.start(ADD(stage.two))
-    assert narrow.response().info.sqlstate == "40P01"
+    assert "deadlock detected" in str(narrow.response())
 
 
 def test_restarts_do_not_hide_a_real_deadlock(stage: Stage) -> None:
@@ -161,12 +162,16 @@ def test_locking_an_index_before_its_row_is_no_deadlock(stage: Stage) -> None:
     "sql", ["UPDATE t SET a = a + 1", "ALTER TABLE t ADD b INT", "ALTER TABLE t ADD CHECK (a < 9)"]
 )
 def test_a_request_gives_way_and_still_comes_before_newer_transactions(stage: Stage, sql: str) -> None:
-    (early,) = stage.transactions(1)
+    """The request has the oldest priority, as after a retry. Otherwise it would just be wounded."""
+    oldest, early, late = stage.transactions(3)
     early.rows(ADD(stage.one))
-    request = stage.blocked(sql)
-    (late,) = stage.transactions(1)
-    late.blocked(ADD(stage.two))
+    request = stage.send(sql, priority=ids.priority_of(ids.from_text(oldest.id)))
+    request.begun_at = 0  # that of its first attempt, for the check of priorities
+    stage.simulation.cluster.run(SECOND // 2)
+    late.blocked(ADD(stage.beside_two))
     early.rows(ADD(stage.two))
+    stage.simulation.cluster.run(SECOND // 2)
+    assert not late.responses
     early.commit()
     stage.reply_to(request)
     late.result()
