@@ -44,8 +44,8 @@ def mutated(rng: random.Random, sql: str) -> str:
 COMPARED = 2_000
 # Rows may differ legitimately: by the time, or by those that a LIMIT chooses when the order has lost a key.
 UNCERTAIN = re.compile("now|current_|localtime|limit|offset|fetch", re.I)
-# The store has its own errors for a text that is only a comment, and for a parameter without a value.
-MALFORMED = re.compile(r"^\s*--|\$\d")
+# The store has its own errors for a text that is blank or only a comment, and for a parameter without a value.
+MALFORMED = re.compile(r"^\s*(--|$)|\$\d")
 
 
 @pytest.mark.long
