@@ -137,6 +137,7 @@ def test_nowait_and_skip_locked_wait_for_transactions_prepared_on_arrival(
     commit(shard, SECOND, 2)
     assert run_step(shard, FIRST, fragment) is None
     shard.receive(Outcome(SECOND, True, 90, "c1"))
+    shard.advance(2 * PREPARED_WAIT_TICKS)  # the disks are slow
     shard.apply()
     answer = one_result(shard)
     assert isinstance(answer, list)

@@ -231,7 +231,7 @@ class Participant:
 
     def _lock_ready(self) -> bool:
         """Resumes transactions that waited for prepared ones. Returns whether any has got its locks."""
-        for active in self.row_locker.ready(self.host.now):
+        for active in self.row_locker.ready(self.host.now, self.end_batcher.unapplied):
             if active.state == LOCKING:  # otherwise an earlier one has just wounded it
                 self._lock(active)
         return bool(self._granted)
@@ -828,14 +828,14 @@ class EndTxnBatcher:
         self._state = state
         self._host = host
         self._active = active
-        self._unapplied: set[bytes] = set()  # ids whose outcome is known but not applied yet
+        self.unapplied: set[bytes] = set()  # ids whose outcome is known but not applied yet
         self._waiting: list[EndTxn] = []  # not proposed yet
 
     def add(self, txn: bytes, commit: bool, commit_ts: int, is_awaited: bool) -> None:
         """Queues the outcome of a prepared transaction. Ignores duplicates."""
-        if txn in self._unapplied:
+        if txn in self.unapplied:
             return
-        self._unapplied.add(txn)
+        self.unapplied.add(txn)
         self._waiting.append(EndTxn(txn, commit, commit_ts))
         if is_awaited:
             self.propose()
@@ -848,7 +848,7 @@ class EndTxnBatcher:
             self.propose()
 
     def on_applied(self, txn: bytes) -> None:
-        self._unapplied.discard(txn)
+        self.unapplied.discard(txn)
 
     def propose(self, *entries: bytes) -> None:
         """Proposes all delayed entries now, followed by `entries`."""
@@ -857,6 +857,6 @@ class EndTxnBatcher:
             self._host.propose(data)
 
     def _is_entry_expected(self) -> bool:
-        if len(self._state.prepared) > len(self._unapplied):
+        if len(self._state.prepared) > len(self.unapplied):
             return True
         return any(each.state in _ENTRY_EXPECTED for each in self._active.values())

@@ -7,6 +7,7 @@ Only beyond MAX_ROW_LOCKS does it take the whole table, and beyond twice as many
 A prepared transaction may already be reported as committed while it still holds its locks here and its rows are not
 visible. So, like a snapshot read, these statements first wait for the transactions that were prepared on their arrival.
 The wait ends after PREPARED_WAIT_TICKS, because a prepared transaction may be waiting for this one on another shard.
+One whose outcome is known here waits only for the disks, so it is awaited however slow they are.
 
 No lock protects the rows while a worker searches them for SKIP LOCKED. So every row that another transaction had locked
 for writing during the search is skipped, as if it were still locked.
@@ -19,7 +20,8 @@ fragment only peeks at the free rows (nodes/gateway/execution/gathering.py).
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 
@@ -42,12 +44,16 @@ RunFragments = Callable[[Sequence[Fragment], Callable[[Evaluation], None]], None
 RowsCallback = Callable[[Evaluation, LockList], None]
 
 
-class _PreparedWait(NamedTuple):
-    """`active` waits for the `prepared` transactions to end, at most until the tick `until`."""
+@dataclass
+class _PreparedWait:
+    """`active` waits for the `prepared` transactions to end, and for the undecided ones only until the tick `until`."""
 
     active: ActiveTxn
     prepared: dict[bytes, None]
     until: int
+
+    def is_over(self, now: int, decided: set[bytes]) -> bool:
+        return not self.prepared or (self.until <= now and decided.isdisjoint(self.prepared))
 
 
 class RowLocker:
@@ -92,11 +98,11 @@ class RowLocker:
         for wait in self._prepared_waits.values():
             wait.prepared.pop(txn, None)
 
-    def ready(self, now: int) -> list[ActiveTxn]:
+    def ready(self, now: int, decided: set[bytes]) -> list[ActiveTxn]:
         """Removes and returns the transactions whose wait is over."""
         if not self._prepared_waits:
             return []
-        found = [each.active for each in self._prepared_waits.values() if not each.prepared or each.until <= now]
+        found = [each.active for each in self._prepared_waits.values() if each.is_over(now, decided)]
         for active in found:
             del self._prepared_waits[active.txn]
         return found
