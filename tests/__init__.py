@@ -1,0 +1,6 @@
+"""The tests of all three tiers (docs/how-to/development.md)."""
+
+import gc
+
+# pytest and the simulator hold many objects, so collecting garbage as often as usual takes a tenth of their time.
+gc.set_threshold(20_000, 20, 20)

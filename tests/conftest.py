@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 
@@ -22,6 +21,3 @@ for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 
 # A real hash takes half a second, and hundreds of tests create a user. Subprocesses still compute real ones.
 PBKDF2PasswordHasher.iterations = 1_000
-
-# This process holds all collected tests, so collecting garbage as often as usual takes a tenth of its time.
-gc.set_threshold(20_000, 20, 20)

@@ -270,16 +270,19 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
         held = locks.held_by(requester.txn).get(resource)
         return mode if held is None else JOIN[held][mode]
 
+    own, wanted = locks.held_by(waiter.txn), {resource for resource, _ in waiter.requested}
     queued: dict[Resource, list[tuple[Waiter, int]]] = {}
-    for older in locks._waiters.values():
-        own = locks.held_by(waiter.txn)
-        is_behind = any(at in own and CONFLICT[own[at]][target_mode(older, at, mode)] for at, mode in older.requested)
-        is_ahead = (older.skips_queue or older.priority < waiter.priority) and not is_behind and not waiter.skips_queue
-        for resource, mode in older.requested if is_ahead else ():
-            queued.setdefault(resource, []).append((older, mode))
+    for older in () if waiter.skips_queue else locks._waiters.values():
+        if not older.skips_queue and older.priority >= waiter.priority:
+            continue
+        if own and any(at in own and CONFLICT[own[at]][target_mode(older, at, mode)] for at, mode in older.requested):
+            continue  # it stands behind this waiter's locks
+        for resource, mode in older.requested:
+            if resource in wanted:
+                queued.setdefault(resource, []).append((older, mode))
     for resource, mode in waiter.requested:
         target = target_mode(waiter, resource, mode)
-        if locks.held_by(waiter.txn).get(resource) == target:
+        if own.get(resource) == target:
             continue
         for other, held in locks._held.items():
             if other != waiter.txn and resource in held and CONFLICT[held[resource]][target]:
