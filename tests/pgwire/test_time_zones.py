@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from itertools import product
 from typing import Any
 
 import psycopg
@@ -144,3 +145,21 @@ def test_a_row_passes_its_checks_in_the_zone_of_its_writer(server: SqlServer) ->
 def test_an_unknown_zone_is_refused(connection: psycopg.Connection[Any], zone: str) -> None:
     with pytest.raises(psycopg.errors.InvalidParameterValue):
         connection.execute("SELECT set_config('timezone', %s, false)", [zone])
+
+
+def test_a_local_time_may_lie_outside_the_years_that_can_be_stored(connection, database: str) -> None:
+    def texts(connection: psycopg.Connection[Any]) -> list[bytes | None]:
+        connection.execute("CREATE TABLE edges (at timestamptz PRIMARY KEY)")
+        connection.execute("INSERT INTO edges VALUES ('0001-01-01 00:00+00'), ('9999-12-31 23:59:59.5+00')")
+        found = []
+        for zone, format in product(["Europe/Berlin", "America/New_York"], [0, 1]):
+            connection.execute(f"SET TIME ZONE '{zone}'")
+            result = connection.pgconn.exec_params(
+                b"SELECT at, at::text t FROM edges ORDER BY 1", [], None, None, format
+            )
+            assert not result.error_message
+            found += [result.get_value(row, at) for row, at in product([0, 1], repeat=2)]
+        return found
+
+    with psycopg.connect(database, autocommit=True) as reference:
+        assert texts(connection) == texts(reference)

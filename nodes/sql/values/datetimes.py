@@ -146,9 +146,11 @@ def local_text(micros: int | None, zone: str) -> str | None:
     if micros is None or micros in INFINITY_NAMES:
         return timestamptz_to_text(micros)
     offset = zones.offset_at(micros, zone)
-    if not _FIRST <= micros + offset <= _LAST:
-        return timestamptz_to_text(micros)  # it is the same moment, and a write may have committed already
-    return str(timestamptz_to_text(micros + offset)).removesuffix("+00") + zones.offset_text(offset // 1_000_000)
+    local, suffix = micros + offset, zones.offset_text(offset // 1_000_000)
+    if _FIRST <= local <= _LAST:
+        return str(timestamptz_to_text(local)).removesuffix("+00") + suffix
+    time = str(timestamptz_to_text(local % DAY))[11:].removesuffix("+00")  # an offset is less than a day
+    return f"10000-01-01 {time}{suffix}" if local > _LAST else f"0001-12-31 {time}{suffix} BC"
 
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
