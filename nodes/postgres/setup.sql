@@ -552,7 +552,11 @@ IF kind = 'table' THEN RETURN (
     FROM pg_class WHERE oid = id);
 ELSIF kind = 'index' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'tables', ARRAY[indrelid::int8], 'needs', txstore_needs(id),
-        'refused', CASE WHEN indisexclusion THEN 'an exclusion constraint' ELSE '' END,
+        'refused', CASE WHEN indisexclusion THEN 'an exclusion constraint'
+            WHEN indisunique AND EXISTS (SELECT FROM pg_attribute JOIN pg_opclass AS o ON o.oid = indclass[attnum - 1]
+                WHERE attrelid = id AND opcintype = 'bpchar'::regtype AND pg_basetype(atttypid) <> opcintype)
+                THEN 'a unique index that compares text by an operator class of CHAR: index rtrim(column) instead'
+            ELSE '' END,
         'is_unique', indisunique, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
         'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
         'condition', coalesce(pg_get_expr(indpred, indrelid), ''),

@@ -220,6 +220,15 @@ def test_what_would_have_no_effect_is_refused(connection: Connection, tables: No
     connection.execute("EXPLAIN (ANALYZE false) DELETE FROM t; EXPLAIN ANALYZE TABLE t")
 
 
+def test_a_unique_index_compares_as_its_type_does(connection: Connection) -> None:
+    connection.execute("CREATE DOMAIN code AS char(3); CREATE TABLE padded (a text, b varchar, c code)")
+    expected = {
+        "a bpchar_ops": "0A000", "c, b bpchar_pattern_ops": "0A000", "lower(c) bpchar_ops": "0A000",
+        "c bpchar_pattern_ops": None, "a text_pattern_ops, c": None, "(a::char(3))": None,
+    }  # fmt: skip
+    assert {key: sqlstate(connection, f"CREATE UNIQUE INDEX ON padded ({key})") for key in expected} == expected
+
+
 def test_client_min_messages_hides_notices(connection: Connection) -> None:
     notices: list[str] = []
     connection.add_notice_handler(lambda notice: notices.append(notice.severity))
@@ -267,39 +276,41 @@ def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, hol
     with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
         raw.send(query(f"PREPARE adding AS {ADD}"))
         raw.socket.sendall(b"".join(AUTOCOMMITS[name]))
-        eventually(lambda: has_added(connection))
+        eventually(lambda: has_added(server))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
         responses = raw.responses()
         assert connection.execute("DELETE FROM kids").rowcount == 1
         assert responses == raw.send(*AUTOCOMMITS[name])
 
 
-def has_added(connection: Connection) -> bool:
-    return sqlstate(connection, "SELECT FROM kids WHERE id = 1 FOR SHARE NOWAIT") == "55P03"
+def has_added(server: SqlServer) -> bool:
+    """The row is written before its parent is locked. A probe with NOWAIT would itself make the writer queue."""
+    with server.cluster.operator() as operator:
+        return any(each.blocker and each.wanted.endswith(" of t") for each in operator.running().locks)
 
 
-def test_a_copy_that_does_not_fit_in_memory_runs_again(server, holder, connection) -> None:
+def test_a_copy_that_does_not_fit_in_memory_runs_again(server, holder) -> None:
     padding = [framed(b"H", bytes(1 << 20))] * 33  # COPY ignores Flush, so the nodes have little to do
     with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
         raw.socket.sendall(b"".join([query("COPY kids FROM STDIN"), *padding, *DATA]))
-        eventually(lambda: has_added(connection))
+        eventually(lambda: has_added(server))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
         assert raw.responses() == ["G", "C b'COPY 1\\x00'", "Z b'I'"]
 
 
 @pytest.mark.parametrize("sql", ["", "COMMIT", "SELECT pg_advisory_lock(40)"])
-def test_a_pipeline_does_not_repeat_what_was_seen_or_lasts(server, holder, connection, sql: str) -> None:
+def test_a_pipeline_does_not_repeat_what_was_seen_or_lasts(server, holder, sql: str) -> None:
     between = [parse(sql), bind(), execute()] if sql else [FLUSH]
     with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:
         raw.socket.sendall(b"".join([*ONE, *between, *NAMED, SYNC]))
-        eventually(lambda: has_added(connection))
+        eventually(lambda: has_added(server))
         holder.execute("DELETE FROM kids WHERE id = 1; COMMIT")
         assert raw.responses()[-2:] == ["E 40P01", "Z b'I'"]
 
 
-def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder, connection) -> None:
+def test_the_transaction_timeout_outlasts_a_lost_commit(server, holder) -> None:
     with closing(server.connect(options="-c transaction_timeout=700")) as loser, closing(RawConnection(loser)) as raw:
         raw.socket.sendall(b"".join(AUTOCOMMITS["commit"]))
-        eventually(lambda: has_added(connection) or select.select([raw.socket], [], [], 0)[0])
+        eventually(lambda: has_added(server) or select.select([raw.socket], [], [], 0)[0])
         holder.execute("DELETE FROM kids WHERE id = 1")
         assert raw.responses()[-1] == "E 25P04"
