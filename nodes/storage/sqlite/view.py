@@ -35,12 +35,13 @@ from nodes.storage.sqlite.engine import check_counts, read_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.images import PreUpdate, net_images, set_old_bytes, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
-from nodes.storage.sqlite.tables import catalog_at
+from nodes.storage.sqlite.tables import catalog_at, connection_with_empty
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 # A write that finds more bytes of wide rows runs page by page, or all shards of a node would install them at once.
 MAX_SEARCHED_BYTES = 4 << 20
+MAX_KEPT_PAGES = 64  # of the in-memory database, between evaluations
 
 
 class StoreView:
@@ -121,6 +122,7 @@ class StoreView:
             by_name = {layout.table.physical: layout for layout in self._fetched.values()}
             images = net_images(self._changes, by_name, self._fetched, staged)
             set_old_bytes(images, self._changes, by_name)
+            self._drop_overlays()
             return Evaluation(rows, images)
         except apsw.NoMemError:
             return Evaluation([], [], self._describe(too_many_bytes(), fragment))
@@ -216,6 +218,17 @@ class StoreView:
             self._connection.execute(f"CREATE TABLE {_seen(table)} ({keys}, PRIMARY KEY ({keys})) WITHOUT ROWID")
             self._fetched[table.id] = layout
 
+    def _drop_overlays(self) -> None:
+        """After a rollback of CREATE TABLE, SQLite parses the store's whole schema again. But only a rollback frees the
+        memory, so it still ends a large evaluation."""
+        execute = self._connection.execute
+        ((pages,),) = execute("PRAGMA main.page_count")
+        if pages <= MAX_KEPT_PAGES:
+            for table in [each.table for each in self._fetched.values()]:
+                for name in f"main.{table.physical}", f"main.{table.physical}__history", _seen(table):
+                    execute(f"DROP TABLE IF EXISTS {name}")
+            execute("COMMIT")
+
     def _is_materialized(self, table: int) -> bool:
         """Returns whether the store has SQLite tables for this table (tables.py)."""
         return bool(list(self._connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table,))))
@@ -287,9 +300,7 @@ class StoreView:
     def _validate_ddl(self, ddl: Ddl) -> None:
         """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
         for table in as_change(ddl).put:
-            self._connection.execute("SAVEPOINT trial")
-            self._connection.execute(Layout(table).create)
-            self._connection.execute("ROLLBACK TO trial; RELEASE trial")  # another statement may use the table
+            connection_with_empty(Layout(table))
             if self._is_materialized(table.id):
                 self._check_grown_rows(table)
 
