@@ -178,6 +178,20 @@ def test_a_request_gives_way_and_still_comes_before_newer_transactions(stage: St
     late.commit()
 
 
+def test_a_request_is_wounded_between_its_steps(stage: Stage) -> None:
+    older, holder = stage.transactions(2)
+    holder.rows(ADD(stage.one))
+    request = stage.blocked(f"UPDATE t SET a = a + 1, code = -code WHERE id IN ({stage.one}, {stage.two})")
+    older.start(ADD(stage.two))
+    stage.simulation.cluster.run(SECOND)
+    assert older.responses
+    older.result()
+    for each in older, holder:
+        each.commit()
+    stage.reply_to(request)
+    assert stage.rows(SUM) == [[4]]
+
+
 def test_a_cycle_through_a_queue_aborts_nobody(stage: Stage) -> None:
     writer, reader, other = stage.transactions(3)
     reader.rows(READ(stage.one))

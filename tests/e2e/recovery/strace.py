@@ -21,6 +21,7 @@ SYNCS = ("fdatasync", "fsync")
 CALLS = (*dict.fromkeys((*WRITES, *SENDS, *SYNCS)),)
 JOURNAL_FILE = "/segment-"
 
+_JOURNAL_HEX = "".join(f"\\x{byte:02x}" for byte in JOURNAL_FILE.encode())
 _LINE = re.compile(
     r"(\d+\.\d+) (\w+)\((\d+)<(TCP\w*:\[[^\]]*\]|[^>]*)>(.*)\) += (-?\d+).*?( \(DELAYED\))? <(\d+\.\d+)>$"
 )
@@ -46,7 +47,7 @@ def command(prefix: Path, sync_delay_us: int) -> list[str]:
 
 
 def calls(prefix: Path, sync_delay_us: int) -> list[Syscall]:
-    """Returns the calls of all threads that were traced to `prefix`, ordered by start time."""
+    """Returns the calls on journals and sockets that were traced to `prefix`, ordered by start time."""
     found: list[Syscall] = []
     for path in prefix.parent.glob(f"{prefix.name}.*"):
         lines = path.read_text(errors="replace").splitlines()
@@ -55,7 +56,9 @@ def calls(prefix: Path, sync_delay_us: int) -> list[Syscall]:
 
 
 def _call(line: str, delay: float) -> Syscall | None:
-    match = _LINE.match(line)
+    head = line[: line.find(">")]
+    is_relevant = "<TCP" in head or _JOURNAL_HEX in head  # most of the output is PostgreSQL's unpacked data directory
+    match = _LINE.match(line) if is_relevant else None
     if match is None:
         return None
     begun, name, _, target, arguments, result, delayed, took = match.groups()
