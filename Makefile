@@ -115,8 +115,7 @@ check: venv
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
 	.venv/bin/lint-imports --no-cache
-	$(PYTHON) -m pytest -q tests/static
-	$(PYTHON) -m mypy
+	$(PYTHON) -m mypy & $(PYTHON) -m pytest -q tests/static; static=$$?; wait $$! && exit $$static
 
 sim: venv
 	$(PYTHON) -m tests.contract --seeds $(SEEDS)

@@ -19,5 +19,5 @@ for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
     if signal.getsignal(signum) == signal.SIG_IGN:
         signal.signal(signum, default)
 
-# A real hash takes half a second, and hundreds of tests create a user. Subprocesses still compute real ones.
+# A real hash takes half a second, and hundreds of tests create a user. `up` and the containers compute real ones.
 PBKDF2PasswordHasher.iterations = 1_000

@@ -14,6 +14,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from tests.support.lint import ROOT
+from tests.support.tiers import long
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S
 from txstore.server.config import environment
@@ -104,10 +105,10 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
     [
         {"DATABASE_URL": "mysql://h/d"},
         {"DATABASE_URL": f"postgres://django:{SECRET}@127.0.0.1:1/d"},
-        {"DATABASE_URL": "postgres://127.0.0.1:1/d?pool=true"},
-        {"DATABASE_URL": "postgres://127.0.0.1:1/d?no_such_option=1"},
-        {"TXSTORE_BROKER_URL": "amqp://h"},
-        {"TXSTORE_NOTIFY_URL": "mailto:somebody"},
+        long({"DATABASE_URL": "postgres://127.0.0.1:1/d?pool=true"}),
+        long({"DATABASE_URL": "postgres://127.0.0.1:1/d?no_such_option=1"}),
+        long({"TXSTORE_BROKER_URL": "amqp://h"}),
+        long({"TXSTORE_NOTIFY_URL": "mailto:somebody"}),
     ],
 )
 def test_up_exits_with_2_and_one_message_and_changes_nothing(data_dir, wrong):

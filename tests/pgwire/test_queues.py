@@ -11,6 +11,7 @@ import psycopg
 import pytest
 
 from tests.support.sql_server import SqlServer
+from tests.support.tiers import sampled
 
 Connection = psycopg.Connection[Any]
 
@@ -75,7 +76,7 @@ def claimed(connect: Callable[[], Connection], sql: str, workers: int = 4) -> li
     return found
 
 
-@pytest.mark.parametrize("sql", CLAIMS)
+@pytest.mark.parametrize("sql", sampled(CLAIMS, 2))
 def test_each_worker_gets_the_next_free_jobs(
     server: SqlServer, database: str, connection: Connection, sql: str
 ) -> None:

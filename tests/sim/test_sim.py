@@ -15,9 +15,11 @@ from tests.sim.faults import CONSENSUS_MESSAGES, MESSAGES, PROFILES, FaultInject
 from tests.sim.shop.traffic import BUSY_SEEDS
 from tests.sim.simulation import simulate
 from tests.sim.workloads import spills
+from tests.support.tiers import long
 
 SEEDS = 200
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
+SHORT_PROFILES = ("shop", "mixed", "members", "disk", "clocks")
 KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY_SEEDS}
 
 
@@ -38,7 +40,7 @@ def test_many_seeds_give_sound_histories_and_reach_every_branch() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("profile", [each if each in SHORT_PROFILES else long(each) for each in PROFILES])
 def test_transactions_commit_under_every_profile(profile: str) -> None:
     report = simulate(7, profile)
     assert not report.violation, explain(report)

@@ -7,6 +7,7 @@ run in a form that must be gathered.
 from __future__ import annotations
 
 import random
+from itertools import product
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.sql.one_table import TRAPS, mismatches
 from tests.support.tiers import long
 
 ROUNDS = 900
+PARTS = 4
 
 
 WITH_LINE_BREAKS = [
@@ -95,11 +97,11 @@ WITH_PARAMETERS: list[tuple[str, list[object]]] = [
 
 @pytest.mark.parametrize(
     ("shared", "part"),
-    [*(("event loop", part) for part in range(3)), ("workers", 0), long("workers", 1), long("workers", 2)],
+    [case if case in [("event loop", 0), ("workers", 1)] else long(*case) for case in product(PATHS, range(PARTS))],
     indirect=["shared"],
 )
 def test_known_traps_agree_with_postgresql(with_table, part):
-    found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS][part::3] for line in mismatches(with_table, sql)]
+    found = [line for sql in [*TRAPS, *WITH_LINE_BREAKS][part::PARTS] for line in mismatches(with_table, sql)]
     assert not found, "\n".join(found)
 
 

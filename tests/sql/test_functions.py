@@ -15,6 +15,7 @@ import pytest
 from nodes.sql.pushdown import operators
 from nodes.sql.values import types
 from tests.sql.one_table import mismatch
+from tests.support.tiers import sampled
 
 SAMPLES = 30  # of the combinations of values, for each signature
 _TIMESTAMPS = ["0001-01-01T00:00:00", "1969-12-31T23:59:59.999999", "2024-02-29T12:30:30.5", "9999-12-31T23:59:59"]
@@ -67,7 +68,7 @@ def test_every_type_of_the_engine_has_values_here(databases):
     assert {name for (name,) in names} == set(VALUES)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", sampled(NAMES, 3))
 def test_each_signature_gives_the_values_and_errors_of_postgresql(databases, name):
     exprs = []
     for (arg_types,) in databases.theirs.query(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:

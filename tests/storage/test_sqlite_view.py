@@ -58,7 +58,7 @@ def summary(found: Evaluation) -> str:
 
 @pytest.mark.fuzz
 @pytest.mark.parametrize(
-    "offset", [*range(8), *(pytest.param(each, marks=pytest.mark.long) for each in range(8, TABLES))]
+    "offset", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, TABLES))]
 )
 def test_the_view_evaluates_transactions_like_the_engine(seed: int, offset: int, tmp_path: Path) -> None:
     rng = random.Random(seed + offset)

@@ -20,9 +20,7 @@ from tests.support.web import WebServer
 
 PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
 _CREATE_USERS = f"""
-from django.contrib.auth.hashers import get_hasher
 from django.contrib.auth.models import Group, User
-get_hasher().iterations = 1_000
 for name, groups in {{"reader": ["readers"], "writer": ["writers"], "guessed": ["readers"], "nobody": []}}.items():
     User.objects.create_user(name, password={PASSWORD!a}).groups.set(Group.objects.filter(name__in=groups))
 """

@@ -21,13 +21,13 @@ from txstore.server.config.data_dir import DataDir, Topology
 
 
 @functools.cache
-def _prepared_files() -> dict[str, bytes]:
+def _prepared_files(settings_module: str) -> dict[str, bytes]:
     """Returns Django's database after `manage.py prepare`, and the secrets that belong to it, by file name."""
     with tempfile.TemporaryDirectory() as directory:
         data_dir = DataDir(Path(directory))
         data_dir.create(Topology(1, 1, 1), {1: f"{HOST}:1"})
         environment = {name: value for name, value in os.environ.items() if name != "DATABASE_URL"}
-        environment |= {"DJANGO_SETTINGS_MODULE": "txstore.settings", "TXSTORE_HOME": directory}
+        environment |= {"DJANGO_SETTINGS_MODULE": settings_module, "TXSTORE_HOME": directory}
         subprocess.run([sys.executable, ROOT / "manage.py", "prepare"], env=environment, check=True)
         files = data_dir.database_file, data_dir.admin_password_file, data_dir.django_secret_file
         return {file.name: file.read_bytes() for file in files}
@@ -44,7 +44,7 @@ class WebServer:
         self._environment = {
             **os.environ,
             "PYTHONPATH": str(ROOT),
-            "DJANGO_SETTINGS_MODULE": "txstore.settings",
+            "DJANGO_SETTINGS_MODULE": "tests.support.cheap_hash_settings",
             "TXSTORE_HOME": str(cluster.directory),
             "TXSTORE_WEB_PORT": self.address.rpartition(":")[2],
             **settings,
@@ -71,7 +71,7 @@ class WebServer:
         if self._environment.get("DATABASE_URL"):
             self.manage("prepare")
         elif not self._data_dir.database_file.exists():
-            for name, content in _prepared_files().items():
+            for name, content in _prepared_files(self._environment["DJANGO_SETTINGS_MODULE"]).items():
                 (self._data_dir.path / name).write_bytes(content)
 
     def start(self) -> None:

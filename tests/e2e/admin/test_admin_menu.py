@@ -33,10 +33,11 @@ def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
     server, load = WebServer(local_cluster), Load(local_cluster, threads=1)
     with local_cluster.client() as client:
         open_bank(client)
+    server.prepare()
+    server.manage("shell", "-c", "from benchmarks.history import fill; fill(nodes=3, days=0.1)")
     load.start()
     try:
         server.start()
-        server.manage("shell", "-c", "from benchmarks.history import fill; fill(nodes=3, days=0.1)")
         server.start_worker()
         server.start_beat()
         yield server

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import ROOT
+from tests.support.tiers import long
 from tests.support.up import Up, node_pid, ports
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
@@ -153,7 +154,11 @@ def test_the_next_run_works_after_ctrl_c_during_loading(up: Up, client: Cluster)
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [(["--accounts", "1"], "from 2 to"), (["--seconds", "x"], "whole number"), (["--clients", "0"], "from 1 to")],
+    [
+        (["--accounts", "1"], "from 2 to"),
+        long(["--seconds", "x"], "whole number"),
+        long(["--clients", "0"], "from 1 to"),
+    ],
 )
 def test_invalid_options_are_refused(tmp_path: Path, options: list[str], message: str) -> None:
     status, output = run(tmp_path / "nowhere", *options)

@@ -128,7 +128,7 @@ def resources(pids: list[int]) -> Resources:
 def running_testbed(directory: Path, **constants: int) -> Iterator[NoisyNeighborTestbed]:
     """Yields a testbed on a new cluster in `directory`. `constants` override the defaults."""
     cluster = LocalCluster(directory, constants=constants)
-    web = WebServer(cluster)
+    web = WebServer(cluster, DJANGO_SETTINGS_MODULE="txstore.settings")  # a flood of log-ins needs real hashes
     try:
         cluster.start_all()
         cluster.wait_ready()

@@ -33,7 +33,7 @@ def is_served(client: Cluster) -> bool:
 def test_a_transactions_writes_and_results_on_a_shard_are_limited(rows: Cluster) -> None:
     statement = ("UPDATE large SET b = b + 1 WHERE id = 1 RETURNING s, s, s, s", [])
     with pytest.raises(TooLarge):  # exceeding the CPU budget raises the same error
-        rows.execute_many([statement] * 7)
+        rows.execute_many([statement] * 7, timeout=TIMEOUT_S)
     assert is_served(rows)
 
 

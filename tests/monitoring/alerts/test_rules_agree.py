@@ -20,6 +20,7 @@ from monitoring.promql import Window
 from nodes.metrics.definitions import METRICS
 from tests.support.lint import ROOT
 from tests.support.statuses import group, node, status
+from tests.support.tiers import sampled
 from txstore.protocol.samples import BUCKETS, Sample, sample, with_label
 
 STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25
@@ -163,7 +164,8 @@ def promtool_case(scrapes: list[list[Sample]], alert: str) -> dict[str, Any]:
     }
 
 
-def test_prometheus_raises_the_same_alerts(tmp_path):
+@pytest.mark.parametrize("part", sampled(range(4), 4))
+def test_prometheus_raises_the_same_alerts(tmp_path, part):
     assert {alert.partition(" ")[0] for _, alert in SCENARIOS} == {"", *(check.name for check in EXPORTED)}
     web = sample("txstore_health_state", 3)
     stopped = sample("txstore_health_check_state", 3, check="watch", subject="worker")
@@ -174,7 +176,7 @@ def test_prometheus_raises_the_same_alerts(tmp_path):
         promtool_case([[web, *status_samples(StatusPoll(None))]] * 3, "node_answers cluster fail"),
         promtool_case(restarts, "node_answers n2 warn"),
         promtool_case([[]] * 15, "watch web fail"),
-    ]
+    ][part::4]
     rules, tests = str(ROOT / "docker/prometheus/rules.yml"), tmp_path / "tests.yml"
     tests.write_text(yaml.safe_dump({"rule_files": [rules], "evaluation_interval": f"{STEP_S}s", "tests": cases}))
     subprocess.run(["promtool", "check", "rules", rules], check=True)
