@@ -22,6 +22,8 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCKERFILE = ROOT / "docker" / "Dockerfile"
 DEBIAN = "debian:bookworm-slim"
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
+# This saves minutes. The other long tests run the optimized nodes of `make compiled`.
+UNOPTIMIZED_GCC = """sh -c 'exec gcc "$@" -O0' gcc"""
 INSTRUCTIONS = ("RUN", "COPY", "WORKDIR", "ENV", "USER", "STOPSIGNAL", "CMD")
 
 
@@ -167,6 +169,7 @@ def sandbox_prefix(root: Path, settings: Settings) -> list[str]:
     """Returns the command prefix for RUN, which sees nothing of this machine except its certificates."""
     ca_bundle = "/dev/certificates"  # this path does not end up in the image
     variables = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND": "noninteractive", "PIP_CERT": ca_bundle}
+    variables["CC"] = UNOPTIMIZED_GCC
     env_args = [part for pair in (variables | settings.environment).items() for part in ("--setenv", *pair)]
     mounts = ["--bind", str(root), "/", "--proc", "/proc", "--dev", "/dev", "--chdir", settings.workdir]
     mounts += ["--ro-bind", CERTIFICATES, ca_bundle]
