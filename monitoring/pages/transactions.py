@@ -85,9 +85,7 @@ def detail_context(trace: Trace) -> dict[str, Any]:
         "decision": _decision(node_steps, trace.status),
         "shards": shards,
         "databases": _databases([step for step in trace.steps if not step.node], state),
-        "deadlock": list(
-            {each.detail["waiter"]: each.detail for each in trace.steps if each.step == "deadlock"}.values()
-        ),
+        "deadlock": _deadlock(trace.steps),
         "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
         "statements": [
             {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params)}
@@ -107,6 +105,15 @@ def _state(status: TxnStatus | None, transaction: TxnSummary | None) -> str:
     if status is not None and status.state != UNDECIDED:
         return status.state
     return transaction.state if transaction is not None else UNDECIDED
+
+
+def _deadlock(steps: list[TraceStep]) -> list[dict[str, Any]]:
+    """Takes the first report of each member. A repeated one may date from after its statement."""
+    members: dict[str, dict[str, Any]] = {}
+    for each in steps:
+        if each.step == "deadlock":
+            members.setdefault(each.detail["waiter"], each.detail)
+    return list(members.values())
 
 
 def _facts(status: TxnStatus | None, transaction: TxnSummary | None) -> list[tuple[str, str]]:

@@ -145,6 +145,19 @@ def test_nowait_and_skip_locked_wait_for_transactions_prepared_on_arrival(
     assert shard.host.take_sent(Wound) == []
 
 
+@pytest.mark.parametrize(("is_decided", "expected"), [(True, [[[50]]]), (False, "55P03")])
+def test_only_an_undecided_holder_causes_a_lock_timeout(shard: ShardReplica, is_decided: bool, expected: Any) -> None:
+    assert run_step(shard, SECOND, update(1, -50)) == [[]]
+    commit(shard, SECOND, 2)
+    if is_decided:
+        shard.receive(Outcome(SECOND, True, 90, "c1"))
+    priority = ids.priority_of(THIRD)
+    shard.receive(Execute(THIRD, priority, GATEWAY_NODE, KEEP_OPEN, [point(1, WAIT)], 10_000, 1, lock_timeout_ms=100))
+    shard.advance(PREPARED_WAIT_TICKS)
+    shard.apply()
+    assert one_result(shard) == expected
+
+
 def test_the_wait_for_a_prepared_transaction_is_limited(shard: ShardReplica) -> None:
     assert run_step(shard, SECOND, update(1, -50)) == [[]]
     commit(shard, SECOND, 2)

@@ -73,6 +73,7 @@ def test_workers_take_different_jobs_without_waiting(jobs: Cluster) -> None:
 
 
 def test_one_shot_requests_support_nowait_and_skip_locked(jobs: Cluster) -> None:
+    jobs.execute("SELECT id FROM jobs FOR UPDATE")  # waits for the rollbacks of the test before
     with jobs.transaction() as txn:
         txn.execute("SELECT id FROM jobs WHERE queue = 2 AND id = 2 FOR UPDATE")
         with pytest.raises(LockNotAvailable):

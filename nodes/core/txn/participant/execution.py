@@ -473,11 +473,17 @@ class Participant:
             if self.active.get(active.txn) is active and active.state in ABORTABLE:
                 self._end(active, TIMED_OUT, self.locks.blocker_of(active.txn))
         for active in [a for a in self.active.values() if a.has_waited_too_long(now)]:
-            if active.state == LOCKING and (blocker := self.locks.blocker_of(active.txn)) is not None:
+            blocker = self.locks.blocker_of(active.txn) if active.state == LOCKING else None
+            if blocker is not None and not self._waits_only_for_disks(active.txn):
                 self._fail_wait(active, self.row_locker.timed_out(active, blocker))
         if now % WOUND_AGAIN_TICKS == 0:
             self.wound_again(self.locks.waiting())
         self.run()
+
+    def _waits_only_for_disks(self, txn: bytes) -> bool:
+        """A holder whose outcome is known has ended for its client, so it causes no lock timeout."""
+        holders = self.locks.holders_against(txn)
+        return bool(holders) and self.end_batcher.unapplied.issuperset(holders)
 
     def _fail_wait(self, active: ActiveTxn, error: ErrorInfo) -> None:
         """Only the statement fails, so an interactive transaction can go back to a savepoint."""
