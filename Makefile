@@ -30,7 +30,7 @@ help:
 	@echo "make up             start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
 	@echo "make demo           run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
 	@echo "make check          check style, types, house rules and the docs"
-	@echo "make test           check a commit as CI does, in about ten minutes; installs what the tests need"
+	@echo "make test           check a commit as CI does, in about 15 minutes; installs what the tests need"
 	@echo "make reset          delete the data directory, after asking"
 	@echo
 	@echo "Examples and benchmarks:"
