@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 TOPOLOGY = {"TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_SHARDS": "2", "TXSTORE_METRICS_PORT": "0"}
 PORTS = ("TXSTORE_SQL_PORT", "TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT")
 # The cluster must not inherit the caller's database, broker, backups or cluster.
-_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "TXSTORE_POSTGRES")
+_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "TXSTORE_POSTGRES", "TXSTORE_INTERPRETED")
 
 
 @contextmanager
@@ -26,6 +26,7 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
         data_dir, ports = Path(folder, "data"), dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
         environment = {**inherited, **_import_path(), **TOPOLOGY, **ports, "TXSTORE_HOME": str(data_dir)}
+        environment["TXSTORE_COMPILE"] = "0"  # compiling takes minutes, and would end with the cluster
         command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]
         up = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         stack.callback(up.communicate)

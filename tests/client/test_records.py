@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import sys
+import threading
 from typing import Any
 
 import pytest
@@ -64,6 +65,22 @@ def test_a_line_that_cannot_be_read_is_named(
     with pytest.raises(StoreError) as refused:
         read(format, data)
     assert refused.value.info.detail["line"] == line
+
+
+def test_parquet_is_read_only_by_the_calling_thread() -> None:
+    """A process aborts if it exits while one of Arrow's threads releases what it has read."""
+    threads = set()
+
+    class WatchedFile(io.BytesIO):
+        def read(self, size: int | None = -1) -> bytes:
+            threads.add(threading.get_ident())
+            return super().read(size)
+
+    writer = formats.parquet().ParquetWriter(LAYOUT, file := WatchedFile())
+    writer.add([["one", "two"]])
+    writer.close()
+    assert [json.loads(each.text) for each in formats.reader("parquet", file)] == [{"a": "one", "b": "two"}]
+    assert threads == {threading.get_ident()}
 
 
 def test_without_pyarrow_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:

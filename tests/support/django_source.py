@@ -18,7 +18,7 @@ def fetch() -> Path:
     folder = ROOT / "build"
     archive = folder / f"{name}.tar.gz"
     if not archive.exists():
-        options = ["--no-deps", "--no-binary", ":all:", "--dest", str(folder), f"django=={django.get_version()}"]
+        options = ["--no-deps", "--no-binary", "django", "--dest", str(folder), f"django=={django.get_version()}"]
         subprocess.run([sys.executable, "-m", "pip", "download", "--quiet", *options], check=True)
     with tarfile.open(archive) as source:
         source.extractall(folder, [member for member in source if member.name.startswith(f"{name}/tests/")])

@@ -33,7 +33,8 @@ def from_parquet(file: IO[bytes]) -> Iterator[Record]:
     """A record's line is the number of its row."""
     line = 1
     try:
-        for batch in pq.ParquetFile(file).iter_batches(BATCH_ROWS, use_threads=False):
+        # A thread of Arrow that still holds a Python buffer at exit aborts the process (Arrow's issue 34314).
+        for batch in pq.ParquetFile(file, pre_buffer=False).iter_batches(BATCH_ROWS, use_threads=False):
             names = batch.schema.names
             for row in zip(*map(_values, batch.columns), strict=True):
                 yield from_dict(line, dict(zip(names, row, strict=True)))
