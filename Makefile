@@ -100,8 +100,8 @@ test: packages check
 # pytest exits with 5 if ARGS select no test of one part.
 test-long: packages compiled
 	@sh txstore/bootstrap.sh packages debootstrap
-	$(PYTEST) -n $(WORKERS) -m "long and not alone" $(ARGS); together=$$?; \
-	$(PYTEST) -m alone $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
+	$(PYTEST) -n $(WORKERS) -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
+	$(PYTEST) -n 2 -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 
 fuzz: MINUTES = 10
 fuzz: packages venv

@@ -45,6 +45,7 @@ def test_messages_come_in_the_order_they_were_put(folder):
             queue.get(block=False)
 
 
+@pytest.mark.long
 def test_a_constantly_polling_reader_gets_every_message_whole(folder):
     """kombu's own transport loses some, because a reader can see a file before it is written."""
     count, received = 2_000, []

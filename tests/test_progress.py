@@ -73,6 +73,7 @@ def test_progress_counts_downloaded_and_installed_packages(tmp_path: Path) -> No
     assert progress.summary() == "1 of 2 installed"
 
 
+@pytest.mark.long
 def test_a_failed_installation_says_why(tmp_path: Path) -> None:
     (tmp_path / "requirements.txt").write_text("txstore-no-such-package==1\n")
     command = [sys.executable, "-m", "txstore.server.launcher.install", str(tmp_path / "requirements.txt")]

@@ -48,6 +48,7 @@ assert all(answer == answers[0] for answer in answers)
 """
 
 
+@pytest.mark.long
 def test_many_first_requests_at_once_get_the_whole_document() -> None:
     """Runs in a new process, because this one has already initialized the libraries."""
     run = subprocess.run(

@@ -116,6 +116,7 @@ def test_an_address_that_tries_many_names_is_limited(client: Any, hashed: list[s
     assert log_in(client, PASSWORD, address="192.0.2.2").status_code == 302
 
 
+@pytest.mark.long
 def test_a_known_browser_can_log_in_while_many_addresses_attack_its_user(client: Any) -> None:
     attacker = Client()
     assert log_in(client, PASSWORD).status_code == 302

@@ -59,6 +59,7 @@ def test_a_past_minute_shows_its_worst_moment(cluster, admin_client):
     assert ["was not recorded" in each for each in shown] == [False, False, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("jump_s", [-90, -1_000 * DAY, 1_000 * DAY])
 def test_a_clock_that_jumps_neither_stops_nor_deletes_the_history_nor_changes_a_rate(cluster, jump_s):
     for second in range(0, 250, STEP):
@@ -108,6 +109,7 @@ def test_a_value_is_unusual_unless_one_of_the_earlier_days_had_it(last_week, cou
     assert SeriesAnomaly.objects.count() == count
 
 
+@pytest.mark.long
 def test_on_synthetic_days_alarms_are_rare_and_a_doubling_is_found():
     found = sum((days.score_synthetic(kind, 2) for kind in ("rate", "p99")), backtest.Score())
     assert found.alarms_a_day <= 0.07

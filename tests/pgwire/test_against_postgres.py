@@ -13,6 +13,7 @@ from psycopg import pq
 
 from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
+from tests.support.tiers import sampled
 from txstore.server.pgwire.wire.messages import framed, strings
 
 ConnectionPair = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
@@ -238,7 +239,7 @@ def test_copy_reads_or_refuses_what_postgresql_does(
     assert outcome(both[0]) == outcome(both[1])
 
 
-@pytest.mark.parametrize("type", VALUES)
+@pytest.mark.parametrize("type", sampled(VALUES, 3))
 def test_values_have_postgresqls_text_and_binary_form(both: ConnectionPair, type: str) -> None:
     def value(
         connection: psycopg.Connection[Any], sql: str, param: bytes | None, in_format: int, out_format: int

@@ -48,7 +48,7 @@ def run(server: SqlServer, billing: str, fault: str) -> str:
         long("the client is used too", "RuntimeError", [0, 0]),
         long("billing is not named", "hook", [1, 0]),
         long("billing is not named, and the client is used too", "RuntimeError", [0, 0]),
-        ("death before the decision", "died", [0, 0]),
+        long("death before the decision", "died", [0, 0]),
         ("death after the decision", "died", [1, 1]),
     ],
 )

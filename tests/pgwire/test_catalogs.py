@@ -13,6 +13,7 @@ from tests.support.sql_server import SqlServer
 Connection = psycopg.Connection[Any]
 
 
+@pytest.mark.long
 def test_the_row_type_of_a_table_keeps_its_id_and_follows_its_columns(connection: Connection) -> None:
     connection.execute("CREATE TABLE line (id int PRIMARY KEY)")  # a built-in type has this name too
     ids = set()

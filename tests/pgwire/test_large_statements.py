@@ -161,11 +161,10 @@ def test_skip_locked_takes_a_bounded_number_of_row_locks(server, connection):
         connection.execute("SET lock_timeout = 100")
         with pytest.raises(psycopg.errors.LockNotAvailable):
             connection.execute(sql)
-    with server.cluster.operator() as operator:
-        eventually(lambda: not from_all_nodes(operator.running).locks)
-        with connection.transaction():
-            assert len(connection.execute(sql).fetchall()) == 1200
-            assert max(each.count for each in from_all_nodes(operator.running).locks) < 300
+    server.cluster.wait_unlocked()
+    with server.cluster.operator() as operator, connection.transaction():
+        assert len(connection.execute(sql).fetchall()) == 1200
+        assert max(each.count for each in from_all_nodes(operator.running).locks) < 300
 
 
 def test_a_query_of_the_catalogs_and_a_batch_of_writes_return_results_of_several_pages(both):
@@ -358,6 +357,7 @@ def test_cached_reads_see_whole_transactions_and_all_that_ended_before_them(clie
         list(threads.map(move_and_read, range(1, 5)))
 
 
+@pytest.mark.long
 def test_a_table_is_cached_again_after_a_schema_change_and_after_a_crash(server, client):
     client.execute("ALTER TABLE account DROP bytes, ADD added int DEFAULT 3")
     assert_cache_is_right(client)
@@ -408,6 +408,7 @@ def test_a_cached_table_without_a_key_loses_only_as_many_equal_rows_as_were_dele
         assert_cache_is_right(client)
 
 
+@pytest.mark.long
 def test_cached_reads_equal_uncached_ones_beside_writes_schema_changes_and_a_killed_node(server, client):
     def write():
         for step in takewhile(lambda _: not is_done.is_set(), count()):

@@ -81,7 +81,7 @@ def test_each_worker_gets_the_next_free_jobs(
     server: SqlServer, database: str, connection: Connection, sql: str
 ) -> None:
     assert connection.execute(f"EXPLAIN {sql}").fetchall()
-    server.wait_unlocked()
+    server.cluster.wait_unlocked()
     assert claimed(lambda: server.connect(autocommit=False), sql) == claimed(lambda: psycopg.connect(database), sql)
 
 
@@ -97,7 +97,7 @@ def test_each_worker_gets_the_next_free_jobs(
     ],
 )
 def test_a_claim_may_need_more_than_the_first_free_rows(server: SqlServer, database: str, sql: str) -> None:
-    server.wait_unlocked()
+    server.cluster.wait_unlocked()
     ours = claimed(lambda: server.connect(autocommit=False), sql, workers=1)
     assert ours == claimed(lambda: psycopg.connect(database), sql, workers=1)
 

@@ -73,6 +73,7 @@ def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     assert {"committed", "1|89", "2|111"} <= set(output.splitlines())
 
 
+@pytest.mark.long
 def test_a_dump_leaves_the_privileges_of_built_in_objects_alone(server: SqlServer) -> None:
     dump = run("pg_dump", "--schema-only", env=server.environment())
     assert [line for line in dump.splitlines() if "Schema: pg_catalog" in line] == []

@@ -350,7 +350,7 @@ def test_a_failed_transaction_gives_up_its_locks_before_its_rollback(server, con
         with pytest.raises(psycopg.DatabaseError):
             failed.execute(f"BEGIN; SELECT pg_advisory_xact_lock(252); DELETE FROM {table}; {failing}")
         assert scalar(connection, "SELECT pg_try_advisory_xact_lock(252)")
-        server.wait_unlocked()
+        server.cluster.wait_unlocked()
         assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE NOWAIT) AS locked") == 10
         with pytest.raises(errors.InFailedSqlTransaction):
             failed.execute("SELECT 1")

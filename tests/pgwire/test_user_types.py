@@ -68,6 +68,7 @@ def test_a_name_in_upper_case_does_not_make_a_type_built_in(connection: psycopg.
         connection.execute("INSERT INTO sums VALUES (2, '(1.00)')")
 
 
+@pytest.mark.long
 def test_nested_types_cannot_make_a_small_value_huge(connection: psycopg.Connection[Any]) -> None:
     """Each level doubles the quotes in the text of a value."""
     connection.execute("CREATE TYPE level0 AS (a text)")

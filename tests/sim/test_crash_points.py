@@ -242,7 +242,7 @@ def run_scenario(scenario: Scenario, fail_at: int, fail: Failure) -> str:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "is_sample", [pytest.param(True, id="sample"), pytest.param(False, id="all", marks=pytest.mark.long)]
+    "is_sample", [pytest.param(True, id="sample"), pytest.param(False, id="all", marks=pytest.mark.background)]
 )
 @pytest.mark.parametrize(
     ("scenario", "failures", "min_steps"),

@@ -20,14 +20,14 @@ def test_every_recorded_seed_belongs_to_a_mutant() -> None:
     assert set(recorded_seeds()) <= set(SIMULATED)
 
 
-@pytest.mark.long
+@pytest.mark.background
 @pytest.mark.timeout(1_800)  # if the recorded seed no longer finds the mutant, up to 200 others are tried
 @pytest.mark.parametrize("name", recorded_seeds())
 def test_the_simulator_finds_the_mutant(name: str) -> None:
     assert search(name) is not None
 
 
-@pytest.mark.long
+@pytest.mark.background
 @pytest.mark.parametrize("name", SCRIPTED)
 def test_a_script_finds_the_mutant(name: str) -> None:
     assert run_script(name).partition(":")[0].endswith(("AssertionError", "Violation"))

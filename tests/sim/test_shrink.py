@@ -27,7 +27,7 @@ def test_event_numbers_survive_a_round_trip_through_text() -> None:
             parse_event_ids(wrong)
 
 
-@pytest.mark.long
+@pytest.mark.background
 def test_leaving_events_out_does_not_change_the_others() -> None:
     whole = simulate(3, "crash")
     left_out = frozenset(event.number for event in whole.events if len(event.number) == 1 and event.number[0] % 3 == 0)
@@ -62,7 +62,7 @@ def test_without_a_budget_nothing_is_tried() -> None:
     assert (len(shrinker.shrink().events), shrinker.runs) == (90, 0)
 
 
-@pytest.mark.long
+@pytest.mark.background
 def test_a_mutants_failure_is_shrunk_and_the_printed_command_shows_it_again(tmp_path: Path) -> None:
     code = copy_with(BUG, tmp_path)
 

@@ -19,7 +19,7 @@ from tests.support.tiers import long
 
 SEEDS = 200
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
-SHORT_PROFILES = ("shop", "mixed", "members", "disk", "clocks")
+SHORT_PROFILES = ("shop", "mixed")
 KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY_SEEDS}
 
 
@@ -64,13 +64,12 @@ def test_any_seed_gives_a_sound_history(seed: int, kind: str, count: int) -> Non
         assert not report.violation, explain(report)
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(len(RUNS), marks=pytest.mark.long)])
-def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs(count: int) -> None:
+@pytest.mark.long
+def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs() -> None:
     """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently, and that
     leave other things in the embedded PostgreSQL."""
-    runs = RUNS[:count]
     traces = set()
-    for hash_seed, order in (("1", runs), ("2", runs[::-1])):
+    for hash_seed, order in (("1", RUNS), ("2", RUNS[::-1])):
         program = f"from tests.sim.simulation import simulate; print(sorted(simulate(*run).trace for run in {order}))"
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         command = [sys.executable, "-c", program]

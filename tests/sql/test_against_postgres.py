@@ -18,7 +18,7 @@ from tests.sql.one_table import TRAPS, mismatches
 from tests.support.tiers import long
 
 ROUNDS = 900
-PARTS = 4
+PARTS = 10
 
 
 WITH_LINE_BREAKS = [

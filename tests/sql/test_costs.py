@@ -101,6 +101,7 @@ def nested(text: str, innermost: str) -> str:
     return innermost
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "sql",
     [
@@ -118,6 +119,7 @@ def test_repeated_operands_do_not_double_with_each_nesting_level(time_limit, sch
         schema.plan(f"SELECT {sql} FROM accounts")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", ["(", "'", "$a", "/*", "1,", '"', "e'\\", "?", ":a "])
 def test_a_long_text_is_split_quickly_and_one_beyond_the_limit_is_refused(time_limit, part):
     with time_limit(), suppress(BadRequest, TooLarge):
@@ -165,6 +167,7 @@ def test_a_thousand_rows_may_be_inserted_at_once(bank):
     assert bank.execute(f"INSERT INTO accounts (id, owner, balance) VALUES {rows}").row_count == 1_000
 
 
+@pytest.mark.long
 def test_a_table_may_have_many_checks_without_names():
     checks = ", ".join(["CHECK (id > 0)"] * 1_000)
     table = Schema(f"CREATE TABLE checked (id INT PRIMARY KEY, {checks})").table("checked")

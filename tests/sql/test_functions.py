@@ -83,6 +83,7 @@ def test_each_signature_gives_the_values_and_errors_of_postgresql(databases, nam
     assert not diff, diff
 
 
+@pytest.mark.long
 def test_casts_and_the_arithmetic_of_times_agree_with_postgresql(databases):
     exprs = [f"{{}}::{type}" for type in (*VALUES, *_TYPMOD_TYPES)]
     exprs += [f"{{}} {sign} interval '{span}'" for sign, span in product("+-", _INTERVALS)]

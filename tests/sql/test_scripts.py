@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.differential import REFUSED, DatabasePair, difference
+from tests.support.tiers import long
 
 SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
 
@@ -28,7 +29,9 @@ def mismatch(databases: DatabasePair, line: str) -> str:
     return difference(theirs, ours, is_ordered="ORDER BY" in sql)
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path", [long(each) if each.stem == "schema_changes" else each for each in SCRIPTS], ids=lambda path: path.stem
+)
 def test_a_script_gets_the_answers_of_postgresql(databases, path):
     lines = [line for line in path.read_text(encoding="utf-8").splitlines() if not line.startswith("--")]
     found = [line + diff for line in lines if (diff := mismatch(databases, line))]

@@ -160,6 +160,7 @@ def test_new_values_are_validated_beside_a_row_that_would_not_pass(violating_row
     assert {each: violating_rows.query(f"UPDATE t SET at = 'infinity', {each}").error for each in refused} == refused
 
 
+@pytest.mark.long
 def test_a_schema_change_validates_rows_only_by_what_it_adds(violating_rows):
     key = "ADD FOREIGN KEY (id) REFERENCES t (id)"
     changes = {

@@ -1,14 +1,14 @@
 """Drives Debian's Chromium through the admin with Playwright.
 
-A window records console errors and requests to other hosts, and can check the layout. Screenshots are saved in the
-project's `screenshots/` for people to review.
+A window records console errors and requests to other hosts, and can check the layout. With SCREENSHOTS=1 in the
+environment, it saves pictures in the project's `screenshots/` for people to review.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, Request, expect, sync_playwright
 
@@ -102,14 +102,15 @@ class Window:
         found: list[str] = self.page.evaluate(script)
         return found
 
-    def screenshot(self, name: str) -> Path:
+    def screenshot(self, name: str) -> None:
         """Saves the page as `screenshots/NAME-WIDTH-THEME.png`; of one higher than MAX_HEIGHT_PX, what is in view."""
+        if not os.environ.get("SCREENSHOTS"):
+            return
         SCREENSHOTS.mkdir(exist_ok=True)
         path = SCREENSHOTS / f"{name}-{self.width}-{self.theme}.png"
         # Chromium would paint all of a page for a clipped picture, which takes 20 s for the longest guide.
         is_short = self.page.evaluate("document.documentElement.scrollHeight") <= MAX_HEIGHT_PX
         self.page.screenshot(path=path, full_page=is_short)
-        return path
 
     def themes(self) -> Iterator[str]:
         """Shows the open page in each theme, and then as before. The page must have begun in the window's theme."""

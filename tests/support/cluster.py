@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from nodes.gateway.base.errors import IDLE
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import logs
 from tests.support.processes import die_with_parent, is_alive, is_stopped
@@ -321,6 +322,16 @@ class LocalCluster:
             for group in operator.status()["groups"]:
                 if group["leader"] != group["members"][0]:
                     operator.transfer_leader(group["group"], group["members"][0])
+
+    def wait_unlocked(self) -> None:
+        """Waits for the locks of ended transactions, because a rollback is answered before the shards release them.
+
+        It fails if a transaction is still open, whose locks only the idle timeout would release.
+        """
+        with self.operator() as operator:
+            expired = operator.status()["aborts"].get(IDLE, 0)
+            eventually(lambda: not from_all_nodes(operator.running).locks)
+            assert operator.status()["aborts"].get(IDLE, 0) == expired, "a transaction was left open"
 
     def clear(self) -> None:
         """Deletes what tests have left: open transactions, tables, Django's database, its logs and Celery's tasks."""

@@ -15,7 +15,7 @@ import psycopg
 
 from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports, running_cluster
 from tests.support.processes import die_with_parent
-from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
+from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
 PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
@@ -68,11 +68,6 @@ class SqlServer:
         """Returns the variables with which PostgreSQL's programs connect."""
         names = {"host": "PGHOST", "port": "PGPORT", "user": "PGUSER", "password": "PGPASSWORD", "dbname": "PGDATABASE"}
         return {**os.environ, **{names[name]: str(value) for name, value in self.options().items()}}
-
-    def wait_unlocked(self) -> None:
-        """A rollback is answered before the shards have released its locks."""
-        with self.cluster.operator() as operator:
-            eventually(lambda: not from_all_nodes(operator.running).locks)
 
     def resident_mb(self) -> int:
         return psutil.Process(self.process.pid).memory_info().rss >> 20

@@ -5,6 +5,7 @@ The markers in pyproject.toml choose a test's tier, and docs/how-to/development.
 
 from __future__ import annotations
 
+import functools
 import os
 import shlex
 from collections.abc import Generator, Iterable
@@ -15,14 +16,15 @@ import pytest
 from xdist.scheduler import LoadScopeScheduling
 
 from nodes.compiled import INTERPRETED
-from nodes.workers.priority import KEEP_PRIORITY
+from nodes.workers.priority import KEEP_PRIORITY, ProcessHandle
 
 FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in each tier.
 FOLDERS_OF_WORKERS = (
-    ("tests/pgwire/", "tests/e2e/data/", "tests/e2e/databases/", "tests/e2e/deployment/"),
-    ("tests/sql/", "tests/e2e/monitoring/", "tests/e2e/rest/", "tests/e2e/transactions/"),
+    ("tests/pgwire/", "tests/api/", "tests/client/", "tests/e2e/databases/", "tests/e2e/deployment/"),
+    ("tests/sql/", "tests/monitoring/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
 )
+BACKGROUND_FOLDERS = (("tests/sim/",),)  # of two workers, one gets the `background` tests, and one those that run alone
 
 
 def long(*values: Any, id: str | None = None) -> Any:
@@ -58,7 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
     """Adds the implied markers before `-m` selects the tests, and sorts them after pytest-django has."""
     for item in items:
-        if item.get_closest_marker("alone"):
+        if item.get_closest_marker("alone") or item.get_closest_marker("background"):
             item.add_marker("long")
         if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("fuzz")
@@ -70,13 +72,26 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """A node gives a long statement only the CPU time that nobody else wants, and other tests would leave it none."""
     os.environ[KEEP_PRIORITY] = "" if item.get_closest_marker("alone") else "1"
+    if item.get_closest_marker("background") and os.environ.get("PYTEST_XDIST_WORKER_COUNT") == "2":
+        _use_only_idle_cpu()
+
+
+@functools.cache
+def _use_only_idle_cpu() -> None:
+    """Linux shares the CPU among sessions first, so a low priority needs a session of its own."""
+    os.setsid()
+    os.environ[KEEP_PRIORITY] = ""
+    worker = ProcessHandle(os.getpid())
+    worker.lower_priority()
+    worker.set_sched_idle()
 
 
 class FolderScheduling(LoadScopeScheduling):
     """Gives each worker fixed folders, so that speed does not decide what ran before a test in its process."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return next((folders[0] for folders in FOLDERS_OF_WORKERS if nodeid.startswith(folders)), "others")
+        groups = BACKGROUND_FOLDERS if self.numnodes == 2 else FOLDERS_OF_WORKERS
+        return next((folders[0] for folders in groups if nodeid.startswith(folders)), "others")
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FolderScheduling:

@@ -134,7 +134,7 @@ class StoreView:
             self._connection.db.preupdate_hook(None)
             self._changes.clear()
             self._fetched.clear()
-            self._roll_back()  # this also drops the in-memory tables
+            self._roll_back()  # after a large or failed evaluation, this also drops the in-memory tables
 
     def _run(self, fragment: Fragment) -> ShardRows:
         if fragment.ddl is not None:

@@ -101,6 +101,7 @@ def test_an_error_in_a_selected_row_is_reported(sql: str) -> None:
     assert error.sqlstate == "22012"
 
 
+@pytest.mark.long
 def test_guards_at_most_double_a_condition_and_a_statement_that_they_make_too_long_is_gathered() -> None:
     shard = SqlShard(BY_B, PAIRS)
     listed, divided = ", ".join(map(str, range(10_000, 11_000))), " AND ".join(["2 / d > 0"] * 200)

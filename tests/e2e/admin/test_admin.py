@@ -18,6 +18,7 @@ from tests.support.browser import Window
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.load import Load, open_bank, transfer
 from tests.support.tiers import long
+from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.atomic import decisions
 from txstore.client import Cluster
@@ -71,6 +72,26 @@ def window(web: WebServer, browser: Browser) -> Iterator[Window]:
     opened.context.close()
 
 
+def test_the_page_of_the_api_runs_a_request(window: Window) -> None:
+    page = window.page
+    window.open("/api/docs/")
+    page.locator("#operations-default-healthz, [id$=healthz]").first.click()
+    page.get_by_role("button", name="Execute").click()
+    expect(page.locator(".live-responses-table tbody .response-col_status").first).to_contain_text("200")
+    assert window.errors == []
+
+
+def test_a_script_that_gets_into_a_page_does_not_run(window: Window) -> None:
+    image = '<img src="/static/monitoring/icon.svg" onload="window.ran = true">'
+    injected = f'{image}<b x-data x-init="window.ran = true"></b>'
+    window.page.evaluate("text => document.getElementById('content').insertAdjacentHTML('beforeend', text)", injected)
+    expect(window.page.locator("#content > b")).to_have_count(1)
+    window.page.wait_for_function("() => document.querySelector('#content > img').complete")
+    # Playwright delivers messages of the console only during a call.
+    eventually(lambda: window.page.title() and any("Content Security Policy" in error for error in window.errors))
+    assert not window.page.evaluate("window.ran")
+
+
 @pytest.mark.parametrize(("width", "theme"), [(1440, "light"), long(390, "dark")])
 def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hosts(
     web: WebServer, browser: Browser, client: Cluster, width: int, theme: str
@@ -94,6 +115,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
         "transaction-aborted": f"/admin/transactions/{aborted}/",
         "nodes": "/admin/cluster/nodes/",
         "leave": "/admin/cluster/nodes/2/leave/",
+        "history": "/admin/history/",
         "users": "/admin/auth/user/",
         "docs": "/docs/",
         "docs-errors": "/docs/errors",

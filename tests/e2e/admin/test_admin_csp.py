@@ -1,4 +1,4 @@
-"""Checks in a browser that every page works under its Content-Security-Policy, and that injected scripts do not."""
+"""Checks in a browser that every page works under its Content-Security-Policy."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
 from tests.support.load import open_bank, transfer
 from tests.support.urls import SAMPLES, all_paths
-from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.server.pages.docs import PAGE_SUFFIX, files
 
@@ -103,23 +102,3 @@ def test_an_admin_form_can_be_submitted(window: Window) -> None:
     page.locator("[name=_save]").click()
     expect(page.get_by_text("was added successfully")).to_be_visible()
     assert window.errors == []
-
-
-def test_the_page_of_the_api_runs_a_request(window: Window) -> None:
-    page = window.page
-    window.open("/api/docs/")
-    page.locator("#operations-default-healthz, [id$=healthz]").first.click()
-    page.get_by_role("button", name="Execute").click()
-    expect(page.locator(".live-responses-table tbody .response-col_status").first).to_contain_text("200")
-    assert window.errors == []
-
-
-def test_a_script_that_gets_into_a_page_does_not_run(window: Window) -> None:
-    image = '<img src="/static/monitoring/icon.svg" onload="window.ran = true">'
-    injected = f'{image}<b x-data x-init="window.ran = true"></b>'
-    window.page.evaluate("text => document.getElementById('content').insertAdjacentHTML('beforeend', text)", injected)
-    expect(window.page.locator("#content > b")).to_have_count(1)
-    window.page.wait_for_function("() => document.querySelector('#content > img').complete")
-    # Playwright delivers messages of the console only during a call.
-    eventually(lambda: window.page.title() and any("Content Security Policy" in error for error in window.errors))
-    assert not window.page.evaluate("window.ran")

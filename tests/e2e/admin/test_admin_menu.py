@@ -111,6 +111,7 @@ def test_a_refresh_keeps_the_focus(window: Window) -> None:
     expect(link).to_be_focused()
 
 
+@pytest.mark.long
 def test_nodes_show_their_load_and_a_click_on_a_chart_opens_that_minute(window: Window) -> None:
     page = window.page
     for name, unit in (("Latency p50", "ms"), ("Latency p99", "ms"), ("CPU", "%"), ("Memory", "MiB")):

@@ -145,6 +145,7 @@ def test_damage_is_refused_and_wrong_rows_are_found(source: Cluster, empty: Loca
             restore(target, backup, ParallelJobs())
 
 
+@pytest.mark.long
 def test_a_backup_has_a_table_that_is_dropped_meanwhile(source: Cluster, tmp_path: Path) -> None:
     source.execute("CREATE TABLE meanwhile (id int)")
     source.execute("INSERT INTO meanwhile VALUES (1)")

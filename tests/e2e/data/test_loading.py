@@ -235,6 +235,7 @@ def test_each_row_is_loaded_once_although_nodes_die_and_the_load_is_repeated(
 # -- the command line and REST
 
 
+@pytest.mark.long
 def test_the_examples_of_the_page_work(
     web: WebServer, local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -311,6 +312,7 @@ def test_rest_refuses_files_that_would_hurt_others(
     assert (texts(client, name), log_errors(local_cluster.directory)) == ([], [])
 
 
+@pytest.mark.long
 def test_rest_pages_a_large_result_and_keeps_the_permissions(client: Cluster, api: ApiClient, web: WebServer) -> None:
     name = table(client, "(id INT PRIMARY KEY, note TEXT)")
     client.load(name, [{"id": id, "note": "x" * 500} for id in range(300)])

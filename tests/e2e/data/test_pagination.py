@@ -133,6 +133,7 @@ def test_a_limit_follows_an_order_that_needs_no_sort(client: Cluster) -> None:
     assert client.query(f"SELECT place FROM {joined} ORDER BY place LIMIT 1", [[ORDERS - 2, -1]])[:] == [[1]]
 
 
+@pytest.mark.long
 def test_a_page_that_would_be_too_large_is_made_smaller(client: Cluster) -> None:
     sql = "SELECT id, repeat('x', 400000) FROM orders"
     with pytest.raises(TooLarge):

@@ -236,6 +236,7 @@ def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: ApiClient) -> 
     check_problem(send(alice, wrong), 400, "bad_request", "22P02")
 
 
+@pytest.mark.long
 def test_a_result_that_is_too_large_is_refused(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     wide = {"database": "billing", "sql": "SELECT repeat('x', 1000000) FROM generate_series(1, 100)"}
     long = {"database": "billing", "sql": "SELECT id FROM generate_series(1, 10000000) id"}
@@ -245,6 +246,7 @@ def test_a_result_that_is_too_large_is_refused(testbed: DatabaseTestbed, alice: 
     assert testbed.balance("shipping", 10) == 100
 
 
+@pytest.mark.long
 def test_statements_and_lock_waits_end_at_the_requests_timeout(testbed: DatabaseTestbed, alice: ApiClient) -> None:
     slow = {"database": "billing", "sql": "SELECT pg_sleep(8)"}  # the default timeout would let it finish
     problem = check_problem(send(alice, slow, timeout_ms=4_000), 503, "unavailable", "57014")
@@ -331,6 +333,7 @@ def test_an_abandoned_prepared_transaction_is_resolved(
     assert testbed.balance("billing", 14) == 100
 
 
+@pytest.mark.long
 def test_a_database_that_allows_no_prepared_transactions_gets_a_helpful_error(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:

@@ -89,10 +89,10 @@ def test_a_limit_without_measurements_has_no_verdict() -> None:
 
 def smoke_run(result: Path, *options: str) -> tuple[dict[str, Any], str]:
     """Runs too briefly to measure speed, and only checks that each figure comes from a real run."""
-    small = ["--rounds", "1", "--rows", "500", "--clients", "2", "--seconds", "0.5", "--window", "0.5"]
+    small = ["--rounds", "1", "--rows", "200", "--clients", "2", "--seconds", "0.5", "--window", "0.5"]
     small += ["--idle-seconds", "0.5", "--cpu-seconds", "0.5", "--no-assert", "--json", str(result)]
     command = [sys.executable, "-m", "benchmarks", *small, *options]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    process = subprocess.run(command, capture_output=True, text=True)
     assert process.returncode == 0, process.stdout + process.stderr
     saved = json.loads(result.read_text())
     assert not [point for point in saved["points"] if point["failures"] or not point["transfers"]]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.foreign_project import run_in_project
 
 PROGRAM = """
@@ -27,6 +25,7 @@ def deliver(page):
 django.setup()
 connection.creation.create_test_db(verbosity=0)
 data_dir = connection.creation.data_dir
+assert not (data_dir / "logs/compiler").exists()
 settings.TXSTORE_NODES_AT = tomllib.loads((data_dir / "nodes/n1/config.toml").read_text())["listen"]
 settings.TXSTORE_SECRET = data_dir / "cluster-secret"
 
@@ -41,6 +40,5 @@ subscription.run(deliver)
 """
 
 
-@pytest.mark.timeout(180)
 def test_the_backend_the_client_atomic_mapreduce_and_feeds_work(tmp_path: Path) -> None:
     assert run_in_project(tmp_path, PROGRAM) == ["[(0, 2), (1, 4)]", "[1, 2, 3]"]

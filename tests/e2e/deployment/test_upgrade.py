@@ -152,6 +152,7 @@ def test_the_recorded_data_opens_in_place(tmp_path: Path) -> None:
         assert log_errors(cluster.directory) == []
 
 
+@pytest.mark.long
 def test_a_legacy_table_keeps_a_check_that_postgresql_does_not_know(tmp_path: Path) -> None:
     """A cluster that 0.3.0 has converted from 0.2.0 has definitions without a script."""
     columns = (ColumnDef("id", "INT", not_null=True), ColumnDef("price", "DOUBLE PRECISION", True, True, 1.5))

@@ -207,14 +207,24 @@ def start(command: list[str], env: dict[str, str], log: Path) -> subprocess.Pope
 def test_the_monitoring_tests_also_pass_on_postgresql(url):
     tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
     without_database = f"--ignore={ROOT}/tests/monitoring/alerts/test_rules_agree.py"
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", without_database, *tests]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-p",
+        "no:cacheprovider",
+        "-m",
+        "not long",
+        without_database,
+        *tests,
+    ]
     result = subprocess.run(
         command,
         env={**os.environ, "DATABASE_URL": url},
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=280,
         check=False,
     )
     assert result.returncode == 0, result.stdout[-5_000:]

@@ -86,6 +86,7 @@ def test_it_reports_each_workload_and_drops_its_tables(
     assert all(state == "ok" and happened > 0 for _, state, happened in verdicts)
 
 
+@pytest.mark.long
 def test_invalid_options_are_refused_before_anything_is_done(local_cluster: LocalCluster) -> None:
     for options, message in (
         (["--workloads", "elle"], "no workload is called 'elle'"),

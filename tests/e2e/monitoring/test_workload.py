@@ -170,6 +170,7 @@ def test_a_caller_cannot_choose_the_codec(web: WebServer, parameter: str) -> Non
             assert http.request(method, path, content="{}", headers=headers).status_code == status
 
 
+@pytest.mark.long
 def test_gathered_statements_are_counted_and_computed_defaults_are_listed(client: Cluster) -> None:
     client.execute("CREATE TABLE mails (id INT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, address TEXT UNIQUE)")
     assert [column.has_default for column in client.table("mails").columns] == [True, False]

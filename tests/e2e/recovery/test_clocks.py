@@ -59,6 +59,7 @@ def test_a_payment_happens_once_under_its_key_however_clocks_are_set(cluster: Cl
         check_retries()
 
 
+@pytest.mark.long
 def test_a_relative_as_of_keeps_advancing_after_the_clocks_are_set_back(cluster: ClockedCluster) -> None:
     with cluster.client() as client:
         cluster.set_clocks(-1)

@@ -108,6 +108,7 @@ def test_a_corrupt_byte_in_a_leaders_store_never_reaches_a_client(cluster: Local
         assert read_all(client) == NOTES
 
 
+@pytest.mark.long
 def test_a_node_without_its_newest_journal_segment_names_it_and_takes_part_when_it_is_back(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

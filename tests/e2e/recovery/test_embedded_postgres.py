@@ -245,6 +245,7 @@ def test_its_programs_can_be_stopped_at_once_in_a_background_job() -> None:
         shutil.rmtree(server.socket_dir)
 
 
+@pytest.mark.long
 def test_a_long_statement_loses_its_priority_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def reniced() -> list[int]:
         with suppress(ProcessLookupError):

@@ -72,6 +72,7 @@ class Writer:
         return set(self.acknowledged) - {row for (row,) in self._client.query("SELECT id FROM notes")}
 
 
+@pytest.mark.long
 def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path) -> None:
     reserve, responses = DiskReserve(disk), []
     for used in [*range(0, 300, 5), *range(300, -1, -5)]:

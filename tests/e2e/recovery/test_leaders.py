@@ -65,6 +65,7 @@ def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
         client.transfer_leader("s1", 7)
 
 
+@pytest.mark.long
 def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, client: Cluster) -> None:
     group, leader = "s1", local_cluster.leader_of("s1")
     down = leader % 3 + 1

@@ -159,6 +159,7 @@ def test_an_oversized_result_raises_too_large(table: Cluster) -> None:
         table.query(f"SELECT {', '.join(['repeated'] * 13)} FROM long_ones")
 
 
+@pytest.mark.long
 def test_each_timeout_has_its_own_transaction_and_statement(local_cluster: LocalCluster, table: Cluster) -> None:
     """The gateway adds both to the error, so the requests must not share one error."""
     with local_cluster.client(1) as client:

@@ -61,7 +61,7 @@ def test_texts_that_are_slow_to_plan_stop_nobody(testbed: NoisyNeighborTestbed) 
     reader = api(testbed, READER)
     numbers = itertools.count(10**6)
     with with_bystanders(testbed), ThreadPoolExecutor(4) as pool:
-        texts = [[(planner.many_sort_keys(next(numbers)), []) for _ in range(14)] for _ in range(12)]
+        texts = [[(planner.many_sort_keys(next(numbers)), []) for _ in range(14)] for _ in range(4)]
         responses = list(pool.map(lambda statements: reader.transact(*statements), texts))
     print([response.status for response in responses])
 

@@ -347,6 +347,7 @@ def outcome_of(api: ApiClient, response: ApiResponse) -> str:
     return str(lookup.body["state"])
 
 
+@pytest.mark.long
 def test_without_a_majority_nothing_is_claimed_and_afterwards_every_status_is_known(
     bank: ApiClient, local_cluster: LocalCluster
 ) -> None:

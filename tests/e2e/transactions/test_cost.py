@@ -97,6 +97,7 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(
         assert syncs < RUNS
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("cost_table")
 def test_an_interactive_transaction_that_may_have_written_is_prepared(local_cluster: LocalCluster) -> None:
     """Every participant prepares, although the write was rolled back to a savepoint."""

@@ -104,6 +104,7 @@ def test_a_repeat_gets_the_first_reply(local_cluster: LocalCluster, client: Clus
     assert_applied_once(client, before, [first, second])
 
 
+@pytest.mark.long
 def test_a_race_on_three_nodes_is_won_by_one(local_cluster: LocalCluster, client: Cluster) -> None:
     with clients(local_cluster) as each:
         for _ in range(RACES):
@@ -260,6 +261,7 @@ def test_a_request_whose_gateway_is_killed_is_sent_again(local_cluster: LocalClu
         assert response[-1].repeated or len(response) == 1
 
 
+@pytest.mark.long
 def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster: LocalCluster) -> None:
     """Messages of the request may still be in transit when its key is fenced."""
     local_cluster.wait_ready(caught_up=True)
@@ -274,6 +276,7 @@ def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster
         assert counters(client) == [value + (state == COMMITTED) for value in before]
 
 
+@pytest.mark.long
 def test_a_repeat_gets_the_first_reply_after_all_nodes_were_killed(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         local_cluster.wait_ready(caught_up=True)

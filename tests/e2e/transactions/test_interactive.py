@@ -324,6 +324,7 @@ def move(txn: Transaction, source: int, target: int, amount: int) -> bool:
     return True
 
 
+@pytest.mark.long
 def test_functions_under_contention_keep_the_sum(bank: Cluster) -> None:
     moves = [(1 + n % 4, 1 + (n * 3 + 1) % 4) for n in range(48)]
     with ThreadPoolExecutor(6) as threads:
@@ -361,6 +362,7 @@ def test_the_locks_of_an_idle_client_are_released(tmp_path: Path) -> None:
         assert balance(bank, 9) == BALANCE + 10
 
 
+@pytest.mark.long
 def test_a_function_goes_on_when_the_node_that_holds_its_transaction_is_killed(
     bank: Cluster, local_cluster: LocalCluster
 ) -> None:

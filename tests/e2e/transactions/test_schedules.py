@@ -8,8 +8,8 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 from collections.abc import Callable, Iterator
-from itertools import count, permutations
-from typing import NamedTuple
+from itertools import count, permutations, product
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -72,16 +72,14 @@ def spread_keys(used: int, shards: int) -> dict[str, int]:
 # -- on a cluster
 
 
-def cases() -> Iterator[tuple[str, tuple[str, ...]]]:
-    for name, schedule in SCHEDULES.items():
-        for priority_order in permutations(schedule.sessions):
-            yield name, priority_order
+def cases() -> Iterator[Any]:
+    """`make test` has each schedule once, and takes the interfaces in turn."""
+    for number, (name, schedule) in enumerate(SCHEDULES.items()):
+        for at, (order, api) in enumerate(product(permutations(schedule.sessions), ("client", "REST"))):
+            yield (pytest.param if at == number % 2 else long)(name, order, api, id=f"{name}-{''.join(order)}-{api}")
 
 
-@pytest.mark.parametrize("api", ["client", "REST"])
-@pytest.mark.parametrize(
-    ("name", "priority_order"), [pytest.param(*case, id=f"{case[0]}-{''.join(case[1])}") for case in cases()]
-)
+@pytest.mark.parametrize(("name", "priority_order", "api"), list(cases()))
 def test_a_schedule_is_serial(testbed: ScheduleTestbed, api: str, name: str, priority_order: tuple[str, ...]) -> None:
     schedule = SCHEDULES[name].with_keys(testbed.keys)
     setup = [with_keys(ROWS, testbed.keys)]

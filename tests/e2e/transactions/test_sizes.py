@@ -37,6 +37,7 @@ def test_a_transactions_writes_and_results_on_a_shard_are_limited(rows: Cluster)
     assert is_served(rows)
 
 
+@pytest.mark.long
 def test_the_combined_result_of_many_reads_is_limited(rows: Cluster) -> None:
     with pytest.raises(TooLarge, match="ask for less at once"):
         rows.execute_many([("SELECT s FROM large WHERE id = 1", [])] * 100)

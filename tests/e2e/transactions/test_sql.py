@@ -52,6 +52,7 @@ def create(client: Cluster, start: Barrier, name: str, column: str) -> str:
     return "00000"
 
 
+@pytest.mark.long
 def test_one_of_three_concurrent_creates_of_a_table_wins_on_every_shard(local_cluster: LocalCluster) -> None:
     clients = [local_cluster.client(node) for node in local_cluster.node_ids]
     start = Barrier(len(clients))
@@ -77,6 +78,7 @@ def check_all_shards(clients: list[Cluster], name: str, column: str) -> None:
         assert (rows.columns, list(rows)) == (["id", column], [[key, 2 * key] for key in KEYS])
 
 
+@pytest.mark.long
 def test_different_tables_can_be_created_concurrently(local_cluster: LocalCluster) -> None:
     clients = [local_cluster.client(node) for node in local_cluster.node_ids]
     start = Barrier(len(clients))
