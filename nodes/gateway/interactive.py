@@ -145,6 +145,7 @@ class InteractiveTxn:
             steps = self._execution(deadline).run_with_locks(message.statements, self._now_us, self._on_planned)
             self._task = Task(steps, on_executed)
         elif message.op == COMMIT:
+            self.session.lock_timeout_ms = message.lock_timeout_ms
             self._check_and_commit(message.statements, deadline)
         elif message.op == ROLLBACK:
             self._roll_back(TransactionAborted("it was rolled back"), ROLLED_BACK, response=[])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import select
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from typing import Any
 
@@ -81,6 +82,23 @@ def test_a_savepoint_outlasts_a_timeout(holder, connection: Connection, setting:
     assert sqlstate(connection, f"SET {setting} = 100; {BLOCKED}") == expected
     connection.execute("ROLLBACK TO s; COMMIT")
     assert rows(connection) == ROWS[:1]
+
+
+def test_a_commit_has_the_current_timeouts_and_inherits_none(holder, connection: Connection) -> None:
+    """The commit's deferred check waits for the holder."""
+    connection.execute("CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child (id int)")
+    connection.execute("ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES parent INITIALLY DEFERRED")
+    connection.execute("INSERT INTO parent VALUES (1)")
+    holder.execute("DELETE FROM parent WHERE id = 1")
+    assert sqlstate(connection, "BEGIN; INSERT INTO child VALUES (1); SET lock_timeout = 100; COMMIT") == "55P03"
+    connection.execute("BEGIN; INSERT INTO child VALUES (1); SAVEPOINT s")
+    assert sqlstate(connection, f"SET statement_timeout = 100; {BLOCKED}") == "57014"
+    with ThreadPoolExecutor(1) as thread:
+        commit = thread.submit(connection.execute, "ROLLBACK TO s; COMMIT")
+        assert not wait([commit], 3).done  # outlasts that timeout and its grace
+        holder.execute("ROLLBACK")
+        commit.result()
+    assert connection.execute("TABLE child").fetchall() == [(1,)]
 
 
 def test_a_lock_timeout_does_not_use_up_an_idempotency_key(holder, connection: Connection) -> None:

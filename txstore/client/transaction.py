@@ -82,6 +82,7 @@ class TxnChannel:
         until: Deadline,
         statements: Sequence[Statement] = (),
         name: str = "",
+        lock_timeout_ms: int = 0,
     ) -> Response:
         """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
         self.was_lost = False
@@ -92,7 +93,9 @@ class TxnChannel:
         seq = self._seq + 1 if self._is_numbered and op != ROLLBACK else 0
 
         def make_request(request_id: int, ms: int) -> TxnRequest:
-            return TxnRequest(request_id, self._id, op, seq, list(statements), name, ms)
+            return TxnRequest(
+                request_id, self._id, op, seq, list(statements), name, ms, lock_timeout_ms=lock_timeout_ms
+            )
 
         self._in_flight = True
         is_repeatable = seq > 0 or op == ROLLBACK
@@ -195,6 +198,7 @@ class AsyncTransaction:
         self._default_left = left
         self._priority = priority
         self.fence = fence
+        self.commit_lock_timeout_ms = 0  # see TxnRequest
         self._txn_channel = TxnChannel(channel, id, is_numbered=False) if id else None
         self._final_state = ""  # says how the transaction ended, for error messages; "" while it is open
         self._abort_error: StoreError | None = None
@@ -259,7 +263,9 @@ class AsyncTransaction:
         txn_channel, deadline = self._require_open(), Deadline(self._channel.env, self._left())
         try:
             until = deadline.minus(fence_reserve(deadline.left()))
-            self.reply = (await txn_channel.call(COMMIT, ExecuteResponse, until, conditions_of(self.fence))).reply
+            conditions, wait_ms = conditions_of(self.fence), self.commit_lock_timeout_ms
+            response = await txn_channel.call(COMMIT, ExecuteResponse, until, conditions, lock_timeout_ms=wait_ms)
+            self.reply = response.reply
         except StoreError as error:
             is_in_doubt = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
             if not is_in_doubt:

@@ -70,7 +70,13 @@ class BeginResponse(msgspec.Struct, array_like=True, tag=10):
 RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO = range(5)
 
 
-class TxnRequest(ClientMessage, array_like=True, tag=11):
+class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
+    """These fields follow `user`, which must keep its position."""
+
+    lock_timeout_ms: int = 0  # limits each wait of the deferred checks of COMMIT, unless it is 0
+
+
+class TxnRequest(_TxnOptions, array_like=True, tag=11):
     """Acts in an open transaction, through any node. A call is refused while another one is running.
 
     RUN runs the `statements` atomically, SAVEPOINT creates the savepoint `name`, and ROLLBACK_TO rolls back to it.

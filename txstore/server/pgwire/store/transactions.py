@@ -480,10 +480,12 @@ class TransactionManager:
             if block.txn is None:
                 reply = await self._submit(Request(list(last), self._settings.timeout_ms), [_COMMIT_COMMAND])
             else:
+                block.txn.timeout = self._settings.timeout_ms / 1000
                 if last:
                     await block.txn.submit(list(last))
                 self.interrupts.check_not_abandoned()
                 block.txn.fence = self.locks.fence
+                block.txn.commit_lock_timeout_ms = self._settings.timeouts_ms[guc.LOCK_TIMEOUT]
                 reply = await block.txn.commit()
             self._settings.server_values[guc.LAST_TRANSACTION], block.commit_ts = reply.id, reply.commit_ts
         except StoreError as error:
@@ -541,9 +543,10 @@ class TransactionManager:
         if block.abort_reason is not None:
             raise block.abort_reason
         savepoint = block.savepoints[-1]
-        if block.txn is not None and savepoint.number >= 0:
-            await block.txn.rollback_to(str(savepoint.number))
         self._settings.restore(savepoint.settings)
+        if block.txn is not None and savepoint.number >= 0:
+            block.txn.timeout = self._settings.timeout_ms / 1000
+            await block.txn.rollback_to(str(savepoint.number))
         del block.notify_actions[savepoint.notify_actions :]
         block.is_failed = False
         return savepoint.created_at
