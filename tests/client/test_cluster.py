@@ -249,6 +249,7 @@ def test_a_conflict_is_retried_with_the_priority_it_names(
     assert env.sleeps[1] == 2 * env.sleeps[0]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_each_attempt_is_given_less_time(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1, *[failed(Unavailable("later"))] * 6, responds)
     client(n1).execute("UPDATE")

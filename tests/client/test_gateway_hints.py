@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from tests.client.environments import NoSleepEnvironment
 from tests.client.fake_node import FakeNode
 from txstore.client.balancer import SPREAD_S
@@ -40,6 +42,7 @@ def test_a_recommended_node_is_preferred_once_the_client_has_met_it(node: MakeNo
     assert served_by(cluster, 6) == [1, 2, 3, 3, 3, 3]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_calls_are_spread_for_a_while_when_the_recommended_node_is_overloaded(
     node: MakeNode, client: MakeClient, env: NoSleepEnvironment
 ) -> None:

@@ -18,6 +18,7 @@ MakeNode = Callable[..., FakeNode]
 RunScenario = Callable[..., Any]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_a_block_begins_sends_its_requests_in_order_and_commits(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1)
 

@@ -26,6 +26,7 @@ MakeNode = Callable[..., FakeNode]
 RunScenario = Callable[..., Any]
 
 
+@pytest.mark.usefixtures("no_latency")
 def test_run_commits_and_returns_the_result_of_the_function(node: MakeNode, run_scenario: RunScenario) -> None:
     n1 = node(1)
 

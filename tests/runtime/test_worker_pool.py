@@ -326,6 +326,7 @@ def test_the_new_tasks_of_many_users_take_turns_at_the_normal_priority(monkeypat
             for user in range(1, pool.CONTENTION_USERS + 2):
                 harness.submit(user)
             await gets_task(first := await harness.new_worker("sh", "-c", "kill -STOP $$; exec sleep 600"))
+            os.waitpid(harness.processes[0].pid, os.WUNTRACED)
             await asyncio.sleep(4 * pool.POLL_INTERVAL_S)
             assert (harness.workers.count_busy(), len(harness.fork_server.forked)) == (1, 1)
             send(first, TaskResult())

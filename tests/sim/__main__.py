@@ -38,7 +38,7 @@ def _run_seed(task: tuple[int, str]) -> Report:
     return simulate(*task)
 
 
-def _seeds(first: int, count: int, profile: str) -> list[int]:
+def seeds_from(first: int, count: int, profile: str = "") -> list[int]:
     plain = range(first, first + count)
     shop = [] if profile else [BUSY_SEEDS[seed] for seed in plain[::SHOP_EVERY]]
     return list(dict.fromkeys([*plain, *spills.SEEDS[first : first + count // 10], *shop]))
@@ -77,7 +77,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.seed is not None:
         return _replay(arguments)
-    tasks = [(seed, arguments.profile) for seed in _seeds(arguments.first, arguments.seeds, arguments.profile)]
+    tasks = [(seed, arguments.profile) for seed in seeds_from(arguments.first, arguments.seeds, arguments.profile)]
     began = time.monotonic()
     failed: list[Report] = []
     committed = 0

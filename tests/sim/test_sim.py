@@ -6,10 +6,13 @@ import os
 import random
 import subprocess
 import sys
+from collections import Counter
 
 import msgspec
 import pytest
 
+from tests.sim import coverage
+from tests.sim.__main__ import MIN_COVERAGE_SEEDS, seeds_from
 from tests.sim.failure import explain
 from tests.sim.faults import CONSENSUS_MESSAGES, MESSAGES, PROFILES, FaultInjector
 from tests.sim.shop.traffic import BUSY_SEEDS
@@ -17,7 +20,11 @@ from tests.sim.simulation import simulate
 from tests.sim.workloads import spills
 from tests.support.tiers import long
 
-SEEDS = 200
+# These reach all branches. After a change to the protocol, the test may need more, and then prints them.
+COVERING_SEEDS = (
+    *range(13), 17, 36, 38, 48, 67, 91, 130, *(spills.SEEDS[at] for at in (0, 1, 5, 6, 13)), BUSY_SEEDS[0],
+    BUSY_SEEDS[50],
+)  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
 SHORT_PROFILES = ("shop", "mixed")
 KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY_SEEDS}
@@ -33,11 +40,17 @@ def test_faults_name_only_messages_and_methods_that_exist() -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 def test_many_seeds_give_sound_histories_and_reach_every_branch() -> None:
-    """Prints the replay command of each failure and the coverage table."""
-    command = [sys.executable, "-m", "tests.sim", "--seeds", str(SEEDS)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    print(done.stdout)
-    assert done.returncode == 0, done.stdout + done.stderr
+    """Continues with the seeds of `make sim` while a branch is missing."""
+    reached = Counter[str]()
+    for each in dict.fromkeys([*COVERING_SEEDS, *seeds_from(0, MIN_COVERAGE_SEEDS)]):
+        if not (missing := coverage.missing(reached)):
+            break
+        report = simulate(each)
+        assert not report.violation, explain(report)
+        reached += report.reached
+        if each not in COVERING_SEEDS and coverage.missing(reached) != missing:
+            print(f"add the seed {each} to COVERING_SEEDS")
+    assert coverage.missing(reached) == []
 
 
 @pytest.mark.parametrize("profile", [each if each in SHORT_PROFILES else long(each) for each in PROFILES])

@@ -295,11 +295,12 @@ class LocalCluster:
             return client.status(wide=True)
 
     def leader_of(self, group: str) -> int:
-        """Returns the node that leads `group`, or raises NotReady."""
-        leader = next((entry["leader"] for entry in self.status()["groups"] if entry["group"] == group), None)
-        if not leader:
-            raise NotReady(f"{group} has no leader")
-        return node_id_of(leader)
+        """Waits until a node reports that it leads `group`, and returns it. A status leaves out slow nodes."""
+
+        def leader() -> str | None:
+            return next((entry["leader"] for entry in self.status()["groups"] if entry["group"] == group), None)
+
+        return node_id_of(eventually(leader, f"{group} has no leader"))
 
     def wait_ready(self, timeout: float = TIMEOUT_S, *, caught_up: bool = False) -> None:
         """Waits until every node answers and every group has a leader. Raises NotReady after `timeout` seconds.

@@ -75,7 +75,9 @@ def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> 
     assert (cluster.query("SELECT * FROM reports")[:], cluster.locks("nightly-report")) == ([], [])
 
 
-def test_waiters_get_the_lock_in_order_and_shared_ones_together(cluster: Cluster) -> None:
+def test_waiters_get_the_lock_in_order_and_shared_ones_together(cluster: Cluster, monkeypatch) -> None:
+    for name in ("WAITER_TTL_S", "WITHDRAW_TIMEOUT_S"):  # a slow waiter would lose its place
+        monkeypatch.setattr(f"txstore.client.locks.{name}", TIMEOUT_S)
     order, barrier = [], threading.Barrier(2, timeout=TIMEOUT_S)
 
     def hold(name: str, is_shared: bool) -> None:
@@ -152,7 +154,7 @@ def test_asyncio_has_locks_and_a_cancelled_waiter_leaves(server: SqlServer) -> N
     async def work() -> None:
         secret = DataDir(server.cluster.directory).cluster_secret()
         async with (
-            aio.AsyncCluster.connect(server.cluster.endpoints(), secret=secret) as client,
+            aio.AsyncCluster.connect(server.cluster.endpoints(), secret=secret, timeout=TIMEOUT_S) as client,
             client.lock("aio") as lock,
         ):
             waiter = asyncio.create_task(client.lock("aio").acquire())

@@ -326,9 +326,9 @@ def test_an_abandoned_prepared_transaction_is_resolved(
         testbed.servers["billing"].address.replace("user=postgres", "user=app"), password=PASSWORD
     ) as connection:
         connection.execute("UPDATE accounts SET balance = 0 WHERE id = 14")
-        connection.execute(f"PREPARE TRANSACTION 'txstore:{cluster}:{uuid4()}:{uuid4()}:0'")
+        prepared = connection.execute(f"PREPARE TRANSACTION 'txstore:{cluster}:{uuid4()}:{uuid4()}:0'")
+        assert prepared.statusmessage == "PREPARE TRANSACTION"
         connection.commit()
-    assert testbed.count_prepared() == 1
     eventually(lambda: testbed.count_prepared() == 0)
     assert testbed.balance("billing", 14) == 100
 

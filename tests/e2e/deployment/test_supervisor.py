@@ -34,8 +34,8 @@ supervisor.Supervisor(programs, dict(os.environ), lambda line: print(line, flush
 """
 WAITS = "import signal; signal.pause()"
 EXITS_CLEANLY = """
-import signal, sys
-signal.signal(signal.SIGTERM, lambda *_: (print("handed over", flush=True), sys.exit(0)))
+import os, signal
+signal.signal(signal.SIGTERM, lambda *_: (os.write(1, b"handed over\\n"), os._exit(0)))
 print("up", flush=True)
 while True:
     signal.pause()
@@ -204,7 +204,7 @@ def test_a_programs_process_group_ends_with_it(supervise, tmp_path):
 
 
 def test_a_long_log_is_cut_and_its_last_part_kept(supervise, tmp_path):
-    writes = "import signal\nprint('x' * 200_000, flush=True)\nsignal.pause()"
+    writes = "import os, signal\nos.ftruncate(1, 200_001)\nsignal.pause()"
     supervise(program(tmp_path, "a", writes))
     eventually(lambda: (tmp_path / "a.log.1").exists() and (tmp_path / "a.log").stat().st_size == 0)
     assert (tmp_path / "a.log.1").stat().st_size == 200_001

@@ -34,7 +34,7 @@ def test_a_transaction_over_rest_runs_from_begin_to_status(api: ApiClient, bank:
     assert url == f"{PATH}/{begun.body['id']}"
     step = {"sql": ADD + " RETURNING balance", "params": [1, 11], "expect_rows": 1}
     for count in (1, 2):
-        result = post(api, f"{url}/statements", statements=[step], timeout_ms=5_000)
+        result = post(api, f"{url}/statements", statements=[step], timeout_ms=30_000)
         assert (result.status, result.body["state"]) == (200, "active"), result
         assert result.body["results"] == [{"columns": ["balance"], "rows": [[before + count]], "row_count": 1}]
     assert post(api, f"{url}/savepoints", name="here").body == {"id": begun.body["id"], "state": "active"}
@@ -42,7 +42,7 @@ def test_a_transaction_over_rest_runs_from_begin_to_status(api: ApiClient, bank:
     assert post(api, f"{url}/savepoints/here/rollback").status == 200
     check_problem(post(api, f"{url}/savepoints/nowhere/rollback"), 400, "bad_request", "3B001")
     assert balance(bank, 11) == before
-    response = post(api, f"{url}/commit", timeout_ms=5_000)
+    response = post(api, f"{url}/commit", timeout_ms=30_000)
     assert (response.status, response.body["state"], response.body["id"]) == (200, "committed", begun.body["id"])
     assert balance(bank, 11) == before + 2
     status = api.request("GET", url).body

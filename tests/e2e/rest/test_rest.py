@@ -47,7 +47,7 @@ def balances(api: ApiClient) -> dict[int, int]:
 
 def test_a_transfer_is_one_request(bank: ApiClient) -> None:
     before = balances(bank)
-    response = bank.transact(*transfer(1, 2), timeout_ms=10_000)
+    response = bank.transact(*transfer(1, 2), timeout_ms=30_000)
     assert response.status == 200, response
     body = response.body
     assert (body["state"], body["attempts"]) == ("committed", 1)

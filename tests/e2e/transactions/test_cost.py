@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
+from tests.support.waiting import eventually
 from txstore.client import Cluster
 
 RUNS = 100
@@ -50,7 +51,8 @@ def slots(cluster: LocalCluster) -> dict[str, int]:
 
 
 def all_slots(cluster: LocalCluster) -> dict[str, int]:
-    groups = cluster.status()["groups"]
+    status = eventually(lambda: (found := cluster.status()) and all(each["up"] for each in found["nodes"]) and found)
+    groups = status["groups"]
     return {each["group"]: max(replica["chosen_slot"] for replica in each["replicas"]) for each in groups}
 
 
