@@ -72,7 +72,6 @@ class LauncherProcess:
         off = "from django_celery_beat.models import PeriodicTask as T; t = T.objects.get(name='Check: canary');"
         command = [sys.executable, "manage.py", "shell", "--no-imports", "-c", f"{off} t.enabled = False; t.save()"]
         subprocess.run(command, cwd=ROOT, env=self.environment, check=True)
-        time.sleep(CANARY_S)
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:
@@ -92,6 +91,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         used: dict[str, float] = {name: sum(map(processes.pss_mb, pids)) for name, pids in found.items()}
         nodes = {name for name in used if re.fullmatch(r"n\d+", name)}
         up.disable_canary()
+        time.sleep(min(CANARY_S, options.idle_seconds))
         cpu = processes.cpu_percent((pid for name in nodes for pid in found[name]), options.cpu_seconds)
         up.stop()
         ready_s = up.start(["make", "--silent", "up"])

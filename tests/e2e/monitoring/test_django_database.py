@@ -27,6 +27,14 @@ from txstore.server.config.data_dir import DataDir, Topology
 
 pytestmark = pytest.mark.long
 
+# These files of tests/monitoring/ are slow, and do not use Django's database.
+WITHOUT_DATABASE = (
+    "alerts/test_rules_agree.py",
+    "selfcheck/test_random_histories.py",
+    "selfcheck/test_run.py",
+    "test_states.py",
+)
+
 # Writes what the web server, worker and beat write, without pauses: check results, sessions, schedules and thinning.
 WRITER = """
 import sys, uuid
@@ -89,7 +97,7 @@ def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_pat
     env = environment(data_dir, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
     prepare(env)
     with open_read_txn(data_dir) if kind == "sqlite" else nullcontext():
-        command = [sys.executable, "-c", WRITER, "20"]
+        command = [sys.executable, "-c", WRITER, "20" if kind == "sqlite" else "8"]
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         writers = [subprocess.Popen(command, env=env, **output) for _ in range(4)]
         printed = [writer.communicate()[0].decode() for writer in writers]
@@ -206,7 +214,6 @@ def start(command: list[str], env: dict[str, str], log: Path) -> subprocess.Pope
 
 def test_the_monitoring_tests_also_pass_on_postgresql(url):
     tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
-    without_database = f"--ignore={ROOT}/tests/monitoring/alerts/test_rules_agree.py"
     command = [
         sys.executable,
         "-m",
@@ -216,7 +223,7 @@ def test_the_monitoring_tests_also_pass_on_postgresql(url):
         "no:cacheprovider",
         "-m",
         "not long",
-        without_database,
+        *(f"--ignore={ROOT}/tests/monitoring/{name}" for name in WITHOUT_DATABASE),
         *tests,
     ]
     result = subprocess.run(

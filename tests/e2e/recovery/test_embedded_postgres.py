@@ -166,9 +166,10 @@ def test_a_killed_statement_frees_its_disk_space(local_cluster: LocalCluster, cl
 
     client.execute("CREATE TABLE IF NOT EXISTS filled (id INT, t TEXT)")
     before, endless = used(), "EXPLAIN INSERT INTO filled SELECT generate_series(1, 1000000000), repeat('x', 1900)"
-    with ThreadPoolExecutor(1) as thread, local_cluster.client() as caller:  # it would try again until it is closed
+    with ThreadPoolExecutor(1) as thread, local_cluster.client() as caller:
         running = thread.submit(caller.execute, endless, timeout=TIMEOUT_S)
         eventually(lambda: used() > before + (50 << 20))
+        caller.close()  # the statement goes on, but is not tried again
         kill_all(pids_of(local_cluster, "txstore-worker"))
     assert isinstance(running.exception(), StoreError)
     eventually(lambda: client.query(JOIN) and used() < before + (40 << 20))

@@ -27,6 +27,7 @@ MAX_OPEN_PER_NODE = 4_096  # transactions that one node holds open
 MAX_PLAN_MB = 0.25  # memory per long text
 ABANDONED_S = 2.0
 SHORT_S = 20.0
+ATTACK_MS = 15_000  # outlasts an election, and the 10 s after which a bystander is refused
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +63,7 @@ def test_texts_that_are_slow_to_plan_stop_nobody(testbed: NoisyNeighborTestbed) 
     numbers = itertools.count(10**6)
     with with_bystanders(testbed), ThreadPoolExecutor(4) as pool:
         texts = [[(planner.many_sort_keys(next(numbers)), []) for _ in range(14)] for _ in range(4)]
-        responses = list(pool.map(lambda statements: reader.transact(*statements), texts))
+        responses = list(pool.map(lambda statements: reader.transact(*statements, timeout_ms=ATTACK_MS), texts))
     print([response.status for response in responses])
 
 
@@ -70,7 +71,7 @@ def test_an_update_that_computes_much_for_each_row_stops_nobody(testbed: NoisyNe
     writer = api(testbed, WRITER)
     sql = f"UPDATE mine{READERS} SET v = 1 WHERE CAST(id AS TEXT) || $1 LIKE $2"
     with with_bystanders(testbed):
-        response = writer.transact((sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"]))
+        response = writer.transact((sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"]), timeout_ms=ATTACK_MS)
     print(response)
 
 
@@ -131,7 +132,7 @@ def test_one_user_cannot_take_all_open_transactions(testbed: NoisyNeighborTestbe
             while len(responses) < len(testbed.cluster.node_ids) * MAX_OPEN_PER_NODE and all(
                 each.status == 201 for each in responses
             ):
-                responses += pool.map(begin, [greedy] * 64)
+                responses += pool.map(begin, [greedy] * 8)  # few, because each refusal takes a whole timeout
             response = begin(other)
         begun = [each.headers["location"] for each in responses if each.status == 201]
         list(pool.map(lambda path: greedy.request("POST", f"{path}/rollback"), begun))
