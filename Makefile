@@ -101,7 +101,7 @@ test: packages check
 test-long: packages compiled
 	@sh txstore/bootstrap.sh packages debootstrap
 	$(PYTEST) -n $(WORKERS) -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
-	$(PYTEST) -n 2 -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
+	$(PYTEST) -n 2 --background -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 
 fuzz: MINUTES = 10
 fuzz: packages venv

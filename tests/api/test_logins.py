@@ -102,6 +102,7 @@ def test_correct_passwords_are_never_limited(client: Any) -> None:
     assert [log_in(client, PASSWORD).status_code for _ in range(2 * USER_AT_ADDRESS.max_failures)] == [302] * 10
 
 
+@pytest.mark.long
 def test_an_attacker_at_one_address_does_not_stop_the_user_at_another(client: Any) -> None:
     for _ in range(USER.max_failures + ADDRESS.max_failures):
         log_in(client)

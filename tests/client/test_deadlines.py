@@ -65,7 +65,6 @@ class Scenario:
         return self.calls._pool._slots._in_use == [0] * len(self.env.plans)
 
 
-@pytest.mark.long
 @settings(max_examples=1_000, deadline=None)
 @given(cluster_plans, timeouts, st.sampled_from(("", KEY)))
 def test_a_write_ends_in_time_and_reports_its_true_outcome(

@@ -76,7 +76,7 @@ def claimed(connect: Callable[[], Connection], sql: str, workers: int = 4) -> li
     return found
 
 
-@pytest.mark.parametrize("sql", sampled(CLAIMS, 2))
+@pytest.mark.parametrize("sql", sampled(CLAIMS, 4))
 def test_each_worker_gets_the_next_free_jobs(
     server: SqlServer, database: str, connection: Connection, sql: str
 ) -> None:

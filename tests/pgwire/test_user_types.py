@@ -87,6 +87,7 @@ def test_nested_types_cannot_make_a_small_value_huge(connection: psycopg.Connect
     assert "binary" in error(b'"' * 1_000_000, MAX_DEPTH - 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("depth", "copies"), [(4, 1), (2, 50)])
 def test_nested_arrays_cannot_make_a_value_huge(connection: psycopg.Connection[Any], depth: int, copies: int) -> None:
     name, oid, value = "text", 25, b"\\" * 100_000
@@ -99,6 +100,7 @@ def test_nested_arrays_cannot_make_a_value_huge(connection: psycopg.Connection[A
     assert b"a binary value" in connection.pgconn.exec_params(b"SELECT $1 IS NULL", [value], [oid], [1]).error_message
 
 
+@pytest.mark.long
 def test_types_with_very_many_fields_have_only_the_text_format(connection: psycopg.Connection[Any]) -> None:
     fields = ", ".join(f"f{number} int" for number in range(MAX_PARTS // 2))
     connection.execute(f"CREATE TYPE wide AS ({fields}); CREATE TYPE wider AS (wide wide, {fields})")

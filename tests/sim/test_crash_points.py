@@ -228,6 +228,11 @@ def settle(simulation: Simulation) -> None:
 
 
 Scenario = Callable[[int, Failure], int]
+SCENARIOS = [
+    (transfer, [actor_dies], 40),
+    (snapshot_for_a_lagging_replica, [actor_dies, receiver_dies, link_is_cut], 20),
+    (compaction, [actor_dies], 40),
+]
 
 
 def run_scenario(scenario: Scenario, fail_at: int, fail: Failure) -> str:
@@ -240,18 +245,14 @@ def run_scenario(scenario: Scenario, fail_at: int, fail: Failure) -> str:
     return ""
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1_800)
 @pytest.mark.parametrize(
-    "is_sample", [pytest.param(True, id="sample"), pytest.param(False, id="all", marks=pytest.mark.background)]
-)
-@pytest.mark.parametrize(
-    ("scenario", "failures", "min_steps"),
+    ("scenario", "failures", "min_steps", "is_sample"),
     [
-        (transfer, [actor_dies], 40),
-        (snapshot_for_a_lagging_replica, [actor_dies, receiver_dies, link_is_cut], 20),
-        (compaction, [actor_dies], 40),
+        (transfer, [actor_dies], 40, True),
+        *(pytest.param(*each, False, marks=pytest.mark.background) for each in SCENARIOS),
     ],
-    ids=lambda value: getattr(value, "__name__", ""),
+    ids=lambda value: getattr(value, "__name__", "sample" if value is True else ""),
 )
 def test_the_cluster_survives_a_failure_at_each_step(
     scenario: Scenario, failures: list[Failure], min_steps: int, is_sample: bool

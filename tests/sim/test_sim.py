@@ -6,6 +6,7 @@ import os
 import random
 import subprocess
 import sys
+import warnings
 from collections import Counter
 
 import msgspec
@@ -26,7 +27,7 @@ COVERING_SEEDS = (
     BUSY_SEEDS[50],
 )  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
-SHORT_PROFILES = ("shop", "mixed")
+SHORT_PROFILES = ("shop", "mixed", "clocks")
 KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY_SEEDS}
 
 
@@ -43,13 +44,13 @@ def test_many_seeds_give_sound_histories_and_reach_every_branch() -> None:
     """Continues with the seeds of `make sim` while a branch is missing."""
     reached = Counter[str]()
     for each in dict.fromkeys([*COVERING_SEEDS, *seeds_from(0, MIN_COVERAGE_SEEDS)]):
-        if not (missing := coverage.missing(reached)):
+        if not (missing := coverage.missing(reached)) and each not in COVERING_SEEDS:
             break
         report = simulate(each)
         assert not report.violation, explain(report)
         reached += report.reached
         if each not in COVERING_SEEDS and coverage.missing(reached) != missing:
-            print(f"add the seed {each} to COVERING_SEEDS")
+            warnings.warn(f"add the seed {each} to COVERING_SEEDS", stacklevel=1)
     assert coverage.missing(reached) == []
 
 

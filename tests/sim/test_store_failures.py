@@ -17,6 +17,7 @@ from tests.core.txn.fakes import execute
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import ACCOUNTS, Simulation
 from tests.sim.workloads.operations import INITIAL_BALANCE, Steps, shard_of
+from tests.support.tiers import long
 from txstore.errors import ReplicaStopped
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply
@@ -78,7 +79,7 @@ def revert_store(simulation: Simulation) -> tuple[Driver, Driver, int]:
     return leader, follower, account
 
 
-@pytest.mark.parametrize("seed", [7, 8, 9])
+@pytest.mark.parametrize("seed", [7, long(8), long(9)])
 @pytest.mark.parametrize("step_name", ["read", "sum"])  # a worker runs the second one
 def test_a_follower_whose_store_has_fallen_back_serves_no_stale_read(seed: int, step_name: str) -> None:
     simulation = Simulation(seed, "calm", constants=Constants())  # an idle shard then rarely writes

@@ -46,6 +46,7 @@ BOUNDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pattern", BOUNDS)
 def test_each_limit_is_as_documented(store, pattern):
     count = documented_number(pattern)
@@ -53,6 +54,7 @@ def test_each_limit_is_as_documented(store, pattern):
     assert store.query(*BOUNDS[pattern](count + 1)).error[:2] in ("54", "0A")
 
 
+@pytest.mark.long
 def test_a_result_may_have_more_rows_than_the_shards_can_merge(store):
     count = RESULT_ROWS
     store.execute(TABLE)

@@ -68,7 +68,7 @@ def test_every_type_of_the_engine_has_values_here(databases):
     assert {name for (name,) in names} == set(VALUES)
 
 
-@pytest.mark.parametrize("name", sampled(NAMES, 3))
+@pytest.mark.parametrize("name", sampled(NAMES, 6))
 def test_each_signature_gives_the_values_and_errors_of_postgresql(databases, name):
     exprs = []
     for (arg_types,) in databases.theirs.query(_FUNCTIONS if name[0].isalpha() else _OPERATORS, [name]).rows:

@@ -30,7 +30,9 @@ def mismatch(databases: DatabasePair, line: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "path", [long(each) if each.stem == "schema_changes" else each for each in SCRIPTS], ids=lambda path: path.stem
+    "path",
+    [long(each) if each.stem in ("schema_changes", "migrations") else each for each in SCRIPTS],
+    ids=lambda path: path.stem,
 )
 def test_a_script_gets_the_answers_of_postgresql(databases, path):
     lines = [line for line in path.read_text(encoding="utf-8").splitlines() if not line.startswith("--")]

@@ -294,6 +294,10 @@ class LocalCluster:
         with self.client(timeout=STATUS_S) as client:
             return client.status(wide=True)
 
+    def complete_status(self) -> dict[str, Any]:
+        """Waits for a status that has every node. `status` leaves out slow ones."""
+        return eventually(lambda: (found := self.status()) and all(each["up"] for each in found["nodes"]) and found)
+
     def leader_of(self, group: str) -> int:
         """Waits until a node reports that it leads `group`, and returns it. A status leaves out slow nodes."""
 
@@ -330,9 +334,9 @@ class LocalCluster:
         It fails if a transaction is still open, whose locks only the idle timeout would release.
         """
         with self.operator() as operator:
-            expired = operator.status()["aborts"].get(IDLE, 0)
+            expired = self.complete_status()["aborts"].get(IDLE, 0)
             eventually(lambda: not from_all_nodes(operator.running).locks)
-            assert operator.status()["aborts"].get(IDLE, 0) == expired, "a transaction was left open"
+            assert self.complete_status()["aborts"].get(IDLE, 0) == expired, "a transaction was left open"
 
     def clear(self) -> None:
         """Deletes what tests have left: open transactions, tables, Django's database, its logs and Celery's tasks."""

@@ -22,13 +22,13 @@ FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in each tier.
 FOLDERS_OF_WORKERS = (
     ("tests/pgwire/", "tests/api/", "tests/client/", "tests/e2e/databases/", "tests/e2e/deployment/"),
-    ("tests/sql/", "tests/monitoring/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
+    ("tests/sql/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
 )
-BACKGROUND_FOLDERS = (("tests/sim/",),)  # of two workers, one gets the `background` tests, and one those that run alone
+SIMULATOR = "tests/sim/"  # with --background, it has one worker, and the tests that run alone have the other
 
 
 def long(*values: Any, id: str | None = None) -> Any:
-    """Moves one case of a parametrized test to `make test-long`."""
+    """Moves one case of a parametrized test to `make test-long`, or to `make fuzz` if the test is marked `fuzz`."""
     return pytest.param(*values, marks=pytest.mark.long, id=id)
 
 
@@ -45,6 +45,7 @@ def seed(pytestconfig: pytest.Config) -> int:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=FIXED_SEED, help="the seed of all randomized tests")
+    parser.addoption("--background", action="store_true", help="with -n 2: give the simulator only idle CPU time")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -72,7 +73,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """A node gives a long statement only the CPU time that nobody else wants, and other tests would leave it none."""
     os.environ[KEEP_PRIORITY] = "" if item.get_closest_marker("alone") else "1"
-    if item.get_closest_marker("background") and os.environ.get("PYTEST_XDIST_WORKER_COUNT") == "2":
+    if item.config.getoption("background") and item.nodeid.startswith(SIMULATOR):
         _use_only_idle_cpu()
 
 
@@ -90,7 +91,7 @@ class FolderScheduling(LoadScopeScheduling):
     """Gives each worker fixed folders, so that speed does not decide what ran before a test in its process."""
 
     def _split_scope(self, nodeid: str) -> str:
-        groups = BACKGROUND_FOLDERS if self.numnodes == 2 else FOLDERS_OF_WORKERS
+        groups = [(SIMULATOR,)] if self.config.getoption("background") else FOLDERS_OF_WORKERS
         return next((folders[0] for folders in groups if nodeid.startswith(folders)), "others")
 
 

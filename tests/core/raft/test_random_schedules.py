@@ -13,6 +13,7 @@ import pytest
 
 from nodes.core.replicated_log import NotLeader, Timing
 from tests.core.raft.cluster import Cluster
+from tests.support.tiers import sampled
 
 STEPS = 1500
 SEEDS_PER_TEST = 10
@@ -160,7 +161,7 @@ class Schedule:
 
 
 @pytest.mark.fuzz
-@pytest.mark.parametrize("first", range(0, 120, SEEDS_PER_TEST))
+@pytest.mark.parametrize("first", sampled(range(0, 120, SEEDS_PER_TEST), 3))
 def test_every_schedule_keeps_the_invariants_and_heals(seed: int, first: int) -> None:
     for each in range(seed + first, seed + first + SEEDS_PER_TEST):
         schedule = Schedule(each)

@@ -8,7 +8,7 @@ from tests.support.foreign_project import run_in_project
 
 PROGRAM = """
 import tomllib
-import celery, django
+import celery, django, psutil
 from django.conf import settings
 from django.db import connection
 from txstore import distributed_atomic, get_cluster, map_reduce
@@ -25,7 +25,7 @@ def deliver(page):
 django.setup()
 connection.creation.create_test_db(verbosity=0)
 data_dir = connection.creation.data_dir
-assert not (data_dir / "logs/compiler").exists()
+assert psutil.Process().children()[0].environ()["TXSTORE_COMPILE"] == "0"
 settings.TXSTORE_NODES_AT = tomllib.loads((data_dir / "nodes/n1/config.toml").read_text())["listen"]
 settings.TXSTORE_SECRET = data_dir / "cluster-secret"
 

@@ -51,8 +51,9 @@ def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         assert_clean_logs(data_dir)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    ("module", "scheme"), [("txstore.server.pgwire", "postgresql"), long("txstore.server.web", "http")]
+    ("module", "scheme"), [("txstore.server.pgwire", "postgresql"), ("txstore.server.web", "http")]
 )
 def test_a_server_that_hangs_is_reported(observer, module, scheme):
     (check,) = [each for each in observer.api.request("GET", PATH).body["checks"] if each["check"] == "server_answers"]

@@ -88,6 +88,7 @@ def test_it_comes_back_and_each_write_happens_once(local_cluster: LocalCluster, 
     assert client.query("SELECT value FROM counters WHERE id = 1")[0] == [len(latencies)]
 
 
+@pytest.mark.long
 def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalCluster, client: Cluster) -> None:
     statements = ["SELECT value FROM counters WHERE id = $1", "UPDATE counters SET value = value + 1 WHERE id = $1"]
     for sql in statements:

@@ -11,7 +11,6 @@ import pytest
 
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
-from tests.support.waiting import eventually
 from txstore.client import Cluster
 
 RUNS = 100
@@ -51,8 +50,7 @@ def slots(cluster: LocalCluster) -> dict[str, int]:
 
 
 def all_slots(cluster: LocalCluster) -> dict[str, int]:
-    status = eventually(lambda: (found := cluster.status()) and all(each["up"] for each in found["nodes"]) and found)
-    groups = status["groups"]
+    groups = cluster.complete_status()["groups"]
     return {each["group"]: max(replica["chosen_slot"] for replica in each["replicas"]) for each in groups}
 
 

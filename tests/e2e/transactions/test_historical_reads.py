@@ -9,7 +9,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.cluster import LocalCluster
-from tests.support.tiers import long
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, SnapshotTooOld
@@ -96,7 +95,8 @@ def test_history_is_readable_only_within_retention_and_before_a_drop(local_clust
                 other.query("SELECT * FROM older", as_of=drop_ts)
 
 
-@pytest.mark.parametrize("change", [long(""), "ALTER TABLE gone ADD COLUMN more BIGINT DEFAULT 7"])
+@pytest.mark.long
+@pytest.mark.parametrize("change", ["", "ALTER TABLE gone ADD COLUMN more BIGINT DEFAULT 7"])
 def test_a_dropped_table_can_be_read_as_of_an_earlier_time(local_cluster: LocalCluster, change: str) -> None:
     """This works at every node, by timestamp and by age, even if a new table has the same name."""
     with local_cluster.client() as client:

@@ -60,7 +60,6 @@ def leader_and_client(cluster: LocalCluster) -> tuple[int, Cluster]:
     return leader, cluster.client(next(node for node in cluster.node_ids if node != leader))
 
 
-@pytest.mark.long
 def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
         txn.execute(large_transactions.UPDATE)

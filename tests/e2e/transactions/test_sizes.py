@@ -30,6 +30,7 @@ def is_served(client: Cluster) -> bool:
     return not [group for group in client.status()["groups"] if not group["leader"]]
 
 
+@pytest.mark.long
 def test_a_transactions_writes_and_results_on_a_shard_are_limited(rows: Cluster) -> None:
     statement = ("UPDATE large SET b = b + 1 WHERE id = 1 RETURNING s, s, s, s", [])
     with pytest.raises(TooLarge):  # exceeding the CPU budget raises the same error

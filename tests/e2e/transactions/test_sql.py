@@ -11,6 +11,7 @@ from uuid import UUID
 import pytest
 
 from tests.support.cluster import LocalCluster
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed
@@ -19,7 +20,7 @@ ROUNDS = 5
 KEYS = range(1, 41)
 
 
-@pytest.mark.parametrize("maker", [1, 2, 3])
+@pytest.mark.parametrize("maker", [1, long(2), long(3)])
 def test_a_table_is_usable_at_every_node_as_soon_as_it_is_made(local_cluster: LocalCluster, maker: int) -> None:
     for number in range(ROUNDS):
         name = f"made_{maker}_{number}"
@@ -118,6 +119,7 @@ def test_add_column_and_drop_table_are_visible_at_every_node_at_once(local_clust
             second.execute("DROP TABLE IF EXISTS growing")
 
 
+@pytest.mark.long
 def test_writers_continue_while_columns_are_added(local_cluster: LocalCluster) -> None:
     with local_cluster.client(1) as client:
         client.execute("CREATE TABLE busy (id BIGINT PRIMARY KEY, n INT NOT NULL DEFAULT 0)")
