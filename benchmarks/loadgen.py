@@ -171,7 +171,7 @@ def measure(arguments: dict[str, Any], count: int, rows: int, seconds: float) ->
     """Runs `count` clients against a subject for `seconds`, after a warm-up."""
     with LoadGenerator(arguments, count, rows) as clients:
         clients.go()
-        time.sleep(min(WARM_UP_S, seconds))
+        time.sleep(WARM_UP_S)
         cpu, start = clients.cpu_s(), time.monotonic()
         time.sleep(seconds)
         end, cpu = time.monotonic(), clients.cpu_s() - cpu
