@@ -97,6 +97,7 @@ class PostgresConnection:
 
     def close(self) -> None:
         """Stops a running statement, and leaves the database to `shrink_abandoned` or to the next connection."""
+        self._connection.notice_handler = None  # this cycle would keep `trees` until a full garbage collection
         self._connection.finish()
         self._slot.close()
 

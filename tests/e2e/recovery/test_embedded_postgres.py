@@ -10,6 +10,7 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,7 +19,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from nodes.postgres.connection import MAX_BACKEND_BYTES
+from nodes.postgres.connection import MAX_BACKEND_BYTES, PostgresConnection
 from nodes.postgres.server import PostgresServer, installation
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
@@ -49,6 +50,15 @@ def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalClu
 def server_is_up(client: Cluster) -> None:
     """The test before may have left the server while it was starting again."""
     client.query(JOIN)
+
+
+def test_a_closed_connection_frees_its_trees_without_a_garbage_collection(local_cluster: LocalCluster) -> None:
+    """A worker that changes between databases closes one for each statement."""
+    connection = PostgresConnection(directory_of(local_cluster))
+    reference = weakref.ref(connection)
+    connection.close()
+    del connection
+    assert reference() is None
 
 
 FAULTS: dict[str, Callable[[LocalCluster], None]] = {
