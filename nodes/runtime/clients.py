@@ -17,7 +17,7 @@ from nodes.messages import response_codec
 from nodes.network.connection import Connection
 from nodes.reports import listing, trace_annotations
 from nodes.reports.fan_out import FanOut, not_bootstrapped
-from nodes.runtime.resources import LoopLoad
+from nodes.resources import LoopLoad
 from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, internal_error
 from txstore.protocol import ids, messages
 from txstore.protocol.credentials import CLIENT, OPERATOR, Secrets

@@ -57,9 +57,9 @@ from nodes.replicas.router import initial_placement
 from nodes.reports import status
 from nodes.reports.fan_out import FanOut
 from nodes.reports.metrics import NodeMetrics
+from nodes.resources import GcTrigger, enable_gc
 from nodes.runtime.clients import ClientHandler
 from nodes.runtime.config import Config, ConfigError
-from nodes.runtime.resources import GcTrigger, enable_gc
 from nodes.runtime.system import SystemEnvironment
 from nodes.runtime.ticker import Ticker
 from nodes.storage.journal import Journal

@@ -7,6 +7,7 @@ import os
 import resource
 import socket
 import struct
+import time
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import apsw
 import msgspec
 
 from nodes.postgres.worker import process
+from nodes.resources import GcTrigger
 from nodes.storage.sqlite.view import StoreView
 from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, tasks
 from txstore.errors import ReplicaStopped, StoreDamaged, StoreError, TooLarge, Unavailable, internal_error
@@ -25,6 +27,7 @@ MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
 MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
 MAX_OPEN_STORES = 8
 GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
+GC_POLL_S = 1.0  # planning leaves few cycles, but large ones
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -44,8 +47,12 @@ def serve(channel: socket.socket) -> None:
     process.on_connected = lambda pid: send(BackendConnected(pid))
     process.on_maintenance = lambda begins: send(Maintenance(begins))
     send(WorkerReady(os.getpid()))
+    garbage, poll_at = GcTrigger(), 0.0
     while (body := _read_frame(channel)) is not None:
         send(runner.run(body))
+        if (now := time.monotonic()) > poll_at:
+            garbage.poll()
+            poll_at = now + GC_POLL_S
 
 
 class TaskRunner:

@@ -14,8 +14,8 @@ import pytest
 
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.messages import response_codec
+from nodes.resources import LoopLoad
 from nodes.runtime.clients import ClientHandler
-from nodes.runtime.resources import LoopLoad
 from tests.support.samples import nested
 from txstore.errors import ErrorInfo, StoreError, Unavailable
 from txstore.protocol import ids

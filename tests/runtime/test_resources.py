@@ -8,14 +8,14 @@ import sys
 
 import pytest
 
-from nodes.runtime import resources
-from nodes.runtime.resources import GC_GROWTH_BYTES, HIGH_LOAD, WINDOW_S, GcTrigger, LoopLoad
+from nodes import resources
+from nodes.resources import GC_GROWTH_BYTES, HIGH_LOAD, WINDOW_S, GcTrigger, LoopLoad
 from tests.support.cluster import ROOT
 
 # This runs in a new process, because the resident size depends on all that a process has done before.
 MAKES_GARBAGE = """
 import gc
-from nodes.runtime.resources import GC_GROWTH_BYTES, GcTrigger, resident_bytes
+from nodes.resources import GC_GROWTH_BYTES, GcTrigger, resident_bytes
 
 SIZE = 1 << 16  # malloc takes blocks of this size from its heap, which shrinks only from the top
 gc.disable()
@@ -28,10 +28,28 @@ for _ in range(30):
     grown.append(resident_bytes() - before)
 print(max(grown))
 """
+WORKER_WITH_GARBAGE = """
+import socket
+from nodes.resources import resident_bytes
+from nodes.workers import process
+
+def leave_a_cycle(runner, body):
+    cycle = [b"x" * (1 << 20)]
+    cycle.append(cycle)
+    return process.TaskResult()
+
+process.TaskRunner.run, process.GC_POLL_S, before = leave_a_cycle, 0, resident_bytes()
+node, worker = socket.socketpair()
+node.sendall(process.encode_frame(b"task") * 60)
+node.shutdown(socket.SHUT_WR)
+process.serve(worker)
+print(resident_bytes() - before)
+"""
 
 
-def test_few_large_objects_are_freed_when_memory_has_grown() -> None:
-    assert int(subprocess.check_output([sys.executable, "-c", MAKES_GARBAGE], cwd=ROOT)) < 3 * GC_GROWTH_BYTES
+@pytest.mark.parametrize("program", [MAKES_GARBAGE, WORKER_WITH_GARBAGE], ids=["node", "worker"])
+def test_few_large_objects_are_freed_when_memory_has_grown(program: str) -> None:
+    assert int(subprocess.check_output([sys.executable, "-c", program], cwd=ROOT)) < 3 * GC_GROWTH_BYTES
 
 
 def test_nothing_is_collected_while_memory_has_not_grown(monkeypatch: pytest.MonkeyPatch) -> None:

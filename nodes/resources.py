@@ -1,4 +1,4 @@
-"""Watches the memory of the node's process and the CPU share of its event loop.
+"""Watches the memory of a node's processes and the CPU share of its event loop.
 
 Garbage is collected when memory has grown, in addition to Python's trigger, which counts new objects.
 Reference counting frees most of a request as soon as it ends. But syntax trees, and parts of interactive and abandoned
