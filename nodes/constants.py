@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
+MIN_ELECTION_TIMEOUT_MS = 800  # the cores' own timeout (`Timing`), which a configuration can only extend
 SYSTEM_SHARD = "s0"  # holds the catalog and the cluster's membership
 
 
@@ -29,6 +30,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     segment_bytes: int = 4 << 20  # the size of a journal segment
     journal_segments: int = 8  # with more full segments than this, every log is compacted to free them
     chunk_bytes: int = 256 << 10  # a store is sent in chunks of this size to a replica that is too far behind
+    election_timeout_ms: int = MIN_ELECTION_TIMEOUT_MS  # a leader that is silent for this long is replaced
     rebalance_after_ms: int = 5_000  # a preferred leader takes its group back after keeping up for this long
     spill_rows: int = 10_000  # a scan that finds more rows on one shard goes through temporary files
     temp_bytes: int = 8 << 30  # the disk space for the temporary files of all statements on a node
@@ -47,5 +49,9 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
         if self.chunk_bytes > MAX_CHUNK_BYTES:
             raise ValueError(f"chunk_bytes must not be above {MAX_CHUNK_BYTES}, not {self.chunk_bytes}")
+        if self.election_timeout_ms < MIN_ELECTION_TIMEOUT_MS:
+            raise ValueError(
+                f"election_timeout_ms must be at least {MIN_ELECTION_TIMEOUT_MS}, not {self.election_timeout_ms}"
+            )
         if self.txn_age_max_ms > self.outcomes_kept_ms:
             raise ValueError("outcomes_kept_ms must not be below txn_age_max_ms")

@@ -55,14 +55,23 @@ START = LogPosition(0, 0)
 
 @dataclass(slots=True, frozen=True)
 class Timing:
-    """All times are in ticks. Each election timeout is drawn uniformly from [election_min, election_max]."""
+    """All times are in ticks. Each election timeout is drawn uniformly from [election_min, election_max].
+
+    A leader and its followers wait `grace` longer for each other. An election that has failed is repeated without it.
+    """
 
     heartbeat: int = 2
     election_min: int = 16
     election_max: int = 32
+    grace: int = 0
     retransmit: int = 6
     max_batch_bytes: int = 1 << 20  # limits the entries of one Append or Accept, which always has room for one
     max_inflight_bytes: int = 8 << 20  # limits the unacknowledged entries per peer
+
+    @property
+    def leader_timeout(self) -> int:
+        """Returns how long a leadership outlasts the silence of the leader, or of its majority."""
+        return self.election_min + self.grace
 
     def is_heartbeat_tick(self, tick: int) -> bool:
         """Groups that started together send their heartbeats in the same tick, so that they share one message."""

@@ -523,7 +523,8 @@ class Driver:
         self.router = Router(initial_members)
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.stores = stores
-        self.loader, self._timing = ReplicaLoader(self), timing or Timing()
+        self.loader = ReplicaLoader(self)
+        self._timing = timing or Timing(grace=self.constants.election_timeout_ms // TICK_MS - Timing().election_min)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
         self.counts: RequestCounters = RequestCounters()

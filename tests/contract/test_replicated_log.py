@@ -437,6 +437,31 @@ def test_resuming_after_a_failed_handover_does_not_count_as_a_handover(cluster: 
     assert cluster[2].was_transferred == isinstance(cluster[2], PaxosReplica), "a Paxos leader keeps its old ballot"
 
 
+def test_a_leader_outlasts_a_silence_within_the_grace_and_no_longer_one(core: Core) -> None:
+    timing = Timing(grace=100)
+    cluster = LogCluster(core, timing=timing)
+    leader = cluster.elect()
+    cluster.run(timing.heartbeat)
+    epoch, others = cluster[leader].epoch, tuple(node for node in cluster.up() if node != leader)
+    cluster.partition((leader,), others)
+    cluster.run(timing.grace)
+    assert cluster.leaders() == [leader]
+    cluster.heal()
+    cluster.run(timing.grace)
+    assert (cluster.leaders(), cluster[leader].epoch) == ([leader], epoch)
+    cluster.partition((leader,), others)
+    cluster.run(timing.grace + 3 * timing.election_max)
+    assert cluster.leaders() in ([others[0]], [others[1]])
+
+
+def test_the_grace_does_not_delay_the_election_after_a_broken_connection(core: Core) -> None:
+    cluster = LogCluster(core, timing=Timing(grace=1_000))
+    leader = cluster.elect()
+    cluster.run(5)
+    cluster.crash(leader, noticed=True)
+    assert cluster.elect(limit=3 * Timing().election_max) != leader
+
+
 def test_a_peer_is_caught_up_while_it_is_heard_and_holds_nearly_everything(cluster: LogCluster) -> None:
     cluster.run(5)
     assert cluster[1].is_caught_up(2)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.runtime.config import VARIABLES, Config, ConfigError, from_environment, load
 from txstore.protocol.credentials import CLIENT, FILES, NODE, OPERATOR
 
@@ -56,6 +57,16 @@ def test_a_file_and_the_environment_give_the_same_config(file: Path, environment
         engine="sqlite", nodes={1: ("n1", 7101), 2: ("n2.example.org", 7101), 3: ("::1", 7103)},
     )  # fmt: skip
     assert config.secrets()[NODE] == b"sixteen bytes and more of a node"
+
+
+def test_the_election_timeout_can_only_be_raised(file: Path) -> None:
+    text, default = file.read_text(), Timing().election_min * TICK_MS
+    assert load(file).constants.election_timeout_ms == default
+    file.write_text(f"{text}[constants]\nelection_timeout_ms = 5000")
+    assert load(file).constants.election_timeout_ms == 5_000
+    file.write_text(f"{text}[constants]\nelection_timeout_ms = {default - 1}")
+    with pytest.raises(ConfigError, match=f"election_timeout_ms must be at least {default}"):
+        load(file)
 
 
 def test_two_roles_with_the_same_secret_are_refused(file: Path) -> None:

@@ -217,7 +217,7 @@ class Leader:
 
     # -- time
     def tick(self, now: int) -> bool:
-        """Returns False if no majority has answered within an election timeout, which ends this leadership."""
+        """Returns False if no majority has answered within the leader timeout, which ends this leadership."""
         self.heartbeat_due |= self._timing.is_heartbeat_tick(now)
         for peer in self.peers.values():
             peer.idle_ticks += 1
@@ -225,5 +225,6 @@ class Leader:
                 peer.stalled_ticks += 1
                 if peer.stalled_ticks >= self._timing.retransmit:
                     peer.retransmit()
-        responsive = sum(peer.idle_ticks <= self._timing.election_min for peer in self._voting)
+        timeout = self._timing.leader_timeout
+        responsive = sum(peer.idle_ticks <= timeout for peer in self._voting)
         return responsive + self._is_voter >= self._quorum

@@ -305,7 +305,7 @@ class PaxosReplica(ReplicatedLog):
         if self._role is not None:
             self._become_follower(leader)
         self._leader = leader
-        self._wait_ticks = self._timeout()
+        self._wait_ticks = self._timeout() + self._timing.grace
 
     def _send_nack(self, sender: int, ballot: int) -> None:
         self._send(sender, Nack(ballot, self._acceptor.promised))
@@ -338,7 +338,7 @@ class PaxosReplica(ReplicatedLog):
         self._prepare_if_granted(role)
 
     def _on_pre_vote_request(self, sender: int, message: PreVoteRequest) -> None:
-        misses_leader = self._leader_idle_ticks >= self._timing.election_min or sender == self._leader
+        misses_leader = self._leader_idle_ticks >= self._timing.leader_timeout or sender == self._leader
         is_behind = message.chosen < self._acceptor.first_slot - 1
         # A leader that starts a pre-vote has stepped down, so its followers may grant it.
         granted = misses_leader and not is_behind and not isinstance(self._role, Leader)

@@ -139,6 +139,7 @@ class RaftReplica(ReplicatedLog):
         if self._last_contact != self.now:
             self._last_contact = self.now
             self.reset_election_timer()
+            self.election_at += self.timing.grace
         return True
 
     def _on_response(self, sender: int, message: Any) -> None:
@@ -393,8 +394,9 @@ class RaftReplica(ReplicatedLog):
         self.election_at = min(self.election_at, self.now + self._rng.randint(*_LEADER_LOST_TICKS))
 
     def has_live_leader(self) -> bool:
-        """Returns whether this replica leads, or has heard from a leader within the minimum election timeout."""
-        return self.is_leader or (self._leader is not None and self.now - self._last_contact < self.timing.election_min)
+        """Returns whether this replica leads, or has heard from a leader within the leader timeout."""
+        is_recent = self.now - self._last_contact < self.timing.leader_timeout
+        return self.is_leader or (self._leader is not None and is_recent)
 
     def enter_term(self, term: int, vote: int) -> None:
         """Starts a term, which becomes durable before any vote or acknowledgement is sent in it."""
@@ -817,7 +819,8 @@ class Leader(Role):
     # -- events
     def tick(self) -> None:
         now, timing = self.replica.now, self.replica.timing
-        active = 1 + sum([self._is_active(progress) for progress in self._voting])
+        silent_since = now - timing.leader_timeout
+        active = 1 + sum([progress.last_contact > silent_since for progress in self._voting])
         if active < self.replica.members.quorum:
             self.replica.become_follower(self.replica.term, None)
             return
