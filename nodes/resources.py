@@ -16,6 +16,7 @@ from contextlib import suppress
 import psutil
 
 GC_GROWTH_BYTES = 8 << 20
+GC_POLL_S = 1.0
 YOUNG_GENERATION = 1  # collecting up to this generation frees the requests' garbage without scanning the large log
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
 WINDOW_S = 0.5
@@ -31,12 +32,16 @@ def enable_gc() -> None:
 
 
 class GcTrigger:
-    """Call `poll` about once a second. It takes 20 µs when there is nothing to do."""
+    """Call `poll` as often as is convenient. It measures the memory at most every GC_POLL_S, which takes 20 µs."""
 
     def __init__(self) -> None:
         self._min_resident = resident_bytes()  # the minimum since the last collection
+        self._poll_at = 0.0
 
     def poll(self) -> None:
+        if time.monotonic() < self._poll_at:
+            return
+        self._poll_at = time.monotonic() + GC_POLL_S
         now = resident_bytes()
         self._min_resident = min(self._min_resident, now)
         if now - self._min_resident >= GC_GROWTH_BYTES:

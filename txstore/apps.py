@@ -6,6 +6,7 @@ server's packages.
 
 from __future__ import annotations
 
+import gc
 from typing import Any
 
 from django.apps import AppConfig
@@ -32,6 +33,9 @@ class ServerConfig(AppConfig):
     name = "txstore.server"
     label = "txstore"
     verbose_name = "Txstore"
+
+    def ready(self) -> None:
+        gc.freeze()  # what is loaded by now stays, and scanning it would cost each command a sixth of its time
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

@@ -322,8 +322,7 @@ class Node:
         if self.driver is not None and not self.driver.groups and self._ticks % TICKS_PER_SECOND == 0:
             self._bootstrapper.announce()  # discovers more nodes, because any of them may announce the members of s0
         self._fan_out.tick()
-        if self._ticks % TICKS_PER_SECOND == 0:
-            self._gc.poll()
+        self._gc.poll()
         if self.driver is not None and (self.driver.now or phase == 1):  # starts in phase with other nodes' heartbeats
             if self._ticks % DISK_TICKS == 0:
                 self.driver.disk.update(self._reserve.check() or self._journal.write_error)

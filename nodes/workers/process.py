@@ -7,7 +7,6 @@ import os
 import resource
 import socket
 import struct
-import time
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,6 @@ MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
 MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room for the messages around it
 MAX_OPEN_STORES = 8
 GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
-GC_POLL_S = 1.0  # planning leaves few cycles, but large ones
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -47,12 +45,10 @@ def serve(channel: socket.socket) -> None:
     process.on_connected = lambda pid: send(BackendConnected(pid))
     process.on_maintenance = lambda begins: send(Maintenance(begins))
     send(WorkerReady(os.getpid()))
-    garbage, poll_at = GcTrigger(), 0.0
+    garbage = GcTrigger()  # planning leaves few cycles, but large ones
     while (body := _read_frame(channel)) is not None:
         send(runner.run(body))
-        if (now := time.monotonic()) > poll_at:
-            garbage.poll()
-            poll_at = now + GC_POLL_S
+        garbage.poll()
 
 
 class TaskRunner:

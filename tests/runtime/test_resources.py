@@ -15,9 +15,11 @@ from tests.support.cluster import ROOT
 # This runs in a new process, because the resident size depends on all that a process has done before.
 MAKES_GARBAGE = """
 import gc
+from nodes import resources
 from nodes.resources import GC_GROWTH_BYTES, GcTrigger, resident_bytes
 
 SIZE = 1 << 16  # malloc takes blocks of this size from its heap, which shrinks only from the top
+resources.GC_POLL_S = 0
 gc.disable()
 garbage, before, grown = GcTrigger(), resident_bytes(), []
 for _ in range(30):
@@ -30,6 +32,7 @@ print(max(grown))
 """
 WORKER_WITH_GARBAGE = """
 import socket
+from nodes import resources
 from nodes.resources import resident_bytes
 from nodes.workers import process
 
@@ -38,7 +41,7 @@ def leave_a_cycle(runner, body):
     cycle.append(cycle)
     return process.TaskResult()
 
-process.TaskRunner.run, process.GC_POLL_S, before = leave_a_cycle, 0, resident_bytes()
+process.TaskRunner.run, resources.GC_POLL_S, before = leave_a_cycle, 0, resident_bytes()
 node, worker = socket.socketpair()
 node.sendall(process.encode_frame(b"task") * 60)
 node.shutdown(socket.SHUT_WR)
