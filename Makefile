@@ -30,7 +30,7 @@ help:
 	@echo "make up             start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
 	@echo "make demo           run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
 	@echo "make check          check style, types, house rules and the docs"
-	@echo "make test           check a commit as CI does, in about 15 minutes; installs what the tests need"
+	@echo "make test           check a commit as CI does, within 15 minutes; installs what the tests need"
 	@echo "make reset          delete the data directory, after asking"
 	@echo
 	@echo "Examples and benchmarks:"
@@ -97,11 +97,11 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 test: packages check
 	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long" $(ARGS)
 
-# pytest exits with 5 if ARGS select no test of one part.
+# Long tests wait more, so four workers take their files as they come. pytest exits with 5 if ARGS select no test of one part.
 test-long: packages compiled
 	@sh txstore/bootstrap.sh packages debootstrap
-	$(PYTEST) -n $(WORKERS) -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
-	$(PYTEST) -n 2 --background -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
+	$(PYTEST) -n 4 --dist loadfile -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
+	$(PYTEST) -n 2 --dist loadgroup -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 
 fuzz: MINUTES = 10
 fuzz: packages venv

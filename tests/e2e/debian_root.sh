@@ -16,6 +16,7 @@ debootstrap --variant=minbase ${2:+--include="$2"} bookworm "$root" >"$log" 2>&1
     tail "$log" >&2
     exit 1
 }
+echo force-unsafe-io >"$root/etc/dpkg/dpkg.cfg.d/no-sync"  # as in the image debian:bookworm-slim
 cp /etc/resolv.conf "$root/etc/resolv.conf"
 mkdir -p "$root/etc/ssl/certs"
 cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"

@@ -7,7 +7,7 @@ import pytest
 from tests.pgwire.django_suite import run
 from tests.support.django_source import fetch
 
-SELECTION = "basic aggregation annotations bulk_create expressions get_or_create lookup many_to_many update"
+SELECTION = "basic aggregation annotations bulk_create expressions get_or_create lookup many_to_many queries update"
 
 
 @pytest.mark.long
@@ -15,4 +15,4 @@ SELECTION = "basic aggregation annotations bulk_create expressions get_or_create
 def test_a_selection_of_djangos_tests_passes() -> None:
     counts, failures = run(fetch(), SELECTION.split())
     assert failures == []
-    assert counts["ran"] - counts["skipped"] - counts["listed"] > 700
+    assert counts["ran"] - counts["skipped"] - counts["listed"] > 1_200

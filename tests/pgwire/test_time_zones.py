@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from tests.support.sql_server import SqlServer
-from tests.support.tiers import long, sampled
+from tests.support.tiers import sampled
 
 ZONES = ["'Europe/Berlin'", "'america/st_johns'", "'Australia/Lord_Howe'", "-3.5", "2", "'GMT+02:00'", "'UTC'"]
 # Berlin's clocks skip the second of these times, and repeat the fourth.
@@ -80,8 +80,10 @@ def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, data
         assert responses(connection) == responses(reference)
 
 
-@pytest.mark.parametrize(("dates", "intervals"), [STYLES[0], *(long(*each) for each in STYLES[1:])])
-def test_times_are_read_and_shown_in_the_sessions_style(connection, database: str, dates: str, intervals: str) -> None:
+@pytest.mark.parametrize("style", sampled(STYLES, len(STYLES)), ids=str)
+def test_times_are_read_and_shown_in_the_sessions_style(connection, database: str, style: tuple[str, str]) -> None:
+    dates, intervals = style
+
     def rows(connection: psycopg.Connection[Any], sql: str) -> list[list[bytes | None]]:
         result = connection.pgconn.exec_(sql.encode())
         assert not result.error_message

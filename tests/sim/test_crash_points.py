@@ -245,11 +245,10 @@ def run_scenario(scenario: Scenario, fail_at: int, fail: Failure) -> str:
     return ""
 
 
-@pytest.mark.timeout(1_800)
 @pytest.mark.parametrize(
     ("scenario", "failures", "min_steps", "is_sample"),
     [
-        (transfer, [actor_dies], 40, True),
+        (*SCENARIOS[0], True),
         *(pytest.param(*each, False, marks=pytest.mark.background) for each in SCENARIOS),
     ],
     ids=lambda value: getattr(value, "__name__", "sample" if value is True else ""),

@@ -21,7 +21,6 @@ def test_every_recorded_seed_belongs_to_a_mutant() -> None:
 
 
 @pytest.mark.background
-@pytest.mark.timeout(1_800)  # if the recorded seed no longer finds the mutant, up to 200 others are tried
 @pytest.mark.parametrize("name", recorded_seeds())
 def test_the_simulator_finds_the_mutant(name: str) -> None:
     assert search(name) is not None

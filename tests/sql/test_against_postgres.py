@@ -105,6 +105,7 @@ def test_known_traps_agree_with_postgresql(with_table, part):
     assert not found, "\n".join(found)
 
 
+@pytest.mark.parametrize("shared", PATHS, indirect=True)
 def test_parameters_take_the_types_that_postgresql_gives_them(with_table):
     found = [line for sql, params in WITH_PARAMETERS for line in mismatches(with_table, sql, params)]
     assert not found, "\n".join(found)

@@ -10,6 +10,7 @@ import pytest
 from nodes.storage.sqlite.connection import RESULT_ROWS
 from tests.sql.differential import REFUSED
 from tests.support.embedded_postgres import Schema
+from tests.support.tiers import sampled
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference/sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql( refused)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
@@ -46,8 +47,7 @@ BOUNDS = {
 }
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("pattern", BOUNDS)
+@pytest.mark.parametrize("pattern", sampled(BOUNDS, 3))
 def test_each_limit_is_as_documented(store, pattern):
     count = documented_number(pattern)
     store.execute(*BOUNDS[pattern](count))

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from nodes.constants import Constants
 from nodes.gateway.base.errors import IDLE
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import logs
@@ -36,6 +37,10 @@ ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
 REQUEST_S = 60.0
 STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
+# A busy machine may stall a node for longer than the default, and the election would abort a test's transactions.
+# A killed leader is still replaced at once, because its connections break.
+LONG_ELECTION_TIMEOUT = {"election_timeout_ms": 5_000}
+DEFAULT_ELECTION_TIMEOUT = {"election_timeout_ms": Constants().election_timeout_ms}
 _DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
     CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
     FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key') AND word <> 'txstore_tables'
@@ -295,16 +300,20 @@ class LocalCluster:
             return client.status(wide=True)
 
     def complete_status(self) -> dict[str, Any]:
-        """Waits for a status that has every node. `status` leaves out slow ones."""
-        return eventually(lambda: (found := self.status()) and all(each["up"] for each in found["nodes"]) and found)
+        """Waits for a status that has every node that is neither dead nor paused. `status` leaves out slow ones."""
+
+        def is_complete(status: dict[str, Any]) -> bool:
+            running = {node for node in self.node_ids if self.alive(node) and not is_stopped(self.processes[node].pid)}
+            return running <= {each["node"] for each in status["nodes"] if each["up"]}
+
+        return eventually(lambda: is_complete(status := self.status()) and status, "a running node does not answer")
 
     def leader_of(self, group: str) -> int:
-        """Waits until a node reports that it leads `group`, and returns it. A status leaves out slow nodes."""
-
-        def leader() -> str | None:
-            return next((entry["leader"] for entry in self.status()["groups"] if entry["group"] == group), None)
-
-        return node_id_of(eventually(leader, f"{group} has no leader"))
+        """Returns the node that leads `group`, or raises NotReady."""
+        leader = next((each["leader"] for each in self.complete_status()["groups"] if each["group"] == group), None)
+        if not leader:
+            raise NotReady(f"{group} has no leader")
+        return node_id_of(leader)
 
     def wait_ready(self, timeout: float = TIMEOUT_S, *, caught_up: bool = False) -> None:
         """Waits until every node answers and every group has a leader. Raises NotReady after `timeout` seconds.
@@ -379,9 +388,11 @@ def serving(cluster: ClusterT) -> Iterator[ClusterT]:
     shutil.rmtree(cluster.directory, ignore_errors=True)
 
 
-def running_cluster(directory: Path, **options: Any) -> contextlib.AbstractContextManager[LocalCluster]:
-    """Creates a LocalCluster with these options and runs it like `serving`."""
-    return serving(LocalCluster(directory, **options))
+def running_cluster(
+    directory: Path, constants: Mapping[str, int] | None = None, **options: Any
+) -> contextlib.AbstractContextManager[LocalCluster]:
+    """Creates a LocalCluster with these options and LONG_ELECTION_TIMEOUT, and runs it like `serving`."""
+    return serving(LocalCluster(directory, constants={**LONG_ELECTION_TIMEOUT, **(constants or {})}, **options))
 
 
 def drop_everything(client: Cluster) -> None:

@@ -19,12 +19,13 @@ from nodes.compiled import INTERPRETED
 from nodes.workers.priority import KEEP_PRIORITY, ProcessHandle
 
 FIXED_SEED = 0
-# Two workers get these folders, and the third gets all others. The three take about equally long in each tier.
+# Two workers get these folders, and the third gets all others. The three take about equally long in `make test`.
 FOLDERS_OF_WORKERS = (
     ("tests/pgwire/", "tests/api/", "tests/client/", "tests/e2e/databases/", "tests/e2e/deployment/"),
     ("tests/sql/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
 )
-SIMULATOR = "tests/sim/"  # with --background, it has one worker, and the tests that run alone have the other
+GROUPS = ("alone", "background")  # with `--dist loadgroup`, each of these markers has a worker
+BACKGROUND_TIMEOUT_S = 3_600  # the time also runs while a test waits for the CPU
 
 
 def long(*values: Any, id: str | None = None) -> Any:
@@ -45,7 +46,6 @@ def seed(pytestconfig: pytest.Config) -> int:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, default=FIXED_SEED, help="the seed of all randomized tests")
-    parser.addoption("--background", action="store_true", help="with -n 2: give the simulator only idle CPU time")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -61,8 +61,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
     """Adds the implied markers before `-m` selects the tests, and sorts them after pytest-django has."""
     for item in items:
-        if item.get_closest_marker("alone") or item.get_closest_marker("background"):
+        for group in filter(item.get_closest_marker, GROUPS):
             item.add_marker("long")
+            item.add_marker(pytest.mark.xdist_group(group))
+        if item.get_closest_marker("background"):
+            item.add_marker(pytest.mark.timeout(BACKGROUND_TIMEOUT_S))
         if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("fuzz")
     yield
@@ -73,7 +76,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """A node gives a long statement only the CPU time that nobody else wants, and other tests would leave it none."""
     os.environ[KEEP_PRIORITY] = "" if item.get_closest_marker("alone") else "1"
-    if item.config.getoption("background") and item.nodeid.startswith(SIMULATOR):
+    if item.get_closest_marker("background") and item.config.getoption("loadgroup", False):
         _use_only_idle_cpu()
 
 
@@ -91,12 +94,12 @@ class FolderScheduling(LoadScopeScheduling):
     """Gives each worker fixed folders, so that speed does not decide what ran before a test in its process."""
 
     def _split_scope(self, nodeid: str) -> str:
-        groups = [(SIMULATOR,)] if self.config.getoption("background") else FOLDERS_OF_WORKERS
-        return next((folders[0] for folders in groups if nodeid.startswith(folders)), "others")
+        return next((folders[0] for folders in FOLDERS_OF_WORKERS if nodeid.startswith(folders)), "others")
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FolderScheduling:
-    return FolderScheduling(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FolderScheduling | None:
+    """Replaces xdist's default, unless `--dist` chooses another way."""
+    return FolderScheduling(config, log) if config.getoption("dist") == "load" else None
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

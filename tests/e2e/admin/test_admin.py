@@ -15,7 +15,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.support.browser import Window
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, running_cluster
 from tests.support.load import Load, open_bank, transfer
 from tests.support.tiers import long
 from tests.support.waiting import eventually
@@ -41,7 +41,8 @@ LEFT_OFFSETS = (
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Runs three nodes, which are not restarted, with a bank under light load."""
-    with running_cluster(tmp_path_factory.mktemp("admin"), restart_s=None) as cluster, cluster.client() as client:
+    directory = tmp_path_factory.mktemp("admin")
+    with running_cluster(directory, DEFAULT_ELECTION_TIMEOUT, restart_s=None) as cluster, cluster.client() as client:
         open_bank(client)
         load = Load(cluster)
         load.start()

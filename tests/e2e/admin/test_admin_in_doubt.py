@@ -14,7 +14,7 @@ from nodes.replicas.router import initial_placement
 from nodes.sql.keys import shard_of_slot, shard_slot
 from tests.support import browser as browsers
 from tests.support.browser import Window
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, running_cluster
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
@@ -33,7 +33,7 @@ ADD = "UPDATE held SET balance = balance + $1 WHERE id = $2"
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with running_cluster(
-        tmp_path / "cluster", nodes=NODES, shards=SHARDS, replicas=REPLICAS, restart_s=None
+        tmp_path / "cluster", DEFAULT_ELECTION_TIMEOUT, nodes=NODES, shards=SHARDS, replicas=REPLICAS, restart_s=None
     ) as started:
         yield started
 

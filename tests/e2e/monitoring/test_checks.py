@@ -30,10 +30,8 @@ DOWN_S = 14.0
 MAX_MEMORY_MB = 90
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
-with_each_broker = pytest.mark.parametrize("observer", ["folder", long("redis")], indirect=True)
 
-
-@pytest.fixture(scope="module", params=["folder"])
+@pytest.fixture(scope="module", params=["folder", long("redis")])
 def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HealthObserver]:
     data_dir = DataDir(tmp_path_factory.mktemp(request.param) / "cluster")
     with contextlib.ExitStack() as stack:
@@ -69,7 +67,6 @@ def test_a_server_that_hangs_is_reported(observer, module, scheme):
     eventually(lambda: observer.state() == "ok")
 
 
-@with_each_broker
 def test_a_killed_node_is_shown_and_its_return_too(observer):
     observer.receiver.match = {"check": "node_answers", "subject": "n2"}  # an earlier test's events may still arrive
     observer.receiver.statuses = [503]  # the first notification fails and is retried
@@ -86,7 +83,6 @@ def test_a_killed_node_is_shown_and_its_return_too(observer):
 
 
 @pytest.mark.long
-@with_each_broker
 def test_checks_go_on_after_the_worker_was_killed(observer):
     killed_at, killed = now(), observer.pid_of("worker")
     os.kill(killed, signal.SIGKILL)
@@ -96,7 +92,6 @@ def test_checks_go_on_after_the_worker_was_killed(observer):
 
 
 @pytest.mark.long
-@with_each_broker
 def test_checks_go_on_after_beat_was_killed(observer):
     killed_at, killed = now(), observer.pid_of("beat")
     os.kill(killed, signal.SIGKILL)
@@ -107,7 +102,6 @@ def test_checks_go_on_after_beat_was_killed(observer):
 
 
 @pytest.mark.long
-@with_each_broker
 def test_runs_that_waited_too_long_are_dropped(observer):
     worker = observer.pid_of("worker")
     eventually(lambda: try_pause(worker, observer.data_dir))
@@ -162,7 +156,6 @@ def test_the_webhook_gets_a_failed_self_check_and_a_later_good_one(observer):
     assert [subject["subject"] for subject in found["subjects"]] == sorted(WORKLOADS)
 
 
-@with_each_broker
 def test_worker_and_beat_use_little_memory(observer):
     for program in ("worker", "beat"):
         pss_mb = psutil.Process(observer.pid_of(program)).memory_full_info().pss / 1024 / 1000

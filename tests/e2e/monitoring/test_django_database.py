@@ -97,7 +97,7 @@ def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_pat
     env = environment(data_dir, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
     prepare(env)
     with open_read_txn(data_dir) if kind == "sqlite" else nullcontext():
-        command = [sys.executable, "-c", WRITER, "20" if kind == "sqlite" else "8"]
+        command = [sys.executable, "-c", WRITER, "20"]
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         writers = [subprocess.Popen(command, env=env, **output) for _ in range(4)]
         printed = [writer.communicate()[0].decode() for writer in writers]
@@ -221,8 +221,6 @@ def test_the_monitoring_tests_also_pass_on_postgresql(url):
         "-q",
         "-p",
         "no:cacheprovider",
-        "-m",
-        "not long",
         *(f"--ignore={ROOT}/tests/monitoring/{name}" for name in WITHOUT_DATABASE),
         *tests,
     ]

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support import bank
 from tests.support.clocks import ClockedCluster, faketime_environment, set_clock
-from tests.support.cluster import serving
+from tests.support.cluster import LONG_ELECTION_TIMEOUT, serving
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
@@ -26,7 +26,7 @@ RETRY_FOR_S = 3.0  # long enough for six advances of the watermarks
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClockedCluster]:
-    with serving(ClockedCluster(tmp_path, constants={"watermark_every_ms": 500})) as cluster:
+    with serving(ClockedCluster(tmp_path, constants={"watermark_every_ms": 500, **LONG_ELECTION_TIMEOUT})) as cluster:
         with cluster.client() as client:
             bank.create(client, cluster.shards)
         yield cluster

@@ -14,7 +14,7 @@ import pytest
 
 from nodes.sql.keys import shard_of_slot, shard_slot
 from tests.e2e.recovery import strace
-from tests.support.cluster import ROOT, LocalCluster
+from tests.support.cluster import LONG_ELECTION_TIMEOUT, ROOT, LocalCluster
 from tests.support.mutants import copy_with
 from txstore.client import Cluster
 from txstore.protocol.requests import Reply
@@ -52,7 +52,7 @@ def key_pairs(shards: int) -> tuple[int, int, int]:
 
 def write_under_strace(directory: Path, code: Path) -> list[str]:
     """Writes to one shard and to two, on nodes that run `code`. Returns the durability violations."""
-    cluster = LocalCluster(directory / "cluster", restart_s=None, code=code)
+    cluster = LocalCluster(directory / "cluster", restart_s=None, code=code, constants=LONG_ELECTION_TIMEOUT)
     traces = {node: directory / f"trace-n{node}" for node in cluster.node_ids}
     try:
         for node, prefix in traces.items():

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.support import bank
-from tests.support.cluster import LocalCluster
-from tests.support.waiting import eventually
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.waiting import TIMEOUT_MS, eventually
 from txstore.client import Cluster
 from txstore.errors import NotFound, Unavailable
 
@@ -65,13 +66,23 @@ def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
         client.transfer_leader("s1", 7)
 
 
+def test_a_stall_within_the_election_timeout_causes_no_election(tmp_path: Path) -> None:
+    def epochs() -> dict[str, int]:
+        return {each["group"]: each["epoch"] for each in cluster.complete_status()["groups"]}
+
+    with running_cluster(tmp_path, shards=1, constants={"election_timeout_ms": 2 * TIMEOUT_MS}) as cluster:
+        before = epochs()
+        cluster.pause_for(1, 3.0)  # about twice the longest default
+        assert epochs() == before
+
+
 @pytest.mark.long
 def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, client: Cluster) -> None:
     group, leader = "s1", local_cluster.leader_of("s1")
     down = leader % 3 + 1
     local_cluster.pause(down)
     try:
-        time.sleep(2)  # longer than an election timeout
+        time.sleep(2)  # after this silence, the leader counts the node as down
         with local_cluster.operator(leader) as operator, pytest.raises(Unavailable, match="leader has not changed"):
             operator.transfer_leader(group, down, timeout=4.0)
         increment(client, local_cluster.shards)
