@@ -8,7 +8,8 @@ nodes never have to agree on one connection. Peers and clients share a port and 
   last messages of the previous connection may be interleaved with them.
 - Each connection gets one write per turn of the loop, clients before peers. So an attempt's id (`AttemptStarted`)
   leaves for the client before any peer can act on the attempt.
-- `on_peer_lost` is called once per outage, although both connections usually break.
+- `on_peer_lost` is called once per outage, although both connections usually break. It is called again if messages
+  were still delivered in between, so that it always follows the last message of a dead peer.
 - A peer's identity is authenticated. The node, not the transport, checks its incarnation (`incarnations`).
 *Left out*: reliable delivery. A message to a disconnected peer is dropped, and the state machines retransmit.
 """
@@ -306,7 +307,7 @@ class Transport(ConnectionOwner):
         if peer in self.removed:
             self._notify_removed(connection)
             return
-        connection.deliver_to(self._decode, partial(self._on_peer_message, peer), MAX_NODE_BYTES)
+        connection.deliver_to(self._decode, partial(self._deliver, peer), MAX_NODE_BYTES)
         older = self._incoming.get(peer)
         self._incoming[peer] = connection
         if older is not None and older.secret == connection.secret:
@@ -315,6 +316,10 @@ class Transport(ConnectionOwner):
         self._is_lost[peer] = False
         if peer in self._retry_now:
             self._retry_now[peer].set()  # a peer that dials us is up, so we dial it at once
+
+    def _deliver(self, peer: int, message: Any) -> None:
+        self._is_lost[peer] = False
+        self._on_peer_message(peer, message)
 
     def _report_lost(self, peer: int) -> None:
         if not self._is_lost.get(peer, True):

@@ -17,6 +17,7 @@ from tests.runtime.harness import (
     requests,
     running,
 )
+from tests.support.waiting import eventually_async
 from txstore.protocol.frames import encode_frame
 from txstore.protocol.handshake import CLIENT, NODE
 
@@ -105,6 +106,29 @@ def test_a_lost_peer_is_reported_once_and_reconnects_after_its_restart(run_async
                 await n2.until(lambda node=n2: bool(node.received))  # type: ignore[misc]
             assert (n1.lost, n1.up) == ([2, 2], [2, 2, 2])
             await n2.transport.stop()
+
+    run_async(scenario)
+
+
+def test_a_loss_is_reported_again_after_the_last_message_of_the_dead_peer(run_async: RunAsync) -> None:
+    """Otherwise that message would make a follower wait a whole election timeout for its dead leader."""
+
+    async def scenario() -> None:
+        ports = free_ports(2)
+        n1, dialled = Node(1, ports, {}), Node(2, {2: ports[2]}, {})
+        await dialled.transport.start()
+        await n1.transport.start()
+        incoming = await authenticate(n1, 2)
+        await n1.until(lambda: n1.up == [2])
+        incoming.write(encode_frame(messages.encode([1])))
+        await n1.until(lambda: len(n1.received) == 1)
+        await dialled.transport.stop()
+        await n1.until(lambda: n1.lost == [2])
+        incoming.write(encode_frame(messages.encode([2])))
+        incoming.close()
+        await eventually_async(lambda: not n1.transport.is_active(2))
+        assert (n1.received_from(2), n1.lost) == ([1, 2], [2, 2])
+        await n1.transport.stop()
 
     run_async(scenario)
 
