@@ -26,7 +26,7 @@ from rich.console import Console
 from monitoring.history import backtest, series
 from monitoring.history.baseline import DAY
 from monitoring.promql import Window
-from tests.support.cluster import running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, running_cluster
 from tests.support.load import ACCOUNTS, DEBIT, open_bank, transfer
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -138,7 +138,10 @@ def main() -> None:
     if options.folder.exists():
         parser.error(f"{options.folder} exists already; name a new folder")
     prepare(options.folder.resolve())
-    with running_cluster(options.folder.resolve() / "cluster") as cluster, cluster.client() as client:
+    with (
+        running_cluster(options.folder.resolve() / "cluster", DEFAULT_ELECTION_TIMEOUT) as cluster,
+        cluster.client() as client,
+    ):
         open_bank(client)
         minutes = record(client, options.days * DAY, options.minutes * 60 / (options.days * DAY))
     save(minutes)

@@ -16,7 +16,7 @@ from statistics import median
 
 from monitoring.history import series
 from tests.support.browser import Window, chromium
-from tests.support.cluster import running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, running_cluster
 from tests.support.web import WebServer
 
 NODES, LIMIT_S = 27, 1.0  # so many nodes have 250 series, and 14 days of those are 5 million samples
@@ -60,7 +60,11 @@ def _load_s(window: Window, path: str) -> float:
 def main() -> int:
     paths = [f"/admin/history/?span={span}" for span in ("15m", "1h", "3h", "1d", "7d", "14d")]
     paths.append(f"/admin/history/minute/?at={datetime.now(UTC) - timedelta(days=9):%Y-%m-%dT%H:%M}")
-    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder)) as cluster, chromium() as browser:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        running_cluster(Path(folder), DEFAULT_ELECTION_TIMEOUT) as cluster,
+        chromium() as browser,
+    ):
         web = WebServer(cluster)
         try:
             web.start()

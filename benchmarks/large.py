@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks.processes import is_compiled, tree_pss_mb
 from tests.support import large_transactions
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, running_cluster
 from txstore.client import Cluster, Transaction
 
 INTERVAL_S = 0.05
@@ -92,7 +92,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large")
     parser.add_argument("--rows", type=int, default=1_000_000)
     rows = parser.parse_args().rows
-    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder, "home")) as cluster:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        running_cluster(Path(folder, "home"), DEFAULT_ELECTION_TIMEOUT) as cluster,
+    ):
         print(f"{rows:,} rows, {'compiled' if is_compiled(cluster.processes[1].pid) else 'interpreted'} nodes")
         with cluster.client() as client:
             client.execute(large_transactions.TABLE)

@@ -16,7 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks import processes
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, running_cluster
 from txstore.client import Cluster
 
 CREATE = "CREATE TABLE {} (id BIGINT PRIMARY KEY, a TEXT, b INT DEFAULT 1, d TIMESTAMPTZ DEFAULT now())"
@@ -67,7 +67,10 @@ def main() -> int:
     counts = FEW, parser.parse_args().tables
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
-        clusters = [stack.enter_context(running_cluster(folder / name, restart_s=None)) for name in ("few", "many")]
+        clusters = [
+            stack.enter_context(running_cluster(folder / name, DEFAULT_ELECTION_TIMEOUT, restart_s=None))
+            for name in ("few", "many")
+        ]
         clients = [stack.enter_context(cluster.client(timeout=TIMEOUT_S)) for cluster in clusters]
         for client, count in zip(clients, counts, strict=True):
             fill(client, count)

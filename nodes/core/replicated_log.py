@@ -78,6 +78,11 @@ class Timing:
         return tick % self.heartbeat == 0
 
 
+def timing_for(election_timeout_ms: int) -> Timing:
+    """Returns the default times, with the grace that makes `leader_timeout` this long."""
+    return Timing(grace=election_timeout_ms // TICK_MS - Timing().election_min)
+
+
 MAX_LAG_ENTRIES = 100  # a peer that lags by at most this many entries can take over the leadership at once
 
 

@@ -29,7 +29,16 @@ from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Members, 
 from nodes.core.oracle import TimestampBatcher, TimestampRequest, TimestampResponse
 from nodes.core.paxos.replica import PaxosReplica
 from nodes.core.raft.replica import RaftReplica
-from nodes.core.replicated_log import TICK_MS, LogEffects, LogFactory, LogPosition, NotLeader, ReplicatedLog, Timing
+from nodes.core.replicated_log import (
+    TICK_MS,
+    LogEffects,
+    LogFactory,
+    LogPosition,
+    NotLeader,
+    ReplicatedLog,
+    Timing,
+    timing_for,
+)
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import is_spill
 from nodes.core.txn.participant.state_machine import Shard
@@ -523,8 +532,7 @@ class Driver:
         self.router = Router(initial_members)
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.stores = stores
-        self.loader = ReplicaLoader(self)
-        self._timing = timing or Timing(grace=self.constants.election_timeout_ms // TICK_MS - Timing().election_min)
+        self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
         self.counts: RequestCounters = RequestCounters()

@@ -12,7 +12,8 @@ from contextlib import suppress
 from nodes.core.replicated_log import NotLeader, ReplicatedLog, Timing
 from tests.contract.log_cluster import Envelope, LogCluster, Snapshot
 
-SMALL = Timing(max_batch_bytes=120, max_inflight_bytes=400)  # small limits exercise paging and flow control
+# Small limits exercise paging and flow control.
+SMALL = Timing(grace=8, max_batch_bytes=120, max_inflight_bytes=400)
 
 
 class RandomSchedule:

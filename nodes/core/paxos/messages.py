@@ -35,7 +35,7 @@ class PreVoteRequest(msgspec.Struct, array_like=True, frozen=True, tag=150):
 
 
 class PreVoteResponse(msgspec.Struct, array_like=True, frozen=True, tag=151):
-    """Answers a pre-vote. It is `granted` if the sender has heard no leader within the minimum election timeout, and
+    """Answers a pre-vote. It is `granted` if the sender has heard no leader within the leader timeout, and
     still has all entries that the candidate would ask for in phase 1."""
 
     attempt: int

@@ -717,7 +717,7 @@ class Leader(Role):
 
     *Invariants*: a leader first appends a no-op (case R06), counts replicas only for entries of its own term (R05), and
     only appends to its log. Its own copy counts once it is durable. It steps down if no majority answers within the
-    minimum election timeout (R13, R15). Only a round that began after a read was requested confirms it (R23). Members
+    leader timeout (R13, R15). Only a round that began after a read was requested confirms it (R23). Members
     change one voter at a time, once the previous change and an entry of this term are chosen (R16). A change takes
     effect when it is appended. See the Raft paper, sections 5.3 and 5.4.2, and the dissertation, sections 3.10, 4, 6.2
     and 6.4.

@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from random import Random
 
-from tests.support.cluster import ROOT, LocalCluster, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, ROOT, LocalCluster, running_cluster
 from tests.support.processes import die_with_parent
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
@@ -123,7 +123,10 @@ def main() -> int:
     parser.add_argument("--pauses", type=int, default=200)
     parser.add_argument("--kills", type=int, default=50)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, running_cluster(Path(folder, "cluster")) as nodes:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        running_cluster(Path(folder, "cluster"), DEFAULT_ELECTION_TIMEOUT) as nodes,
+    ):
         pause_holders(nodes, options.pauses)
         print(f"No holder wrote after any of {options.pauses} pauses.")
         WebServer(nodes).prepare()

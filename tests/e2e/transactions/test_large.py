@@ -100,9 +100,9 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
             txn.commit()  # this would first spill the last step
         assert lost.value.info.outcome == DID_NOT_HAPPEN
         assert totals(other) == LOADED
+    successor = local_cluster.leader_of("s1")
     local_cluster.start(leader)
     assert any(locks.shard == "s1" for locks in client.running().locks), "the undoing takes several seconds"
-    successor = local_cluster.leader_of("s1")
     local_cluster.kill(successor)
     local_cluster.start(successor)
     assert_on_every_node(local_cluster, LOADED)
