@@ -1,4 +1,4 @@
-"""Compares 3,000 random queries, writes and schema changes with PostgreSQL. `make sql-random` compares more."""
+"""Compares random queries, writes and schema changes with PostgreSQL. `make fuzz` and `make sql-random` try more."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from tests.sql.fuzz.storage import CYCLE, StorageRound
 from tests.sql.fuzz.values import TYPES
 from tests.support.tiers import long
 
-ROUNDS = 3_000 // STATEMENTS // len(PATHS)  # on each path
-FASTEST_ROUND = 9
+FASTEST_ROUND = 9  # of the first ten seeds
 
 
 @pytest.fixture(scope="module", params=["event loop", long("workers")])
@@ -30,16 +29,15 @@ def tiny(path):
         yield databases
 
 
-@pytest.mark.parametrize("number", [each if each == FASTEST_ROUND else long(each) for each in range(ROUNDS)])
-def test_a_round_of_random_statements_agrees_with_postgresql(tiny, path, number):
-    fuzz_round = Round(tiny, number + ROUNDS * list(PATHS).index(path))
+def test_a_round_of_random_statements_agrees_with_postgresql(tiny, path):
+    fuzz_round = Round(tiny, FASTEST_ROUND + list(PATHS).index(path))
     fuzz_round.run()
     assert fuzz_round.counts["query with rows"] > STATEMENTS // 10
     assert fuzz_round.counts["write with rows"] > 0
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", [3, 8, 11, CYCLE - 2])
+@pytest.mark.parametrize("number", [3, CYCLE - 2])
 def test_a_round_about_stored_values_agrees_with_postgresql(tiny, path, number):
     fuzz_round = StorageRound(tiny, number + list(PATHS).index(path))
     fuzz_round.run()

@@ -24,7 +24,6 @@ FOLDERS_OF_WORKERS = (
     ("tests/pgwire/", "tests/api/", "tests/client/", "tests/e2e/databases/", "tests/e2e/deployment/"),
     ("tests/sql/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
 )
-GROUPS = ("alone", "background")  # with `--dist loadgroup`, each of these markers has a worker
 BACKGROUND_TIMEOUT_S = 3_600  # the time also runs while a test waits for the CPU
 
 
@@ -61,10 +60,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
     """Adds the implied markers before `-m` selects the tests, and sorts them after pytest-django has."""
     for item in items:
-        for group in filter(item.get_closest_marker, GROUPS):
+        if item.get_closest_marker("alone"):
             item.add_marker("long")
-            item.add_marker(pytest.mark.xdist_group(group))
+            item.add_marker(pytest.mark.xdist_group("alone"))  # with `--dist loadgroup`, one worker begins with them
         if item.get_closest_marker("background"):
+            item.add_marker("long")
             item.add_marker(pytest.mark.timeout(BACKGROUND_TIMEOUT_S))
         if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("fuzz")
