@@ -146,6 +146,15 @@ def test_a_damaged_data_dir_is_refused_with_the_name_of_the_file(data_dir):
             up.options_from({}, data_dir)
 
 
+@pytest.mark.parametrize("line", ["election_timeout_ms = 100", "election_timeout_ms = 5,000", "no_such_constant = 1"])
+def test_a_wrong_constant_is_refused_with_the_name_of_its_file(data_dir, line):
+    create(data_dir).constants_file.write_text("election_timeout_ms = 5000")
+    up.options_from({}, data_dir)
+    data_dir.constants_file.write_text(line)
+    with pytest.raises(DataDirError, match=r"constants\.toml: .* Nothing was started"):
+        up.options_from({}, data_dir)
+
+
 def test_a_second_up_names_the_first(data_dir):
     create(data_dir)
     up.check_not_running(data_dir)

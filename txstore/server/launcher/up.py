@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 import time
+import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
@@ -19,6 +20,9 @@ from typing import TextIO
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
+import msgspec
+
+from nodes.constants import Constants
 from txstore.server.config import environment as secret_files
 from txstore.server.config.data_dir import MAX_NODE, DataDir, DataDirError, Topology, python_path_variables
 from txstore.server.config.environment import SQL_PORT
@@ -69,6 +73,7 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
         engine=environment.get("TXSTORE_ENGINE") or stored.engine,
     )
     _check_topology(topology, stored, data_dir)
+    _check_constants(data_dir)
     options = UpOptions(
         topology=topology,
         web_port=_integer(environment, "TXSTORE_WEB_PORT", 8000, 1, MAX_PORT),
@@ -136,6 +141,15 @@ def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> 
             f"TXSTORE_REPLICAS is {topology.replicas}, but there are only {topology.nodes} nodes (TXSTORE_NODES)"
             " and no node holds two replicas of a group."
         )
+
+
+def _check_constants(data_dir: DataDir) -> None:
+    """The nodes would refuse a wrong one at each of their starts, and say so only in their logs."""
+    try:
+        if data_dir.constants_file.exists():
+            msgspec.convert(tomllib.loads(data_dir.constants_file.read_text()), Constants)
+    except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+        raise DataDirError(f"{data_dir.constants_file}: {error}. Nothing was started: correct this file.") from error
 
 
 def check_ports(options: UpOptions) -> None:
