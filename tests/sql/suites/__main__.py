@@ -46,9 +46,10 @@ def tally(name: str, outcomes: Iterator[Outcome]) -> Counter[str]:
     return counts
 
 
-def _named_like_the_store(address: str) -> Database:
+def _like_the_store(address: str) -> Database:
     with psycopg.connect(address, autocommit=True) as connection:
         connection.execute("CREATE DATABASE txstore")
+        connection.execute("ALTER DATABASE txstore SET default_transaction_isolation = serializable")
     return Database(f"{address} dbname=txstore")
 
 
@@ -68,8 +69,8 @@ def main() -> int:
         serve_sql(Path(tempfile.mkdtemp(prefix="txstore-suites-")), **shape) as server,
         server.cluster.client() as client,
     ):
-        databases = Database(make_conninfo(**server.options()), client), _named_like_the_store(shadow)
-        untouched = _named_like_the_store(control)
+        databases = Database(make_conninfo(**server.options()), client), _like_the_store(shadow)
+        untouched = _like_the_store(control)
         for name in arguments.names:
             if (spec := folder / "isolation" / "specs" / f"{name}.spec").exists():
                 permutations += tally(name, isolation.run(spec, *databases, arguments.permutations))

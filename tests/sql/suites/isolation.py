@@ -1,6 +1,6 @@
 """Runs the permutations of a file of the isolation suite on the store and on PostgreSQL.
 
-The store is always serializable and its readers take locks, so other steps wait or fail than in PostgreSQL. If the
+Both default to SERIALIZABLE, but the store's readers take locks, so other steps wait or fail than in PostgreSQL. If the
 answers differ, PostgreSQL therefore runs the store's transactions one after the other, in each order that real time
 allows. One order must give all of the store's answers and its final rows. A transaction that has lost a conflict is
 left out, and its permutation is counted separately.
