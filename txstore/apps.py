@@ -35,7 +35,7 @@ class ServerConfig(AppConfig):
     verbose_name = "Txstore"
 
     def ready(self) -> None:
-        gc.freeze()  # what is loaded by now stays, and scanning it would cost each command a sixth of its time
+        gc.freeze()  # what is loaded by now stays, so later collections need not scan it
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

@@ -6,6 +6,7 @@ Django's database holds only users, sessions and monitoring data. The store is r
 
 from __future__ import annotations
 
+import gc
 import os
 
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
@@ -17,6 +18,8 @@ from txstore.server.config.api_settings import SPECTACULAR_SETTINGS as SPECTACUL
 from txstore.server.config.data_dir import PROJECT, TEMPLATES, DataDir
 from txstore.server.config.environment import web_limits, with_secret_files
 from txstore.server.config.theme import UNFOLD as UNFOLD
+
+gc.set_threshold(20_000)  # with the default of 700, collections take a fifth of the time that Django needs to start
 
 DATA_DIR = DataDir.from_env()
 environment.validate_addresses(DATA_DIR.nodes_at)
