@@ -97,7 +97,7 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 test: packages check
 	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long" $(ARGS)
 
-# Long tests wait more, so four workers take their files as they come. pytest exits with 5 if ARGS select no test of one part.
+# In the first part, the workers take files as they come. pytest exits with 5 if ARGS select no test of one part.
 test-long: packages compiled
 	@sh txstore/bootstrap.sh packages debootstrap
 	$(PYTEST) -n 4 --dist loadfile -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \

@@ -21,7 +21,7 @@ FROM build AS compiled
 RUN apt-get install -y --no-install-recommends gcc python3-dev
 RUN sed '/^# Tests and checks/,$d' requirements.txt >compiling.txt && \
     .venv/bin/python -m ensurepip && \
-    .venv/bin/python -m pip install --no-cache-dir --disable-pip-version-check -r compiling.txt
+    .venv/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check -r compiling.txt
 COPY nodes nodes
 COPY txstore txstore
 RUN .venv/bin/python -m nodes.compile

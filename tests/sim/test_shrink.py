@@ -14,7 +14,7 @@ from tests.sim.shrink import Shrinker
 from tests.sim.simulation import simulate
 from tests.support.mutants import copy_with
 
-BUG = "key-not-asked-before-a-refusal"  # the first seeds find it
+BUG = "evaluated-beside-rows-that-are-not-written"  # its runs fail early, so they are short
 RUNS = 8
 
 

@@ -221,6 +221,8 @@ def test_the_monitoring_tests_also_pass_on_postgresql(url):
         "-q",
         "-p",
         "no:cacheprovider",
+        "-m",
+        "not (long and fuzz)",
         *(f"--ignore={ROOT}/tests/monitoring/{name}" for name in WITHOUT_DATABASE),
         *tests,
     ]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.faults.elections import epochs
 from tests.support import bank
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.waiting import TIMEOUT_MS, eventually
@@ -67,13 +68,10 @@ def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
 
 
 def test_a_stall_within_the_election_timeout_causes_no_election(tmp_path: Path) -> None:
-    def epochs() -> dict[str, int]:
-        return {each["group"]: each["epoch"] for each in cluster.complete_status()["groups"]}
-
     with running_cluster(tmp_path, shards=1, constants={"election_timeout_ms": 2 * TIMEOUT_MS}) as cluster:
-        before = epochs()
+        before = epochs(cluster.complete_status())
         cluster.pause_for(1, 3.0)  # about twice the longest default
-        assert epochs() == before
+        assert epochs(cluster.complete_status()) == before
 
 
 @pytest.mark.long
