@@ -20,6 +20,7 @@ _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I 
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
 
+_QUOTED_NAME = ('"', 'u&"', 'U&"')
 _NO_TIME = "txstore "
 _TEXT, _DATE = "25", "1082"
 _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
@@ -160,7 +161,5 @@ def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> li
 
 def _strings(sql: str) -> list[Token]:
     """Returns each string constant as one token, together with its U&, its further lines and its UESCAPE."""
-    tokens, letters = tokenize(sql), {"u": "u", "&": "&", "uescape": "e"}
-    kinds = "".join(["'" if each.text[-1] in "'$" else letters.get(each.text, " ") for each in tokens])
-    spans = [(tokens[each.start()].start, tokens[each.end() - 1].end) for each in re.finditer("(u&)?'+(e')?", kinds)]
-    return [Token(sql[start:end], start, end) for start, end in spans]
+    spans = [(each[0].start, each[-1].end) for each in text.quoted_parts(tokenize(sql))]
+    return [Token(sql[start:end], start, end) for start, end in spans if not sql.startswith(_QUOTED_NAME, start)]

@@ -42,7 +42,7 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
     RETURN name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
         '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
-        '|quote_all_identifiers|xml.*|password_encryption|role|session_replication_role|txstore\..*)$');
+        '|quote_all_identifiers|xml.*|password_encryption|role|session_replication_role)$');
 
 -- The client's session comes with each statement. It is NULL while PostgreSQL plans, and while rows are filled in.
 CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
@@ -78,8 +78,10 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
     CALL txstore_replace('current_setting(text, bool)', $b$
         IF txstore_session() -> 'settings' -> lower($1) IS NOT NULL THEN
             RETURN txstore_session() -> 'settings' ->> lower($1);
-        ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) OR txstore_real_current_setting($1, $2) IS NULL THEN
+        ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) THEN
             RETURN txstore_real_current_setting($1, $2);
+        ELSIF $1 !~* '^txstore\.' AND txstore_real_current_setting($1, $2) IS NULL THEN
+            RETURN NULL;
         END IF;
         RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/reference/sql.md', $1)$b$);
     CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY SELECT shown.*

@@ -7,6 +7,7 @@ EXPLAIN, SHARD BY, CONCURRENTLY and UNLOGGED.
 from __future__ import annotations
 
 import re
+import sys
 from itertools import accumulate, groupby
 from typing import NamedTuple
 
@@ -21,7 +22,12 @@ NUMBERED, QUESTION_MARKS, NAMED = range(3)
 QUERY, CONSTRAINTS = "query", "constraints"
 
 _IDENTIFIER = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
-_ESCAPE = re.compile(r"\\(?:u?((?![dD][89a-fA-F])[0-9a-fA-F]{4})|(.))")  # of E'…' and of U&'…'
+_E_ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.))", re.S)
+_CONTROLS = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
+_UNICODE_ESCAPE = r"{0}(?:([0-9a-fA-F]{{4}})|\+([0-9a-fA-F]{{6}})|{0})"
+_DOLLAR_TAG = re.compile(r"\$(?:[^\W\d]\w*+)?\$")
+_PREFIXES = {"u": "u", "&": "&", "uescape": "e"}
+_QUOTED = re.compile(r"""u&('+|")(e')?|'+|"|\$""")  # over the kinds of tokens
 _NUMBERED = re.compile(r"\$[0-9]+")
 _UNLOGGED = (["create", "unlogged", "table"], ["create", "unlogged", "sequence"])
 
@@ -82,20 +88,65 @@ def read(sql: str, style: int) -> StatementText:
 def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
     names = {name(bare) for _, bare in _IDENTIFIER.findall(sql) if bare}
-    for token in tokenize(sql) if '"' in sql or "'" in sql else ():
-        spellings = {token.text} if '"' in token.text else set()
-        if token.text[-1] in "'\"" and len(token.text) < LONG_STRING:
-            plain = token.text.replace("''", "'")
-            spellings |= {plain, _ESCAPE.sub(_unescaped, plain)}
-        for spelling in spellings:
-            names.update(name(f'"{quoted}"') for quoted, _ in _IDENTIFIER.findall(spelling) if quoted)
-            if spelling[-1] == "'":  # within a string, even a name such as a-b needs no quotes
-                names.update(name(part) for part in spelling.partition("'")[2][:-1].strip().split(".")[-2:] if part)
+    tokens = tokenize(sql) if '"' in sql or "'" in sql or _DOLLAR_TAG.search(sql) else []
+    for token in (each for each in tokens if '"' in each.text):
+        names.update(name(f'"{quoted}"') for quoted, _ in _IDENTIFIER.findall(token.text) if quoted)
+    for parts in (each for each in quoted_parts(tokens) if each[-1].end - each[0].start < LONG_STRING):
+        quote, value = _value_of(sql, parts)
+        if quote == '"':
+            names.add(name('"' + value.replace('"', '""') + '"'))
+        else:  # within a string, even a name such as a-b needs no quotes
+            names.update(name(f'"{quoted}"' if quoted else bare) for quoted, bare in _IDENTIFIER.findall(value))
+            names.update(name(part) for part in value.strip().split(".")[-2:] if part)
     return names | {each[1:] for each in names if each.startswith("_")}  # `_x` is the array of the type x
 
 
-def _unescaped(escape: re.Match[str]) -> str:
-    return chr(int(escape[1], 16)) if escape[1] else escape[2]
+def quoted_parts(tokens: list[Token]) -> list[list[Token]]:
+    """Returns the tokens of each string and quoted name, together with its U&, its further lines and its UESCAPE."""
+    kinds = "".join([_kind_of_token(each.text) for each in tokens])
+    return [tokens[found.start() : found.end()] for found in _QUOTED.finditer(kinds)]
+
+
+def _value_of(sql: str, tokens: list[Token]) -> tuple[str, str]:
+    """Returns the quote and the value."""
+    parts, escape = [sql[each.start : each.end] for each in tokens], ""
+    if tokens[0].text == "u":
+        parts, escape = (parts[2:-2], parts[-1][-2]) if tokens[-2].text == "uescape" else (parts[2:], "\\")
+    if (quote := parts[0][-1]) == "$":
+        return quote, parts[0].split("$", 2)[-1].rsplit("$", 2)[0]
+    value = "".join([part.partition(quote)[2][:-1].replace(2 * quote, quote) for part in parts])
+    if parts[0][0] in "eE":
+        return quote, _joined(_E_ESCAPE.sub(_unescaped, value.encode(errors="surrogatepass")))
+    return quote, _without_unicode_escapes(value, escape) if escape else value
+
+
+def _kind_of_token(lexeme: str) -> str:
+    return lexeme[-1] if len(lexeme) > 1 and lexeme[-1] in "'\"$" else _PREFIXES.get(lexeme, " ")
+
+
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    octal, byte, short, long, other = escape.groups()
+    if octal or byte:
+        return bytes([(int(octal, 8) if octal else int(byte, 16)) & 0xFF])
+    return _CONTROLS.get(other, other) if other else _character(short or long).encode(errors="surrogatepass")
+
+
+def _without_unicode_escapes(value: str, escape: str) -> str:
+    pattern = _UNICODE_ESCAPE.format(re.escape(escape))
+    value = re.sub(pattern, lambda found: _character(found[1] or found[2]) if found.lastindex else escape, value)
+    return _joined(value.encode(errors="surrogatepass"))
+
+
+def _character(digits: str | bytes) -> str:
+    return chr(min(int(digits, 16), sys.maxunicode))
+
+
+def _joined(data: bytes) -> str:
+    """Decodes UTF-8 and joins pairs of surrogates. It returns "" for what PostgreSQL will refuse."""
+    try:
+        return data.decode(errors="surrogatepass").encode("utf-16", "surrogatepass").decode("utf-16")
+    except UnicodeError:
+        return ""
 
 
 def with_conflict_target(sql: str, target: str) -> str:

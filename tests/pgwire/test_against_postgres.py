@@ -156,6 +156,7 @@ COPIES = [
     ("t", "", b"4\ta\\tb\\\\N\\101\\x41\n5\t\\N\n\\.\n"),
     ("t", "", b"4\tno end"),
     ("t", "", b"4\n"),
+    ("t", "", b"4\ta\nno number\n"),
     ("t", "", b"4\ta\tb\n"),
     ("t", "", b"4\ta\n1\tduplicate\n"),
     ("t", "", b"4\ta\r\n5\tb\r\n"),

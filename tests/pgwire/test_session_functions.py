@@ -32,6 +32,13 @@ def test_views_and_defaults_see_the_settings_of_the_session(connection: psycopg.
             assert connection.execute(sql).fetchall() == connection.execute(f"SELECT {seen}").fetchall()
 
 
+@pytest.mark.parametrize("name", ["txstore.commit_before_ddl", "txstore.session"])
+def test_a_view_is_refused_a_setting_that_it_cannot_know(connection: psycopg.Connection[Any], name: str) -> None:
+    connection.execute(f"CREATE OR REPLACE VIEW unknown AS SELECT current_setting('{name}', true)")
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match=name):
+        connection.execute("TABLE unknown")
+
+
 def test_the_current_schema_follows_the_search_path(connection: psycopg.Connection[Any]) -> None:
     system, both = "pg_catalog", ["pg_catalog", "public"]
     paths = [

@@ -140,7 +140,18 @@ def test_random_statements_agree_with_postgresql(with_table, seed, offset):
 @pytest.mark.parametrize("shared", ["event loop"], indirect=True)
 @pytest.mark.parametrize(
     ("name", "literal"),
-    [("a'b", """'"a''b"'"""), ("a\\b", r"""E'"a\\b"'"""), ("a-b", "'public.a-b'"), ("aé", r"U&'a\00e9'")],
+    [
+        ("a'b", """'"a''b"'"""),
+        ("a\\b", r"""E'"a\\b"'"""),
+        ("a-b", "'public.a-b'"),
+        ("a-c", "$q$a-c$q$"),
+        ("aé", r"U&'a\00e9'"),
+        ("bé", "U&'b!+0000e9' UESCAPE '!'"),
+        ("cé", r"E'\143\xc3\xa9'"),
+        ("d😀😀", r"E'd\ud83d\ude00\U0001f600'"),
+        ("e\tf", r"""E'"e\tf"'"""),
+        ("lines", "'li'\n'nes'"),
+    ],
 )
 def test_the_first_use_of_a_name_may_be_in_a_string_with_escapes(shared, name, literal):
     assert not shared.ours.query(f'CREATE SEQUENCE "{name}"').error

@@ -4,6 +4,7 @@
 |---|---|---|
 | a new index | adds its entries, each page in a transaction of its own | continue, and maintain the index |
 | a new index without entries, such as GIN | checks that it could hold the rows | continue, and are checked too |
+| VALIDATE CONSTRAINT of a CHECK | checks the rows | continue, and are checked anyway |
 | a new CHECK, NOT NULL or foreign key | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
 | a new unique index that is deferrable or has hashed keys | also copies the rows, and compares them | wait |
@@ -78,7 +79,7 @@ class PassPlanner:
         if copies or keys or may_overflow or self._is_stricter(id):
             checks = [self._check(each, target) for each in keys]
             found.append(TablePass(source, target, indexes if copies else [], checks, copies, names, sequences))
-        if not found and not all(map(diff.old_id, diff.of_kind(INDEX, id))):
+        if not found and (self._validates(id) or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
             found.append(TablePass(source, target, names=names, is_online=True))
         return found
 
@@ -110,6 +111,11 @@ class PassPlanner:
         }
         is_required = any(each.not_null and number not in were_filled for number, each in new.items())
         return is_required or any(each.id not in old_checks for each in diff.after[id].checks)
+
+    def _validates(self, id: str) -> bool:
+        """Returns whether the change validates a CHECK. The rows have passed it once, but it may read the clock."""
+        pending = {each.id for each in self._diff.before[id].checks if not each.is_validated}
+        return any(each.is_validated and each.id in pending for each in self._diff.after[id].checks)
 
     def _names(self, id: str) -> dict[int, str]:
         if self._converts(id) and not self._keeps_texts(id):

@@ -22,3 +22,11 @@ ALTER TABLE t ALTER a TYPE timestamptz USING 'now', ALTER b TYPE timestamptz USI
 SELECT a = b FROM t
 CREATE INDEX ON t (a) WHERE a > 'now'
 CREATE INDEX ON t ((word::date)) -- fails
+-- A row that has passed a CHECK may fail it later.
+CREATE TABLE offers (id int PRIMARY KEY, ends timestamptz)
+ALTER TABLE offers ADD CONSTRAINT running CHECK (ends >= now()) NOT VALID
+INSERT INTO offers VALUES (1, now()), (2, 'infinity')
+SELECT pg_sleep(0.002)
+ALTER TABLE offers VALIDATE CONSTRAINT running -- fails
+DELETE FROM offers WHERE id = 1
+ALTER TABLE offers VALIDATE CONSTRAINT running

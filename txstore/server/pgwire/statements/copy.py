@@ -186,9 +186,7 @@ def _copy_data(format: CopyFormat, start: bytes, rows: list[Row]) -> bytes:
 async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], options: CopyOptions) -> int:
     transactions = session.transactions
     names = f"({', '.join(each.sql for each in targets)})" if targets else ""
-    values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
-    source = f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
-    insert = _parse(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {source}")
+    insert = _parse(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {_converted(targets)}")
     transactions.check_writable(insert)
     if options.freezes and not transactions.current_block().has_changed_schema:
         reason = "the table was not created or truncated in the current subtransaction"
@@ -197,8 +195,8 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     format, count = await _format(session, options, oids), 0
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
     async for batch in _batches(session, format):
-        _check_widths(batch, len(targets), table, count + 1)
         await session.user.check()
+        await _check_widths(transactions, batch, targets, table, count + 1)
         try:
             with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
                 await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_autocommit=False)
@@ -209,11 +207,27 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     return count
 
 
-def _check_widths(batch: list[Row], width: int, table: str, first_line: int) -> None:
+def _converted(targets: list[CopyColumn]) -> str:
+    """Returns a query that converts the rows in its parameter."""
+    values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
+    return f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
+
+
+async def _check_widths(
+    transactions: TransactionManager, batch: list[Row], targets: list[CopyColumn], table: str, first_line: int
+) -> None:
+    """As in PostgreSQL, a wrong value in a short row is reported before the missing ones."""
+    width = len(targets)
     for line, row in enumerate(batch, first_line):
         if len(row) != width and (width or row != [""]):
-            message = "extra data after last expected column" if len(row) > width else "missing data"
-            raise _with_context(sql_error(MALFORMED, message), f"COPY {table}, row {line}")
+            try:
+                if len(row) > width:
+                    raise sql_error(MALFORMED, "extra data after last expected column")
+                query = _parse(f"SELECT count(c) FROM ({_converted(targets[: len(row)])}) AS c")
+                await transactions.evaluate(query, [msgspec.json.encode([row]).decode()])
+                raise sql_error(MALFORMED, f'missing data for column "{targets[len(row)].name}"')
+            except StoreError as error:
+                raise _with_context(error, f"COPY {table}, row {line}") from None
 
 
 def _with_context(error: StoreError, where: str) -> StoreError:
