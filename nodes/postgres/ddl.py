@@ -6,6 +6,7 @@ of existing rows, which it thereby converts, checks and indexes.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -53,6 +54,7 @@ from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
+_NEW_ROW = re.compile(r'new row for relation (".*") violates check constraint (".*")')
 
 
 class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
@@ -277,15 +279,19 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 table, [row + added for row in stored], table_pass.target.sql_name, table_pass.names
             )
             suspending = f"CALL txstore_suspend('{existing_rules}')"
-            connection.run("; ".join(["CALL txstore_disable_fk_checks()", suspending, settings, script]), [data])
+            with _as_existing_rows():
+                connection.run("; ".join(["CALL txstore_disable_fk_checks()", suspending, settings, script]), [data])
         loader.reset_times(connection, self.request.times)
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
-        """Returns the rules that the rows have passed before. A domain that the change names may be new to them."""
+        """Returns the rules that need no new check. A domain that the change names may be new to the rows."""
         mentioned = database.entries.mentioned(identifiers_of(self.request))
         named = [each for each in mentioned if each.kind in (TYPE, DOMAIN)]
         excluded = [each for each in database.with_dependencies(named) if each.kind == DOMAIN]
-        return database.connection.rows(f"SELECT {loader.rules_sql([self.table_pass.source], excluded)}")[0][0]
+        source, names = self.table_pass.source, ", ".join(map(quote_literal, self.table_pass.validated))
+        own = f"conrelid = {quote_literal(source.sql_name)}::regclass AND conname = ANY(ARRAY[{names}]::name[])"
+        rules = f"SELECT unnest({loader.rules_sql([source], excluded)})"
+        return database.connection.rows(f"SELECT ARRAY({rules} EXCEPT SELECT oid FROM pg_constraint WHERE {own})")[0][0]
 
     def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
         """Only the unique indexes validate these rows."""
@@ -319,6 +325,17 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         return GatherResult(
             steps=encoded_steps(context, changed), dependent_reads=dependent_reads, checks=checks, seq_states=states
         )
+
+
+@contextmanager
+def _as_existing_rows() -> Iterator[None]:
+    """PostgreSQL takes the rows that are loaded after the DDL for new ones, and would say so."""
+    try:
+        yield
+    except ConstraintViolation as error:
+        if found := _NEW_ROW.fullmatch(error.info.message):
+            error.info.message = f"check constraint {found[2]} of relation {found[1]} is violated by some row"
+        raise
 
 
 def _is_compared(entry: TableDef) -> bool:

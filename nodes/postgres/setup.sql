@@ -80,7 +80,8 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
             RETURN txstore_session() -> 'settings' ->> lower($1);
         ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) THEN
             RETURN txstore_real_current_setting($1, $2);
-        ELSIF $1 !~* '^txstore\.' AND txstore_real_current_setting($1, $2) IS NULL THEN
+        ELSIF ($1 !~* '^txstore\.' OR txstore_session() -> 'settings' -> 'transaction_isolation' IS NOT NULL)  -- all came
+            AND txstore_real_current_setting($1, $2) IS NULL THEN
             RETURN NULL;
         END IF;
         RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/reference/sql.md', $1)$b$);

@@ -21,10 +21,12 @@ MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
 NUMBERED, QUESTION_MARKS, NAMED = range(3)
 QUERY, CONSTRAINTS = "query", "constraints"
 
-_IDENTIFIER = re.compile(r'"((?:[^"]|"")++)"|([\w$\x80-\U0010ffff]++)')
+_WORD = re.compile(r"[\w$\x80-\U0010ffff]++")
+_QUOTED_NAME = re.compile(r'"((?:[^"]|"")++)"?')
+_ELEMENT_QUOTING = re.compile(r'\\(.)|"', re.S)  # within the text of an array or a record
 _E_ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|u([0-9a-fA-F]{4})|U([0-9a-fA-F]{8})|(.))", re.S)
 _CONTROLS = {b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
-_UNICODE_ESCAPE = r"{0}(?:([0-9a-fA-F]{{4}})|\+([0-9a-fA-F]{{6}})|{0})"
+_UNICODE_ESCAPE = re.compile(r"\0(?:([0-9a-fA-F]{4})|\+([0-9a-fA-F]{6})|\0)")  # NUL stands for the escape character
 _DOLLAR_TAG = re.compile(r"\$(?:[^\W\d]\w*+)?\$")
 _PREFIXES = {"u": "u", "&": "&", "uescape": "e"}
 _QUOTED = re.compile(r"""u&('+|")(e')?|'+|"|\$""")  # over the kinds of tokens
@@ -87,18 +89,23 @@ def read(sql: str, style: int) -> StatementText:
 
 def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
-    names = {name(bare) for _, bare in _IDENTIFIER.findall(sql) if bare}
+    names = set(map(name, _WORD.findall(sql)))
     tokens = tokenize(sql) if '"' in sql or "'" in sql or _DOLLAR_TAG.search(sql) else []
     for token in (each for each in tokens if '"' in each.text):
-        names.update(name(f'"{quoted}"') for quoted, _ in _IDENTIFIER.findall(token.text) if quoted)
+        names.update(_quoted_names(token.text))
     for parts in (each for each in quoted_parts(tokens) if each[-1].end - each[0].start < LONG_STRING):
         quote, value = _value_of(sql, parts)
         if quote == '"':
-            names.add(name('"' + value.replace('"', '""') + '"'))
-        else:  # within a string, even a name such as a-b needs no quotes
-            names.update(name(f'"{quoted}"' if quoted else bare) for quoted, bare in _IDENTIFIER.findall(value))
-            names.update(name(part) for part in value.strip().split(".")[-2:] if part)
+            names.update(_quoted_names('"' + value.replace('"', '""')))
+            continue
+        for spelling in {value, _ELEMENT_QUOTING.sub(r"\1", value)}:
+            paths = spelling.strip().split(".")[-2:]  # within a string, even a name such as a-b needs no quotes
+            names.update(_quoted_names(spelling), map(name, filter(None, [*_WORD.findall(spelling), *paths])))
     return names | {each[1:] for each in names if each.startswith("_")}  # `_x` is the array of the type x
+
+
+def _quoted_names(sql: str) -> list[str]:
+    return [name(f'"{each}"') for each in _QUOTED_NAME.findall(sql)]
 
 
 def quoted_parts(tokens: list[Token]) -> list[list[Token]]:
@@ -132,8 +139,8 @@ def _unescaped(escape: re.Match[bytes]) -> bytes:
 
 
 def _without_unicode_escapes(value: str, escape: str) -> str:
-    pattern = _UNICODE_ESCAPE.format(re.escape(escape))
-    value = re.sub(pattern, lambda found: _character(found[1] or found[2]) if found.lastindex else escape, value)
+    marked = value.replace(escape, "\0")
+    value = _UNICODE_ESCAPE.sub(lambda found: _character(found[1] or found[2]) if found.lastindex else escape, marked)
     return _joined(value.encode(errors="surrogatepass"))
 
 
@@ -285,6 +292,7 @@ def _constraint_names(tokens: list[Token]) -> tuple[str, ...]:
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:
     lexemes = [token.text for token in tokens]
-    if len(lexemes) % 2 == 0 or set(lexemes[1::2]) - {","} or not all(map(_IDENTIFIER.fullmatch, lexemes[::2])):
+    are_names = all(_WORD.fullmatch(each) or _QUOTED_NAME.fullmatch(each) for each in lexemes[::2])
+    if len(lexemes) % 2 == 0 or set(lexemes[1::2]) - {","} or not are_names:
         raise BadRequest("syntax error in a list of names", sqlstate="42601")
     return tuple([name(lexeme) for lexeme in lexemes[::2]])

@@ -157,6 +157,7 @@ COPIES = [
     ("t", "", b"4\tno end"),
     ("t", "", b"4\n"),
     ("t", "", b"4\ta\nno number\n"),
+    ("t", "", b"no number\ta\n5\tb\tc\n"),
     ("t", "", b"4\ta\tb\n"),
     ("t", "", b"4\ta\n1\tduplicate\n"),
     ("t", "", b"4\ta\r\n5\tb\r\n"),

@@ -37,6 +37,7 @@ def test_a_view_is_refused_a_setting_that_it_cannot_know(connection: psycopg.Con
     connection.execute(f"CREATE OR REPLACE VIEW unknown AS SELECT current_setting('{name}', true)")
     with pytest.raises(psycopg.errors.FeatureNotSupported, match=name):
         connection.execute("TABLE unknown")
+    assert connection.execute("SELECT current_setting('txstore.typo', true) || ''").fetchone() == (None,)
 
 
 def test_the_current_schema_follows_the_search_path(connection: psycopg.Connection[Any]) -> None:

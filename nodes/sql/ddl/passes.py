@@ -30,13 +30,15 @@ from nodes.sql.values import types
 from txstore.errors import NotSupported
 
 _USING = re.compile(r"\busing\b", re.I)
+_VALIDATE = re.compile(r"\bvalidate\s+constraint\b", re.I)
 _CHANGES_DEFAULT = re.compile(r"\b(set|drop)\s+default\b", re.I)
+_TOGETHER = "together with a new foreign key or sequence, or with VALIDATE CONSTRAINT: use separate requests"
 
 
 class TablePass(msgspec.Struct, array_like=True):
     """Runs over the rows of `source`, which become those of `target`, and fills `indexes` and perhaps a copy.
 
-    If `names` is None, PostgreSQL runs the DDL on the rows. Otherwise it runs the DDL first, because it would check new
+    If `names` is None, PostgreSQL runs the DDL on the rows. Otherwise it runs the DDL first, because it would check
     foreign keys against missing rows, restart new `sequences`, not notice that rows outgrow its page, or fail to read
     values that become texts; `names` then says where the rows' values go.
     """
@@ -49,6 +51,7 @@ class TablePass(msgspec.Struct, array_like=True):
     names: dict[int, str] | None = None
     sequences: list[TableDef] = []
     is_online: bool = False  # writers continue
+    validated: list[str] = []  # the names of CHECKs that were NOT VALID. The rows have passed them, but time has too
 
 
 class PassPlanner:
@@ -72,16 +75,18 @@ class PassPlanner:
         keys = [each for each in diff.of_kind(FOREIGN_KEY, id) if each in self._new_keys or self._converts(id)]
         sequences = [without_ddl(diff.new[at]) for at in diff.of_kind(SEQUENCE) if copies and at not in diff.before]
         may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
-        names = self._names(id) if self._new_keys or sequences or may_overflow or self._keeps_texts(id) else None
+        checks_keys = self._new_keys or (diff.of_kind(FOREIGN_KEY, id) and any(map(_VALIDATE.search, diff.statements)))
+        names = self._names(id) if checks_keys or sequences or may_overflow or self._keeps_texts(id) else None
         if self._converts(id):
             self._refuse_converted_parents(id)
         found = [TablePass(source, target, indexes, names=names, is_online=True)] if indexes and not copies else []
         if copies or keys or may_overflow or self._is_stricter(id):
             checks = [self._check(each, target) for each in keys]
             found.append(TablePass(source, target, indexes if copies else [], checks, copies, names, sequences))
-        if not found and (self._validates(id) or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
+        validated = self._validated_checks(id)
+        if not found and (validated or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
             found.append(TablePass(source, target, names=names, is_online=True))
-        return found
+        return [msgspec.structs.replace(each, validated=validated) for each in found]
 
     def _converts(self, id: str) -> bool:
         """Returns whether values of existing columns may change."""
@@ -112,20 +117,19 @@ class PassPlanner:
         is_required = any(each.not_null and number not in were_filled for number, each in new.items())
         return is_required or any(each.id not in old_checks for each in diff.after[id].checks)
 
-    def _validates(self, id: str) -> bool:
-        """Returns whether the change validates a CHECK. The rows have passed it once, but it may read the clock."""
-        pending = {each.id for each in self._diff.before[id].checks if not each.is_validated}
-        return any(each.is_validated and each.id in pending for each in self._diff.after[id].checks)
+    def _validated_checks(self, id: str) -> list[str]:
+        valid = {each.id for each in self._diff.after[id].checks if each.is_validated}
+        return [each.name for each in self._diff.before[id].checks if not each.is_validated and each.id in valid]
 
     def _names(self, id: str) -> dict[int, str]:
         if self._converts(id) and not self._keeps_texts(id):
-            raise NotSupported("changing a type together with a new foreign key or sequence: use separate requests")
+            raise NotSupported(f"changing a type {_TOGETHER}")
         (old, new), diff = self._diff.columns(id), self._diff
         if id not in diff.copied:  # the entry knows the value of each new column in the existing rows
             table = diff.new[id]
             return {at: table.columns[at].name for at in table.visible if not table.columns[at].is_generated}
         if new.keys() - old.keys() and any(map(_CHANGES_DEFAULT.search, diff.statements)):
-            raise NotSupported("changing a default together with a new foreign key or sequence: use separate requests")
+            raise NotSupported(f"changing a default {_TOGETHER}")
         positions = zip(old, diff.old[id].visible, strict=True)
         return {at: new[number].name for number, at in positions if number in new and not new[number].is_generated}
 

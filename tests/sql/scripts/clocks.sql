@@ -23,10 +23,16 @@ SELECT a = b FROM t
 CREATE INDEX ON t (a) WHERE a > 'now'
 CREATE INDEX ON t ((word::date)) -- fails
 -- A row that has passed a CHECK may fail it later.
-CREATE TABLE offers (id int PRIMARY KEY, ends timestamptz)
+CREATE TABLE sellers (id int PRIMARY KEY)
+CREATE TABLE offers (id int PRIMARY KEY, ends timestamptz, seller int DEFAULT 1)
 ALTER TABLE offers ADD CONSTRAINT running CHECK (ends >= now()) NOT VALID
+INSERT INTO sellers VALUES (1)
 INSERT INTO offers VALUES (1, now()), (2, 'infinity')
 SELECT pg_sleep(0.002)
 ALTER TABLE offers VALIDATE CONSTRAINT running -- fails
+ALTER TABLE offers VALIDATE CONSTRAINT running, ADD number serial -- fails
+ALTER TABLE offers ADD CONSTRAINT sold FOREIGN KEY (seller) REFERENCES sellers NOT VALID
+ALTER TABLE offers VALIDATE CONSTRAINT running -- fails
+ALTER TABLE offers VALIDATE CONSTRAINT sold, ADD UNIQUE (ends)
 DELETE FROM offers WHERE id = 1
-ALTER TABLE offers VALIDATE CONSTRAINT running
+ALTER TABLE offers VALIDATE CONSTRAINT running, VALIDATE CONSTRAINT sold

@@ -37,3 +37,9 @@ SELECT nextval('"Odd Name"')
 SELECT nextval('public."Odd Name"'), nextval(E'"Odd Name"')
 CREATE TABLE copied AS SELECT 1 -- refused
 CREATE TABLE other (j JSONB UNIQUE DEFERRABLE) -- refused
+-- Each of these is the first use of its name.
+CREATE TABLE amid_quotes (id int PRIMARY KEY)
+SELECT '"' FROM amid_quotes WHERE '"' <> ''
+CREATE TYPE naming AS (target regclass)
+CREATE TABLE "In a record" (id int PRIMARY KEY)
+SELECT '("\"In a record\"")'::naming::text

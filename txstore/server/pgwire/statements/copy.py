@@ -32,6 +32,7 @@ BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
 MAX_NAME_CHARACTERS = 200
 
 _NO_RETURNING = "COPY of a statement without RETURNING"
+_EXTRA_DATA = "extra data after last expected column"
 _INVALID_OPTIONS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
 _BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
 _NOT_TABLES = {"v": "view", "S": "sequence"}
@@ -216,18 +217,18 @@ def _converted(targets: list[CopyColumn]) -> str:
 async def _check_widths(
     transactions: TransactionManager, batch: list[Row], targets: list[CopyColumn], table: str, first_line: int
 ) -> None:
-    """As in PostgreSQL, a wrong value in a short row is reported before the missing ones."""
+    """As in PostgreSQL, a value that is not of its type is reported first, if it comes before the wrong width."""
     width = len(targets)
-    for line, row in enumerate(batch, first_line):
+    for at, row in enumerate(batch):
         if len(row) != width and (width or row != [""]):
+            is_short = len(row) < width
+            query = _parse(f"SELECT count(c) FROM ({_converted(targets)}) AS c")
             try:
-                if len(row) > width:
-                    raise sql_error(MALFORMED, "extra data after last expected column")
-                query = _parse(f"SELECT count(c) FROM ({_converted(targets[: len(row)])}) AS c")
-                await transactions.evaluate(query, [msgspec.json.encode([row]).decode()])
-                raise sql_error(MALFORMED, f'missing data for column "{targets[len(row)].name}"')
+                await transactions.evaluate(query, [msgspec.json.encode(batch[: at + is_short]).decode()])
             except StoreError as error:
-                raise _with_context(error, f"COPY {table}, row {line}") from None
+                raise _with_context(error, f"COPY {table}, in rows {first_line} to {first_line + at}") from None
+            message = f'missing data for column "{targets[len(row)].name}"' if is_short else _EXTRA_DATA
+            raise _with_context(sql_error(MALFORMED, message), f"COPY {table}, row {first_line + at}")
 
 
 def _with_context(error: StoreError, where: str) -> StoreError:
