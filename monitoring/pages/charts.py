@@ -31,6 +31,7 @@ _PHASE_FROM = {
     "waits for a lock": LOCK,
     "evaluated": LOG,
     "prepared": WAIT,
+    "unprepared": RUN,
     "in doubt": WAIT,
 }
 

@@ -171,6 +171,8 @@ def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:
         position = f"term {step.detail.get('term')}, slot {step.detail.get('slot')}"
         if step.step in ("prepared", "committed"):
             shard["vote"] = f"yes ({position})"
+        elif step.step == "unprepared":
+            shard["vote"] = ""
         elif step.step == "released":
             shard["vote"], shard["end"] = "yes, without an entry: it only read", "released"
         elif step.step in ("turned down", "aborted") and not shard["vote"]:  # later steps only repeat the abort

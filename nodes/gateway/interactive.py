@@ -220,7 +220,7 @@ class InteractiveTxn:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
         elif conditions or self._access.deferred:
-            checking = self._execution(deadline).check(conditions, self._now_us)
+            checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:
             self._commit(deadline)
@@ -245,6 +245,7 @@ class InteractiveTxn:
             last=shards,
             read_only=not self.session.may_have_written,
         )
+        attempt.has_all_votes = self.session.has_all_votes
         attempts.begin(attempt)
 
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:

@@ -22,13 +22,15 @@ from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
-# These changes since the recording are deliberate. `scanned` is optional and comes last, so older data stays readable.
+# These changes since the recording are deliberate. The fields are optional and last, so older data stays readable.
 PLANNED: dict[str, list[str]] = {
     "wire": [],
     "stored": [
         "CommitTxn.rows: ListType.0: ShardRows.scanned is new",
         "OutcomeRecord.rows: ListType.0: ShardRows.scanned is new",
+        "PrepareTxn.is_tentative is new",
         "PrepareTxn.rows: ListType.0: ShardRows.scanned is new",
+        "UnprepareTxn is new",
     ],
 }
 A, B = ("a", int), ("b", int, 0)

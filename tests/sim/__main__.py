@@ -3,8 +3,9 @@
 `python -m tests.sim --seeds N [--first F] [--profile P]` runs many seeds.
 `python -m tests.sim --seed S [--profile P] [--without NUMBERS] [--trace]` runs one, optionally without some events.
 
-The seeds are consecutive, and start at F or 0. A tenth as many that spill are added (spills.py), and a few with the
-profile "shop". Each failure is printed with the command that replays it. The first failure of each invariant is shrunk,
+The seeds are consecutive, and start at F or 0. A tenth as many are added that spill (spills.py), as many with
+deferred checks (shop/traffic.py), and a few with the profile "shop".
+Each failure is printed with the command that replays it. The first failure of each invariant is shrunk,
 and its last steps are charted. A table then shows how often each important branch was reached (coverage.py). With at
 least MIN_COVERAGE_SEEDS seeds and no --profile, a branch that was never reached also counts as a failure.
 """
@@ -22,7 +23,7 @@ from tests.sim.failure import explain
 from tests.sim.faults import PROFILES
 from tests.sim.report import Report
 from tests.sim.schedule import parse_event_ids
-from tests.sim.shop.traffic import BUSY_SEEDS
+from tests.sim.shop.traffic import BUSY_SEEDS, NOTE_SEEDS
 from tests.sim.shrink import MAX_RUNS
 from tests.sim.simulation import simulate
 from tests.sim.tracing.chart import chart
@@ -41,7 +42,8 @@ def _run_seed(task: tuple[int, str]) -> Report:
 def seeds_from(first: int, count: int, profile: str = "") -> list[int]:
     plain = range(first, first + count)
     shop = [] if profile else [BUSY_SEEDS[seed] for seed in plain[::SHOP_EVERY]]
-    return list(dict.fromkeys([*plain, *spills.SEEDS[first : first + count // 10], *shop]))
+    tenth = slice(first, first + count // 10)
+    return list(dict.fromkeys([*plain, *spills.SEEDS[tenth], *NOTE_SEEDS[tenth], *shop]))
 
 
 def _replay(arguments: argparse.Namespace) -> int:

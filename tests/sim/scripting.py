@@ -129,5 +129,10 @@ class SqlTransaction:
         response = self.response()
         assert not isinstance(response, StoreError), response
 
+    def blocked_commit(self) -> None:
+        self._send(COMMIT)
+        self._simulation.cluster.run(SECOND // 2)
+        assert not self.responses
+
     def commit(self) -> None:
         self.call(COMMIT)

@@ -1,20 +1,78 @@
-"""A long transaction keeps only the deferred checks that are still due, so its statements do not get slower.
+"""Deferred checks travel with the prepare (decision 016). A long transaction keeps only those that are still due.
 
 tests/sql/scripts/conflicts.sql compares the outcomes of such checks with PostgreSQL's.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
 from itertools import count
 from typing import Any
 
+import pytest
+
+from nodes.sql import keys
 from tests.sim.env.timeline import MS
+from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from txstore.errors import StoreError
-from txstore.protocol.messages import ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
-from txstore.protocol.requests import Statement
+from txstore.protocol.messages import COMMIT, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.requests import Reply, Statement
+
+LOCK = "SELECT FROM parents WHERE id = {} FOR UPDATE".format
+
+
+class Family(SqlClient):
+    """The parents `one` and `two` are on different shards. `writer` has given a child to each, and `other` is idle."""
+
+    def __init__(self) -> None:
+        super().__init__(Simulation(7, "calm"))
+        shards = {keys.shard_of_slot(keys.shard_slot(["INT"], [id]), self.driver.shards): id for id in range(1, 10)}
+        self.one, self.two, *_ = shards.values()
+        self.query("CREATE TABLE parents (id INT PRIMARY KEY)")
+        self.query("CREATE TABLE children (id INT PRIMARY KEY REFERENCES parents DEFERRABLE INITIALLY DEFERRED)")
+        self.query(f"INSERT INTO parents VALUES ({self.one}), ({self.two})")
+        drivers = self.simulation.cluster.drivers()
+        self.writer, self.other = (SqlTransaction(self.simulation, each) for each in drivers[:2])
+        self.writer.rows(f"INSERT INTO children VALUES ({self.one}), ({self.two})")
+
+    def children(self) -> int:
+        reply = self.query("SELECT count(*) FROM children")
+        assert isinstance(reply, Reply), reply
+        return reply.results[0].rows[0][0]
+
+
+@pytest.fixture
+def family() -> Iterator[Family]:
+    family = Family()
+    with closing(family.simulation.cluster):
+        yield family
+
+
+def test_a_missing_parent_fails_the_commit(family: Family) -> None:
+    family.writer.rows("INSERT INTO children VALUES (99)")
+    response = family.call(family.writer.id, COMMIT)
+    assert isinstance(response, StoreError), response
+    assert (response.info.sqlstate, family.children()) == ("23503", 0)
+
+
+def test_a_commit_that_waits_for_a_parent_holds_up_no_snapshot(family: Family) -> None:
+    family.other.rows(LOCK(family.two))
+    family.writer.blocked_commit()
+    assert family.children() == 0
+    family.other.commit()
+    assert isinstance(family.writer.response(), Reply)
+    assert family.children() == 2
+
+
+def test_a_commit_that_waits_for_one_parent_gives_way_at_the_other(family: Family) -> None:
+    family.other.rows(LOCK(family.two))
+    family.writer.blocked_commit()
+    family.other.rows(LOCK(family.one))
+    family.other.commit()
+    assert isinstance(family.writer.response(), Reply)
 
 
 def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() -> None:

@@ -17,7 +17,7 @@ FENCED = "fenced"  # the reason of an abort that a fence caused
 
 class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
     """Promises that any leader of this shard can commit the transaction, which consists of its spills and then
-    `images`. `locks` are (table, key, mode number)."""
+    `images`. `locks` are (table, key, mode number). If it `is_tentative`, UnprepareTxn may follow."""
 
     txn: bytes
     priority: bytes
@@ -27,6 +27,13 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
     rows: list[ShardRows]
     min_commit_ts: int
     ddl: Ddl | None = None
+    is_tentative: bool = False
+
+
+class UnprepareTxn(msgspec.Struct, array_like=True, tag=52):
+    """Takes a tentative PrepareTxn back without an outcome, because the gateway has sent another step."""
+
+    txn: bytes
 
 
 class CommitTxn(msgspec.Struct, array_like=True, tag=41):
@@ -112,7 +119,7 @@ class ReserveTimestamps(msgspec.Struct, array_like=True, tag=46):
     until: int
 
 
-ShardEntry = PrepareTxn | CommitTxn | EndTxn | AbortTxn | AdvanceWatermarks | Spill | UndoSpill
+ShardEntry = PrepareTxn | UnprepareTxn | CommitTxn | EndTxn | AbortTxn | AdvanceWatermarks | Spill | UndoSpill
 
 
 class ExpireDecisions(msgspec.Struct, array_like=True, tag=48):

@@ -55,6 +55,8 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
 
     The steps of one `statement` have the same number. Two empty steps `restart` it after a deadlock.
     A transaction `is_interactive` if a client holds it open. The server cannot retry it, so it is never wounded.
+
+    A step that `prepares` waits for no lock, and is answered when its tentative PrepareTxn is applied.
     """
 
     txn: bytes
@@ -71,6 +73,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     statement: int = 0
     restart: int = 0
     is_interactive: bool = False
+    prepares: bool = False
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):
@@ -84,7 +87,8 @@ class Voted(msgspec.Struct, array_like=True, tag=2):
 
 class StepResponse(msgspec.Struct, array_like=True, tag=24):
     """Answers a `step` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
-    >= 0 reports a stale plan. `incarnation` identifies this incarnation of the transaction by this leader."""
+    >= 0 reports a stale plan. `incarnation` identifies this incarnation of the transaction by this leader.
+    `is_prepared` is a vote, which counts until the gateway sends another step."""
 
     txn: bytes
     shard: str
@@ -93,6 +97,7 @@ class StepResponse(msgspec.Struct, array_like=True, tag=24):
     rows: list[ShardRows]
     error: ErrorInfo | None = None
     version: int = -1
+    is_prepared: bool = False
 
 
 class Finished(msgspec.Struct, array_like=True, tag=3):
@@ -281,6 +286,7 @@ class GiveWay(msgspec.Struct, array_like=True, tag=234):
 
 
 RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")  # only the gateway sees this error
+WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares has met a lock")  # likewise
 
 
 class UpdatePriority(msgspec.Struct, array_like=True, tag=27):

@@ -25,6 +25,7 @@ ARRIVED = "arrived"  # its Execute arrived
 LOCK_WAIT = "waits for a lock"
 EVALUATED = "evaluated"
 PREPARED = "prepared"  # its PrepareTxn is applied: this is the vote
+UNPREPARED = "unprepared"  # its UnprepareTxn is applied, so its deferred checks can run in steps
 IN_DOUBT = "in doubt"  # it is prepared and has no outcome, so the shard asks for one
 ENDED = "ended"  # its EndTxn is applied, which writes its rows and releases its locks
 COMMITTED = "committed"  # its CommitTxn is applied, which decides a one-shard transaction
@@ -52,6 +53,7 @@ DETAILS: dict[str, tuple[str, ...]] = {
     LOCK_WAIT: ("behind",),
     EVALUATED: ("changed_rows", "error"),
     PREPARED: ("epoch", "slot"),
+    UNPREPARED: ("epoch", "slot"),
     IN_DOUBT: ("asks",),
     ENDED: ("epoch", "slot", "commit", "commit_ts"),
     COMMITTED: ("epoch", "slot", "commit_ts"),

@@ -118,11 +118,21 @@ class LockingAccess:
         finally:
             self._is_in_statement = False
 
-    async def _step(self, parts: FragmentsByShard, deadline: int, restart: int = 0) -> Rows:
+    async def run_and_prepare(self, reads: FragmentsByShard, deadline: int) -> Rows:
+        """Runs a step that waits for no lock, and tentatively prepares all shards. Unless the commit follows,
+        `unprepare` must."""
+        self.session.begin_statement()
+        return await self._step({shard: [NO_OP] for shard in self.session.shards} | reads, deadline, prepares=True)
+
+    async def unprepare(self, deadline: int) -> None:
+        """Also releases the locks of that step, so that they cause no deadlock while its next try waits."""
+        await self._step({shard: [NO_OP] for shard in self.session.shards}, deadline, RELEASE)
+
+    async def _step(self, parts: FragmentsByShard, deadline: int, restart: int = 0, prepares: bool = False) -> Rows:
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
         if self.session.state != DONE:
-            self.session.run(parts, deadline, lambda rows, refusal: response.resolve((rows, refusal)), restart)
+            self.session.run(parts, deadline, lambda *result: response.resolve(result), restart, prepares)
         if self._record is not None:
             self._record.shards = sorted(self.session.shards)
             self._record.add_locks(parts)
@@ -198,6 +208,19 @@ class LockingAccess:
     def _is_deferred(self, check: ConstraintCheck) -> bool:
         default = self._modes.get("", check.timing == DEFERRED)
         return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, default)
+
+
+class PreparingAccess:
+    """Serves one round of reads, which also prepares the transaction."""
+
+    def __init__(self, locking: LockingAccess) -> None:
+        self.has_run = False
+        self._locking = locking
+
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        assert not self.has_run, "a second round would take the votes back"
+        self.has_run = True
+        return await self._locking.run_and_prepare(parts, deadline)
 
 
 class ReadCommittedAccess:

@@ -14,7 +14,13 @@ from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.dispatch.reads import MULTI_ROUND
 from nodes.gateway.execution import explain
-from nodes.gateway.execution.access import LockingAccess, ReadCommittedAccess, ShardAccess, SnapshotAccess
+from nodes.gateway.execution.access import (
+    LockingAccess,
+    PreparingAccess,
+    ReadCommittedAccess,
+    ShardAccess,
+    SnapshotAccess,
+)
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
@@ -145,6 +151,20 @@ class Executor:
         snapshot.is_single_statement = not locking.session.shards
         access: ShardAccess = ReadCommittedAccess(snapshot, locking) if locking.session.shards else snapshot
         return await Executor(self._gateway, access, self._user, self._deadline).run(bounds)
+
+    async def check_and_prepare(self, conditions: list[Statement], now_us: int) -> None:
+        """Works like `check`, but first tries the checks in the round that prepares. If that meets a lock or a problem,
+        it is taken back, and they run again in steps, which can wait and report errors (decision 016)."""
+        access = self._access
+        assert isinstance(access, LockingAccess), "only writes are checked"
+        preparing = PreparingAccess(access)
+        reads = ShardReads(self._gateway.statements, preparing, self._user, self._deadline)
+        with suppress(StalePlan, StoreError):
+            if not conditions and await reads.pass_in_one_round(access.deferred):
+                return
+        if preparing.has_run:
+            await access.unprepare(self._deadline)
+        await self.check(conditions, now_us)
 
     async def check(self, conditions: list[Statement], now_us: int) -> None:
         """Checks the deferred constraints and then the conditions. Raises a StoreError unless it may commit."""

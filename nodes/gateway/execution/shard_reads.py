@@ -12,7 +12,7 @@ from nodes.core.limits import MAX_BYTES, overflow
 from nodes.gateway.execution.access import ShardAccess
 from nodes.gateway.execution.statements import StatementProcessor, decoded
 from nodes.sql.gather import reads, rows
-from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
@@ -216,6 +216,20 @@ class ShardReads:
                 steps += [step] if (step := await self.compute(pending.pop())) is not None else []
             for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
                 pending.append(msgspec.structs.replace(check, found=fetched.packed))
+
+    async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
+        """Returns whether one round has shown that all checks hold. It reads nothing if they are likely to need more.
+        Like `check`, it may raise ConstraintViolation."""
+        is_large = sum([len(each.keys) for each in checks]) >= CHECKED_BYTES
+        if is_large or any(each.reason != NEW_CHILDREN for each in checks):
+            return False
+        steps = [step for step in [await self.compute(each) for each in checks] if step is not None]
+        if any(plan.index is not None for _, plan in steps):
+            return False
+        for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
+            if await self.compute(msgspec.structs.replace(check, found=fetched.packed)) is not None:
+                return False
+        return True
 
 
 class TableScan:

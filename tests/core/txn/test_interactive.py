@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
@@ -160,6 +161,48 @@ def test_a_step_with_another_leaders_incarnation_aborts_the_transaction() -> Non
     assert len(shard.locks) == 0
     shard.receive(prepare(3))
     assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+
+
+def tentatively_prepared() -> ShardReplica:
+    shard = ShardReplica()
+    shard.receive(step(1, update(1, -10)), replace(step(2, select(2)), prepares=True))
+    assert step_results(shard) == [(1, [[]])]
+    shard.apply()
+    (vote,) = shard.host.take_sent(StepResponse)
+    assert (vote.is_prepared, vote.rows[0].rows) == (True, [[2, 200]])
+    return shard
+
+
+def test_a_new_leader_commits_a_tentative_prepare_but_does_not_vote_for_it() -> None:
+    """A duplicate may have prepared it, and the gateway may have seen other rows, from a deposed leader."""
+    successor = tentatively_prepared().restarted()
+    successor.receive(prepare(3))
+    assert [refusal.cause for refusal in successor.host.take_sent(Refused)] == [ENDED]
+    successor.receive(Outcome(TXN, True, 90, "c1"))
+    successor.apply()
+    assert (successor.balance(1), len(successor.locks)) == (90, 0)
+
+
+def test_a_later_step_runs_once_the_tentative_prepare_is_taken_back() -> None:
+    shard = tentatively_prepared()
+    shard.machine.flush()
+    shard.receive(step(3, select(1)), step(3, select(1)))
+    assert step_results(shard) == []
+    shard.apply()
+    assert step_results(shard) == [(3, [[[1, 90]]])]
+    shard.machine.flush()
+    assert list(shard.engine.prepared()) == []
+    commit(shard, 4)
+    assert (shard.balance(1), len(shard.locks)) == (90, 0)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_abort_beside_a_later_step_ends_a_tentative_prepare(order: int) -> None:
+    shard = tentatively_prepared()
+    shard.receive(*[step(3, select(1)), Outcome(TXN, False, 0, "c1")][::order])
+    shard.apply()
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert (shard.balance(1), len(shard.locks)) == (100, 0)
 
 
 def test_a_deposed_leader_answers_not_leader() -> None:

@@ -27,6 +27,7 @@ from nodes.core.txn.entries import (
     ReserveTimestamps,
     Spill,
     UndoSpill,
+    UnprepareTxn,
     decode_coordinator_entry,
     decode_shard_entry,
 )
@@ -83,6 +84,8 @@ class ShardModel:
             self._spill(entry)
         elif isinstance(entry, UndoSpill):
             self._undo_spill(entry)
+        elif isinstance(entry, UnprepareTxn):
+            self._unprepare(entry)
         elif isinstance(entry, AbortTxn) and entry.txn not in self.outcomes and entry.txn not in self.prepared:
             self.outcomes[entry.txn] = (False, 0)
 
@@ -135,6 +138,12 @@ class ShardModel:
             return
         self._check_locks(entry)
         self.prepared[entry.txn] = entry
+
+    def _unprepare(self, entry: UnprepareTxn) -> None:
+        prepared, decided = self.prepared.pop(entry.txn, None), self.model.decisions.get(entry.txn)
+        label = f"{self.group} takes back its vote for {entry.txn.hex()}"
+        require(prepared is None or prepared.is_tentative, "4 atomicity", f"{label}, which was final")
+        require(decided is None or not decided.commit, "4 atomicity", f"{label}, which is committed")
 
     def _commit(self, entry: CommitTxn) -> None:
         if entry.txn in self.outcomes or self._is_late(entry.txn):

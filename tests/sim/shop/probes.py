@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from nodes.core.txn.gateway.attempt import Attempt
+from nodes.core.txn.participant.execution import Participant, StepRunner
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.gathering import GatherExecutor
@@ -21,6 +23,14 @@ _after(EvaluateGathered, "run")(
     lambda self, result, evaluator: _if(result.dependent_reads, "rows read that changes concern")
 )
 _before(Executor, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
+_before(Attempt, "start")(lambda self: _if(self.has_all_votes, "constraint checked by the prepare"))
+_before(Participant, "wait")(lambda self, active: _if(active.prepares, "tentative prepare met a lock"))
+_before(StepRunner, "on_unprepared")(lambda self, txn: iter(["tentative prepare taken back"]))
+_before(Participant, "__init__")(
+    lambda self, state, host: _if(
+        any(each.is_tentative for each in state.prepared.values()), "tentative prepare found by a new leader"
+    )
+)
 _before(BackfillPage, "run")(
     lambda self, _: iter(["page of a table copied" if self.table_pass.copies else "page of an index filled"])
 )

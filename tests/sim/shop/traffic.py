@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 SEEDS = range(2, 1 << 62, 3)  # these have a shop beside the faults of their profile, in which many requests fail
 BUSY_SEEDS = range(1_000_000_000, 1 << 62)  # these have the profile "shop", with few faults and many more requests
+NOTE_SEEDS = range(2_000, BUSY_SEEDS[0], 4)  # these add many interactive transactions with deferred checks
 OWNERS, ORDERS, STOCK, KINDS = 4, 6, 8, 30
 MAILS = "abcde"
-PAGE_ROWS = 2
+PAGE_ROWS, NOTE_CLIENTS = 2, 60
 INDEXES = (["UNIQUE", "stock_once"], ["UNIQUE", "stock_once"], *(["", f"stock_{number}"] for number in range(6)))
 
 Step = tuple[str, list[Any]]
@@ -126,13 +127,25 @@ class ShopClient(SessionClient):
         return ShopMix(self.rng).step()
 
 
+class NoteClient(SessionClient):
+    """Adds notes, while others remove their orders and bring them back."""
+
+    def _step(self) -> Step:
+        rng, order = self.rng, self.rng.randrange(ORDERS + 1)
+        note: Step = ("note", [rng.randrange(20, 999), order])
+        return rng.choices((note, ("remove", ["orders", order]), ("order", [order, 0])), (8, 2, 1))[0]
+
+    def _large_step(self, number: int) -> Step:
+        return self._step()
+
+
 class Shop:
     """Runs the shop beside the bank, in some runs."""
 
     def __init__(self, simulation: Simulation, seed: int) -> None:
         self.simulation = simulation
         self.rng = simulation.schedule.rng
-        self.is_enabled = seed in SEEDS or simulation.profile == "shop"
+        self.is_enabled = seed in SEEDS or seed in NOTE_SEEDS or simulation.profile == "shop"
 
     @contextmanager
     def small_pages(self) -> Iterator[None]:
@@ -154,7 +167,9 @@ class Shop:
             for steps in ShopMix(rng).draw():
                 at(burst + rng.randint(0, spread * MS), "request of the shop", partial(self._request, steps))
             if rng.random() < 0.2:
-                at(max(0, burst - 20 * MS), "interactive transaction of the shop", self._begin)
+                at(max(0, burst - 20 * MS), "interactive transaction of the shop", partial(self._begin, ShopClient))
+        for _ in range(NOTE_CLIENTS if self.simulation.seed in NOTE_SEEDS else 0):
+            at(rng.randint(0, FAULT_PHASE), "interactive transaction with notes", partial(self._begin, NoteClient))
 
     def _request(self, steps: Steps) -> None:
         simulation, rng = self.simulation, self.rng
@@ -169,8 +184,8 @@ class Shop:
         elif not (reads_rows and simulation.historical.maybe_submit(steps)):
             simulation.submit_any(steps)
 
-    def _begin(self) -> None:
-        client = ShopClient(self.simulation, random.Random(self.rng.getrandbits(64)), 100 + self.rng.randrange(900))
+    def _begin(self, kind: type[SessionClient]) -> None:
+        client = kind(self.simulation, random.Random(self.rng.getrandbits(64)), 100 + self.rng.randrange(900))
         self.simulation.sessions.clients.append(client)
         client.begin()
 

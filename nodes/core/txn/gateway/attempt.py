@@ -149,6 +149,7 @@ class Attempt:
     later, a Refused (`expect_rows` across shards), a KeyBinding (the commit group is then a coordinator group even for
     one shard), or None. An interactive transaction passes its final step for each shard in `last`, and `read_only` if
     it never wrote. If it `orders_errors`, a statement that fails on several shards gets the error of the first part.
+    If it `has_all_votes`, a step has prepared every shard (session.py).
     """
 
     def __init__(
@@ -178,7 +179,7 @@ class Attempt:
             shard: _ShardRequest(fragments, last.get(shard, FinalStep())) for shard, fragments in parts.items()
         }
         self._finish = COMMIT if self.commit_group in parts else CONFIRM if read_only else PREPARE
-        self.orders_errors = False
+        self.orders_errors = self.has_all_votes = False
         self._failures: dict[str, Refused] = {}  # of shards whose error counts once the earlier parts have voted
         self._seen_ts = 0
         self._decide_sent_to = 0
@@ -189,7 +190,10 @@ class Attempt:
 
     def start(self) -> None:
         for shard in self._pending_shards():
-            self._send_execute(shard)
+            if self.has_all_votes:
+                self.on_voted(Voted(self.txn, shard, [], wrote=True))
+            else:
+                self._send_execute(shard)
 
     def _pending_shards(self) -> list[str]:
         """Returns the shards whose answers are needed next."""

@@ -6,6 +6,7 @@
 
 A step sends one message to each shard that its statements touch, and resends it until it is answered. Each message
 names the last step that the shard must keep, so a step that failed on any shard leaves no changes on the others.
+If a step `prepares` all shards and no other one follows, the Attempt only has to ask for the decision.
 
 *Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
 After DONE, the session sends only the abort. A commit is sent by its Attempt.
@@ -70,7 +71,7 @@ class TxnSession:
         self.statement_shards: dict[str, None] = {}  # those that the current statement has asked
         self.blocked_at = ""  # the shard whose wait has last made a step give way
         self._restart = 0
-        self._is_giving_way = False
+        self._prepares = self._is_giving_way = False
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
         self.shards: dict[str, ShardSteps] = {}
         self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
@@ -87,12 +88,19 @@ class TxnSession:
         self.statement += 1
         self.statement_shards = {}
 
-    def run(self, parts: dict[str, list[Fragment]], deadline: int, callback: StepCallback, restart: int = 0) -> None:
+    def run(
+        self,
+        parts: dict[str, list[Fragment]],
+        deadline: int,
+        callback: StepCallback,
+        restart: int = 0,
+        prepares: bool = False,
+    ) -> None:
         """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a
         failed answer. The step's changes are discarded unless the caller then calls `keep`. See also Execute."""
         assert self.state == OPEN, "the session must be open, with no step running"
         self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
-        self._restart = restart
+        self._restart, self._prepares = restart, prepares
         self._is_giving_way = False
         for shard, fragments in parts.items():
             self.statement_shards[shard] = None
@@ -213,12 +221,17 @@ class TxnSession:
             self.statement,
             self._restart,
             self.is_interactive,
+            self._prepares,
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now
         self._sender.trace_event(trace_events.SENT, self.txn, shard, progress.sent_to)
 
     # -- ending
+
+    @property
+    def has_all_votes(self) -> bool:
+        return all(each.response is not None and each.response.is_prepared for each in self.shards.values())
 
     def roll_back(self) -> None:
         """Aborts on all shards. This is final, because no commit was or will be proposed for the id."""

@@ -26,7 +26,7 @@ from nodes.core.host import GATEWAY, Host
 from nodes.core.locks import LockTable, Resource, X
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import trace_events
-from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, encode
+from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, UnprepareTxn, encode
 from nodes.core.txn.messages import (
     AWAIT,
     BUSY,
@@ -43,6 +43,7 @@ from nodes.core.txn.messages import (
     STALE,
     TIMED_OUT,
     TXN_TOO_OLD,
+    WOULD_WAIT,
     WOUNDED,
     Execute,
     Finished,
@@ -173,7 +174,8 @@ class Participant:
         """Answers from an existing record of this id, and returns whether there was one."""
         txn = message.txn
         if (prepared := self.state.prepared.get(txn)) is not None:
-            self.send(message.gateway, self._vote(prepared))
+            answer = self.interactive.state_lost(txn) if prepared.is_tentative else self._vote(prepared)
+            self.send(message.gateway, answer)
             return True
         outcome = self.state.outcome(txn)
         if outcome is not None:
@@ -204,6 +206,9 @@ class Participant:
             self._granted.extend(self.locks.unreserve(active.priority))
 
     def wait(self, active: ActiveTxn) -> None:
+        if active.prepares:  # other shards may have prepared, which holds up their snapshots
+            self._fail_wait(active, WOULD_WAIT)
+            return
         active.start_waiting(self.host.now)
         self.host.trace_event(trace_events.LOCK_WAIT, active.txn, self.locks.blocker_of(active.txn))
         self._wound_for(active.txn)
@@ -310,10 +315,10 @@ class Participant:
 
     def finish(self, active: ActiveTxn) -> None:
         active.min_commit_ts = self.max_seen_ts
-        if active.finish == KEEP_OPEN:
-            self.interactive.done(active)
-        elif active.finish == PREPARE:
+        if active.finish == PREPARE or active.prepares:
             self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
+        elif active.finish == KEEP_OPEN:
+            self.interactive.done(active)
         elif active.images or active.ddl is not None:
             active.transition(TIMESTAMPING)
             self.host.timestamp(lambda ts: self._on_timestamp(active, ts))
@@ -417,9 +422,12 @@ class Participant:
         if entry.txn not in self.state.prepared:
             self.complete(active, self._ended(entry.txn))
             return None
-        active.transition(DONE)
         del self.active[entry.txn]
-        self.send(active.gateway, self._vote(entry))
+        if entry.is_tentative:
+            self.interactive.on_prepared(active)
+        else:
+            active.transition(DONE)
+            self.send(active.gateway, self._vote(entry))
         return active.early_outcome
 
     def on_committed(self, entry: CommitTxn) -> None:
@@ -635,6 +643,10 @@ class StepRunner:
     changes, although the locks stay. A duplicate of the last step gets the same answer again. Images that are too
     many for memory are spilled to the store between two steps (spilling.py).
 
+    A step with the deferred checks of a commit also `prepares`, but only tentatively. If the gateway sends a further
+    step instead of an outcome, UnprepareTxn takes that back first (decision 016). Only the answer to that step is a
+    vote, because the gateway must have seen its rows. So the record itself answers no duplicate.
+
     *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
     leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
     images are lost. Errors are reported only after a read index. Until a transaction is prepared, the shard may abort
@@ -666,6 +678,8 @@ class StepRunner:
         self._last_incarnation = participant.state.epoch << 32
         self._participant = participant
         self._host = participant.host
+        self._tentative: dict[bytes, ActiveTxn] = {}  # these are prepared, and so not among the participant's `active`
+        self._unpreparing: dict[bytes, Execute] = {}  # each step waits for its UnprepareTxn
 
     def next_incarnation(self) -> int:
         """Returns an incarnation number that is unique, on this or any other leader."""
@@ -678,16 +692,18 @@ class StepRunner:
 
     def on_step(self, message: Execute) -> None:
         participant = self._participant
-        active = participant.active.get(message.txn)
+        active = participant.active.get(message.txn) or self._tentative.get(message.txn)
         if active is None:
             self._open(message)
         elif message.step <= active.step:
             if message.step == active.step and active.last_response is not None:
                 participant.send(active.gateway, active.last_response)
+        elif message.txn in self._tentative:
+            self._unprepare(message)
         elif message.incarnation != active.incarnation or (
             message.base_step and message.base_step not in active.write_sets
         ):
-            participant.drop(active, self._state_lost(message.txn))
+            participant.drop(active, self.state_lost(message.txn))
             participant.run()
         elif active.state == IDLE:
             self._run_step(active, message)
@@ -702,9 +718,9 @@ class StepRunner:
         ):
             self._participant.open(message)
         else:
-            self._participant.send(message.gateway, self._state_lost(message.txn))
+            self._participant.send(message.gateway, self.state_lost(message.txn))
 
-    def _state_lost(self, txn: bytes) -> Refused:
+    def state_lost(self, txn: bytes) -> Refused:
         return self._ended(txn, f"its state at {self._host.group} is gone because the leader changed")
 
     def _run_step(self, active: ActiveTxn, message: Execute) -> None:
@@ -728,11 +744,33 @@ class StepRunner:
             active.rows, active.images = [], list(active.staged)
             self._participant.finish(active)
 
+    # -- tentative prepares
+
+    def on_prepared(self, active: ActiveTxn) -> None:
+        self._tentative[active.txn] = active
+        self.done(active)
+
+    def _unprepare(self, message: Execute) -> None:
+        """Any later step shows that the gateway will not use this vote, even if it names another incarnation."""
+        if message.txn not in self._unpreparing:
+            self._unpreparing[message.txn] = message
+            self._participant.end_batcher.propose(encode(UnprepareTxn(message.txn)))
+
+    def on_unprepared(self, txn: bytes) -> None:
+        if (active := self._tentative.pop(txn, None)) is not None:
+            self._participant.active[txn] = active
+        self.on_step(self._unpreparing.pop(txn))
+
+    def on_ended(self, txn: bytes) -> None:
+        self._tentative.pop(txn, None)
+
     # -- the end of a step
 
     def done(self, active: ActiveTxn) -> None:
         active.write_sets[active.step] = WriteSet(self._participant.state.spills_of(active.txn), active.images)
-        self._end_step(active, StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows))
+        response = StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows)
+        response.is_prepared = active.prepares
+        self._end_step(active, response)
 
     def failed(self, active: ActiveTxn, refusal: Refused) -> None:
         """Reports a failed step, which changed nothing, once a read index has confirmed this leadership."""

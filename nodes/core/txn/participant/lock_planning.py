@@ -121,6 +121,7 @@ def _escalated(held: Mapping[Resource, int], required: dict[Resource, int], tabl
 
 def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, int]]) -> PrepareTxn:
     """Returns the entry from which any leader of the shard can commit the transaction."""
-    return PrepareTxn(
-        active.txn, active.priority, active.gateway, active.images, locks, active.rows, active.min_commit_ts, active.ddl
-    )
+    rows = [] if active.prepares else active.rows  # a step's answer has the rows
+    entry = PrepareTxn(active.txn, active.priority, active.gateway, active.images, locks, rows, active.min_commit_ts)
+    entry.ddl, entry.is_tentative = active.ddl, active.prepares
+    return entry

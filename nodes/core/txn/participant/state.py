@@ -4,10 +4,11 @@ Applied entries stay in memory until `flush` writes them in one local transactio
 written once for many entries, and most prepared transactions end before they are written. Lookups check memory first. A
 statement that reads the store flushes first, unless it touches no unwritten row.
 
-*Invariants*: the first CommitTxn, PrepareTxn or AbortTxn for an id counts, and answers all later ones. A prepared id
-ends once. An unknown id below the watermarks has no effect. Each entry advances the applied slot by one, and the engine
-stores that slot atomically with the rows. Reopening the store and applying the later entries gives the same state as
-never restarting. An entry that cannot be applied or written raises `ReplicaStopped`, and this object is then unusable.
+*Invariants*: the first CommitTxn, PrepareTxn or AbortTxn for an id counts, and answers all later ones, unless
+UnprepareTxn takes it back. A prepared id ends once. An unknown id below the watermarks has no effect.
+Each entry advances the applied slot by one, and the engine stores that slot atomically with the rows. Reopening the
+store and applying the later entries gives the same state as never restarting.
+An entry that cannot be applied or written raises `ReplicaStopped`, and this object is then unusable.
 While the store is blocked (`StoreBlocked`), applied entries stay in memory and reads that need a flush are refused.
 """
 
@@ -32,6 +33,7 @@ from nodes.core.txn.entries import (
     ShardEntry,
     Spill,
     UndoSpill,
+    UnprepareTxn,
     decode_outcome,
     decode_outcome_head,
     decode_prepared,
@@ -186,6 +188,8 @@ class ShardState:
             self._on_spill(entry)
         elif isinstance(entry, UndoSpill):
             self._on_undo_spill(entry)
+        elif isinstance(entry, UnprepareTxn):
+            self._remove_prepared(entry.txn)
         else:
             self._on_advance_watermarks(entry)
 
@@ -195,13 +199,17 @@ class ShardState:
         self.prepared[entry.txn] = entry
         self._write_buffer.prepared[entry.txn] = data
 
+    def _remove_prepared(self, txn: bytes) -> PrepareTxn | None:
+        prepared = self.prepared.pop(txn, None)
+        if prepared is not None and self._write_buffer.prepared.pop(txn, None) is None:
+            self._write_buffer.ended.append(txn)
+        return prepared
+
     def _on_end(self, entry: EndTxn) -> None:
-        prepared = self.prepared.pop(entry.txn, None)
+        prepared = self._remove_prepared(entry.txn)
         if prepared is None:
             self._end_unprepared(entry)
             return
-        if self._write_buffer.prepared.pop(entry.txn, None) is None:
-            self._write_buffer.ended.append(entry.txn)
         self._record_outcome(entry.txn, OutcomeRecord(entry.commit, entry.commit_ts))
         if entry.commit:
             self._write_buffer.change(prepared.ddl, prepared.images, prepared.locks, entry.commit_ts)

@@ -22,6 +22,7 @@ from nodes.core.txn.entries import (
     EndTxn,
     PrepareTxn,
     ShardEntry,
+    UnprepareTxn,
     encode,
 )
 from nodes.core.txn.messages import (
@@ -226,6 +227,8 @@ class Shard:
         at = (entry.epoch, entry.slot)
         if isinstance(decoded, PrepareTxn):
             self.host.trace_event(trace_events.PREPARED, decoded.txn, at)
+        elif isinstance(decoded, UnprepareTxn):
+            self.host.trace_event(trace_events.UNPREPARED, decoded.txn, at)
         elif isinstance(decoded, EndTxn):
             self.host.trace_event(trace_events.ENDED, decoded.txn, (*at, decoded.commit, decoded.commit_ts))
         elif isinstance(decoded, CommitTxn):
@@ -240,6 +243,9 @@ class Shard:
             early_outcome = leadership.participant.on_prepared(entry)
             if early_outcome is not None:
                 self._end(leadership, entry.txn, early_outcome, 0)
+        elif isinstance(entry, UnprepareTxn):
+            leadership.resolver.on_ended(entry.txn)
+            leadership.participant.interactive.on_unprepared(entry.txn)
         elif isinstance(entry, EndTxn):
             self._on_end_applied(leadership, entry)
         elif isinstance(entry, CommitTxn):
@@ -248,14 +254,17 @@ class Shard:
         elif isinstance(entry, AbortTxn):
             leadership.participant.on_aborted(entry)
             self._answer_fences(leadership, entry.txn)
-        if isinstance(entry, EndTxn | CommitTxn | AbortTxn):
+        if isinstance(entry, EndTxn | CommitTxn | AbortTxn | UnprepareTxn):
             leadership.snapshots.on_ended(entry.txn)
 
     def _on_end_applied(self, leadership: ShardLeadership, entry: EndTxn) -> None:
         leadership.participant.end_batcher.on_applied(entry.txn)
         leadership.resolver.on_ended(entry.txn)
+        leadership.participant.interactive.on_ended(entry.txn)
         if entry.txn not in leadership.participant.active:
             leadership.participant.release(entry.txn)
+        elif not entry.commit:  # UnprepareTxn came first
+            leadership.participant.on_gateway_abort(entry.txn)
         if entry.commit:
             leadership.participant.max_seen_ts = max(leadership.participant.max_seen_ts, entry.commit_ts)
             self._acknowledge(leadership, entry.txn)
