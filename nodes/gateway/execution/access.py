@@ -132,7 +132,7 @@ class LockingAccess:
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
         if self.session.state != DONE:
-            self.session.run(parts, deadline, lambda *result: response.resolve(result), restart, prepares)
+            self.session.run(parts, deadline, lambda rows, error: response.resolve((rows, error)), restart, prepares)
         if self._record is not None:
             self._record.shards = sorted(self.session.shards)
             self._record.add_locks(parts)

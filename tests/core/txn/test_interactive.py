@@ -196,6 +196,18 @@ def test_a_later_step_runs_once_the_tentative_prepare_is_taken_back() -> None:
     assert (shard.balance(1), len(shard.locks)) == (90, 0)
 
 
+def test_a_step_of_another_incarnation_releases_no_lock_of_a_prepare_in_flight() -> None:
+    """This leader got a duplicate of the first step, and the gateway goes on from the answer of the last leader."""
+    shard, later = ShardReplica(), step(2, select(1), keep=0, incarnation=7)
+    shard.receive(replace(step(1, select(2)), prepares=True), later)
+    shard.apply()
+    assert len(shard.locks) == 1
+    shard.receive(later)
+    shard.apply()
+    assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [ENDED]
+    assert (shard.machine.state.prepared, len(shard.locks)) == ({}, 0)
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_an_abort_beside_a_later_step_ends_a_tentative_prepare(order: int) -> None:
     shard = tentatively_prepared()

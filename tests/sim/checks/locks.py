@@ -197,7 +197,9 @@ class LockMonitor:
     def _check_wounded(self, group: Group, participant: Participant, waiter: Waiter, younger: bytes) -> None:
         count("older waited behind younger")
         active = participant.active.get(younger)
+        pair = (group.group, group.served_epoch, waiter.txn, younger)
         if active is not None and not active.is_woundable:
+            self._seen_at.pop(pair, None)  # it may have been prepared tentatively
             return
         label = f"{group.group}: {waiter.txn.hex()} waits behind the younger {younger.hex()}"
         require(
@@ -205,7 +207,6 @@ class LockMonitor:
         )
         if active is not None or younger not in participant.state.prepared:
             return
-        pair = (group.group, group.served_epoch, waiter.txn, younger)
         since = max(self._wounded.get(pair, 0), self._seen_at.setdefault(pair, group.now))
         require(
             group.now - since <= MAX_WOUND_TICKS, WAITS, f"{label}, which was not wounded for {group.now - since} ticks"

@@ -33,7 +33,9 @@ def is_open(steps: list[TraceStep]) -> bool:
 def is_complete(steps: list[TraceStep]) -> bool:
     """Returns whether the gateway has answered, and every shard that voted has reported its outcome."""
     voted = {step.group or step.detail["group"] for step in _filter(steps, "prepared", "voted", "finished")}
-    return bool(_filter(steps, "answered")) and voted <= {step.group for step in _filter(steps, "ended", "committed")}
+    ends = ("ended", "committed", "turned down") if _filter(steps, "unprepared") else ("ended", "committed")
+    ended = {step.group for step in _filter(steps, *ends)}
+    return bool(_filter(steps, "answered")) and voted <= ended
 
 
 def export(tracer: Tracer, id: str, steps: list[TraceStep], parent: Span) -> None:

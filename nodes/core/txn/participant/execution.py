@@ -688,7 +688,7 @@ class StepRunner:
 
     @property
     def is_any_open(self) -> bool:
-        return any(each.incarnation for each in self._participant.active.values())
+        return bool(self._tentative) or any(each.incarnation for each in self._participant.active.values())
 
     def on_step(self, message: Execute) -> None:
         participant = self._participant
@@ -698,6 +698,8 @@ class StepRunner:
         elif message.step <= active.step:
             if message.step == active.step and active.last_response is not None:
                 participant.send(active.gateway, active.last_response)
+        elif active.state == APPENDED:
+            return  # only its entry may end it, and the gateway sends this step again
         elif message.txn in self._tentative:
             self._unprepare(message)
         elif message.incarnation != active.incarnation or (
@@ -759,6 +761,7 @@ class StepRunner:
     def on_unprepared(self, txn: bytes) -> None:
         if (active := self._tentative.pop(txn, None)) is not None:
             self._participant.active[txn] = active
+        self._participant.row_locker.stop_awaiting(txn)
         self.on_step(self._unpreparing.pop(txn))
 
     def on_ended(self, txn: bytes) -> None:

@@ -95,6 +95,10 @@ class RowLocker:
             written = [resource for resource, mode in self._locks.held_by(txn).items() if COARSE[mode] == X]
             for changed in self._scans.values():
                 changed.update(written)
+        self.stop_awaiting(txn)
+
+    def stop_awaiting(self, txn: bytes) -> None:
+        """Notes that `txn` is not prepared any more."""
         for wait in self._prepared_waits.values():
             wait.prepared.pop(txn, None)
 
