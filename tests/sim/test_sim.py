@@ -16,19 +16,19 @@ from tests.sim import coverage
 from tests.sim.__main__ import MIN_COVERAGE_SEEDS, seeds_from
 from tests.sim.failure import explain
 from tests.sim.faults import CONSENSUS_MESSAGES, MESSAGES, PROFILES, FaultInjector
-from tests.sim.shop.traffic import BUSY_SEEDS
+from tests.sim.shop.traffic import BUSY_SEEDS, NOTE_SEEDS
 from tests.sim.simulation import simulate
 from tests.sim.workloads import spills
 from tests.support.tiers import long
 
 # These reach all branches. After a change to the protocol, the test may need more, and then prints them.
 COVERING_SEEDS = (
-    *range(13), 17, 36, 38, 48, 67, 91, 130, *(spills.SEEDS[at] for at in (0, 1, 5, 6, 13)), BUSY_SEEDS[0],
-    BUSY_SEEDS[50],
+    *range(13), 17, 36, 38, 48, 57, 67, 91, 130, *(spills.SEEDS[at] for at in (0, 1, 5, 6, 13)), BUSY_SEEDS[0],
+    BUSY_SEEDS[50], NOTE_SEEDS[21],
 )  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
 SHORT_PROFILES = ("shop", "mixed", "clocks")
-KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "shop": BUSY_SEEDS}
+KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "notes": NOTE_SEEDS, "shop": BUSY_SEEDS}
 
 
 def test_faults_name_only_messages_and_methods_that_exist() -> None:
@@ -69,7 +69,7 @@ def test_a_run_that_spills_is_sound() -> None:
 
 @pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize(("kind", "count"), [("plain", 20), ("spills", 3), ("shop", 2)])
+@pytest.mark.parametrize(("kind", "count"), [("plain", 20), ("spills", 3), ("notes", 3), ("shop", 2)])
 def test_any_seed_gives_a_sound_history(seed: int, kind: str, count: int) -> None:
     """The seeds are consecutive, because their last digit chooses the profile."""
     first = random.Random(seed).randrange(100_000_000)
