@@ -12,12 +12,15 @@ from typing import Any
 
 import pytest
 
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.gateway.execution.statements import StatementProcessor
 from nodes.sql import keys
 from tests.sim.env.timeline import MS
 from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from txstore.errors import StoreError
+from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
 from txstore.protocol.requests import Reply, Statement
 
@@ -65,6 +68,21 @@ def test_a_commit_that_waits_for_a_parent_holds_up_no_snapshot(family: Family) -
     family.other.commit()
     assert isinstance(family.writer.response(), Reply)
     assert family.children() == 2
+
+
+def test_a_commit_needs_no_worker_while_it_is_prepared(family: Family, monkeypatch: pytest.MonkeyPatch) -> None:
+    family.query("INSERT INTO parents SELECT generate_series(1000, 1599)")
+    family.writer.rows("INSERT INTO children SELECT generate_series(1000, 1599)")
+    in_worker, prepared = StatementProcessor._in_worker, list[bytes]()
+
+    def watched(*arguments: Any) -> Any:
+        shards = [each.machine for each in family.driver.groups.values() if isinstance(each.machine, Shard)]
+        prepared.extend(txn for shard in shards for txn in shard.state.prepared)
+        return in_worker(*arguments)
+
+    monkeypatch.setattr(StatementProcessor, "_in_worker", watched)
+    family.writer.commit()
+    assert family.writer.id not in map(ids.to_text, prepared)
 
 
 def test_a_commit_that_waits_for_one_parent_gives_way_at_the_other(family: Family) -> None:

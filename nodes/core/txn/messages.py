@@ -56,7 +56,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     The steps of one `statement` have the same number. Two empty steps `restart` it after a deadlock.
     A transaction `is_interactive` if a client holds it open. The server cannot retry it, so it is never wounded.
 
-    A step that `prepares` waits for no lock, and is answered when its tentative PrepareTxn is applied.
+    A step that `prepares` waits for no lock or worker. It is answered when its tentative PrepareTxn is applied.
     """
 
     txn: bytes
@@ -286,7 +286,7 @@ class GiveWay(msgspec.Struct, array_like=True, tag=234):
 
 
 RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")  # only the gateway sees this error
-WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares has met a lock")  # likewise
+WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares would have to wait")  # likewise
 
 
 class UpdatePriority(msgspec.Struct, array_like=True, tag=27):

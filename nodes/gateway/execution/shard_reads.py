@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
 
-from nodes.core.limits import MAX_BYTES, overflow
+from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
 from nodes.gateway.execution.access import ShardAccess
-from nodes.gateway.execution.statements import StatementProcessor, decoded
+from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
@@ -21,6 +22,7 @@ from nodes.sql.schema import CATALOG_TABLE, Fragment, Lock, ShardRows, TableDef
 from txstore.errors import SnapshotTooOld, TooLarge
 
 CHECKED_BYTES = 32 << 10  # of keys, in one round
+ONE_ROUND_BYTES = 1 << 10  # of keys, which the event loop can compare with the rows that were found
 SHRINK_FACTOR = 8  # the factor by which a page gets fewer rows, when it had too many bytes
 FIRST_SCAN_ROWS, SCAN_BYTES = 2_000, 4 << 20
 OUT_OF_MEMORY = "53200"
@@ -219,15 +221,15 @@ class ShardReads:
 
     async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
         """Returns whether one round has shown that all checks hold. It reads nothing if they are likely to need more.
-        Like `check`, it may raise ConstraintViolation."""
-        is_large = sum([len(each.keys) for each in checks]) >= CHECKED_BYTES
+        After that round it waits for no worker. It may raise a StoreError."""
+        is_large = sum([len(each.keys) for each in checks]) > ONE_ROUND_BYTES
         if is_large or any(each.reason != NEW_CHILDREN for each in checks):
             return False
         steps = [step for step in [await self.compute(each) for each in checks] if step is not None]
-        if any(plan.index is not None for _, plan in steps):
+        if any(plan.index is not None or not all(map(may_run_inline, plan.parts.values())) for _, plan in steps):
             return False
         for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
-            if await self.compute(msgspec.structs.replace(check, found=fetched.packed)) is not None:
+            if not try_inline(fetched.size, partial(check.holds_with, fetched.packed)):
                 return False
         return True
 

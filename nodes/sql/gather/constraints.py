@@ -80,6 +80,10 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
                 raise self.violation([row[at] for at in detail.columns])
         return None
 
+    def holds_with(self, found: PackedRows) -> bool:
+        """Returns whether these rows end the check. Raises ConstraintViolation."""
+        return msgspec.structs.replace(self, found=found).run() is None
+
     def _find_parents(self, parent: ForeignKeySide, keys: Tuples, columns: tuple[int, ...]) -> ReadPlan:
         """KS keeps only the primary key. Any other key needs the locks on its own unique index, or else S."""
         found = parent.find(msgspec.structs.replace(self.context, row_mode="KS"), keys, projection=columns)

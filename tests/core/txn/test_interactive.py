@@ -17,6 +17,7 @@ from nodes.core.txn.messages import (
     PREPARE,
     STALE,
     TXN_TOO_OLD,
+    WOULD_WAIT,
     WOUNDED,
     Execute,
     InDoubt,
@@ -171,6 +172,14 @@ def tentatively_prepared() -> ShardReplica:
     (vote,) = shard.host.take_sent(StepResponse)
     assert (vote.is_prepared, vote.rows[0].rows) == (True, [[2, 200]])
     return shard
+
+
+def test_a_step_that_prepares_fails_if_it_needs_a_worker() -> None:
+    shard = ShardReplica()
+    shard.receive(replace(step(1, replace(select(2), point=False)), prepares=True))
+    shard.host.answer_confirm()
+    assert [answer.error for answer in shard.host.take_sent(StepResponse)] == [WOULD_WAIT]
+    assert shard.proposals == []
 
 
 def test_a_new_leader_commits_a_tentative_prepare_but_does_not_vote_for_it() -> None:

@@ -545,8 +545,8 @@ class StatementRunner:
         if staged and _reads_other_tables(fragments, staged):  # restoring the images would cost more than the read
             staged, callback = [], partial(_with_images, staged, callback)
         inline = self._try_inline(fragments, staged)
-        if inline is not None:
-            callback(inline)
+        if inline is not None or active.prepares:  # a step that prepares waits for no worker either
+            callback(inline or Evaluation([], [], WOULD_WAIT))
             return
 
         def on_result(evaluation: Evaluation | None, error: StoreError | None) -> None:
