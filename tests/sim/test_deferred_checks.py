@@ -76,8 +76,8 @@ def test_a_commit_needs_no_worker_while_it_is_prepared(family: Family, monkeypat
     in_worker, prepared = StatementProcessor._in_worker, list[bytes]()
 
     def watched(*arguments: Any) -> Any:
-        shards = [each.machine for each in family.driver.groups.values() if isinstance(each.machine, Shard)]
-        prepared.extend(txn for shard in shards for txn in shard.state.prepared)
+        machines = [group.machine for each in family.simulation.cluster.drivers() for group in each.groups.values()]
+        prepared.extend(txn for each in machines if isinstance(each, Shard) for txn in each.state.prepared)
         return in_worker(*arguments)
 
     monkeypatch.setattr(StatementProcessor, "_in_worker", watched)

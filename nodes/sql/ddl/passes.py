@@ -51,7 +51,7 @@ class TablePass(msgspec.Struct, array_like=True):
     names: dict[int, str] | None = None
     sequences: list[TableDef] = []
     is_online: bool = False  # writers continue
-    validated: list[str] = []  # the names of CHECKs that were NOT VALID. The rows have passed them, but time has too
+    validated: list[str] = []  # the names of CHECKs that were NOT VALID, which the pass checks again
 
 
 class PassPlanner:

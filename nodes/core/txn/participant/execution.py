@@ -644,8 +644,8 @@ class StepRunner:
     many for memory are spilled to the store between two steps (spilling.py).
 
     A step with the deferred checks of a commit also `prepares`, but only tentatively. If the gateway sends a further
-    step instead of an outcome, UnprepareTxn takes that back first (decision 016). Only the answer to that step is a
-    vote, because the gateway must have seen its rows. So the record itself answers no duplicate.
+    step instead of an outcome, UnprepareTxn takes that back first (decision 016). Only the answer to the preparing
+    step is a vote, because the gateway must have seen its rows. So a new leader does not vote from the record.
 
     *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
     leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
