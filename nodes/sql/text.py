@@ -93,7 +93,10 @@ def identifiers_in(sql: str) -> set[str]:
     tokens = tokenize(sql) if '"' in sql or "'" in sql or _DOLLAR_TAG.search(sql) else []
     for token in (each for each in tokens if '"' in each.text):
         names.update(_quoted_names(token.text))
-    for parts in (each for each in quoted_parts(tokens) if each[-1].end - each[0].start < LONG_STRING):
+    for parts in quoted_parts(tokens):
+        plain_name = parts[0].text[0] == parts[0].text[-1] == '"'  # has no escapes, and was found above
+        if plain_name or parts[-1].end - parts[0].start >= LONG_STRING:
+            continue
         quote, value = _value_of(sql, parts)
         if quote == '"':
             names.update(_quoted_names('"' + value.replace('"', '""')))
