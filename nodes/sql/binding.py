@@ -41,9 +41,14 @@ LONG_KEY = "long_key"  # marks the error after which an INSERT is planned again,
 _MAX = (1 << 63) - 1
 
 
+@lru_cache(maxsize=128)
+def _column_list(table: TableDef) -> str:
+    return ", ".join([column.sql for column in table.columns])
+
+
 def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     """Returns a subquery for the table as of the timestamp in parameter `?ts_parameter`."""
-    columns, ts = ", ".join([column.sql for column in table.columns]), f"?{ts_parameter}"
+    columns, ts = _column_list(table), f"?{ts_parameter}"
     current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
     history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
     return f"({current} UNION ALL {history})"
@@ -327,7 +332,7 @@ class InsertBinder:
 
 
 def insert_head(table: TableDef) -> str:
-    return f"INSERT INTO {table.physical} ({', '.join([column.sql for column in table.columns])}) VALUES "
+    return f"INSERT INTO {table.physical} ({_column_list(table)}) VALUES "
 
 
 @lru_cache(maxsize=256)

@@ -181,6 +181,10 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     origin: TableOrigin | None = None
     first_id: int = 0
 
+    def __hash__(self) -> int:
+        """Lets a definition be the key of a cache, whatever the defaults of its columns are."""
+        return hash((self.id, self.version))
+
     @property
     def physical(self) -> str:
         """Returns the engine's name for the table of current rows. Old versions are in `physical + "__history"`."""

@@ -207,20 +207,22 @@ def _entries(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[T
 def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
     """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length."""
     depth = len(keys[0])
-    locator = KeyLocator(table, table.primary_key[:depth], depth)
-    is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
-    all_shards = [0] if table.id == CATALOG_TABLE else list(range(1, context.shards + 1))
+    locator, search = KeyLocator(table, table.primary_key[:depth], depth), _Search(context, table, keys, row_filter)
     by_shard: dict[int, Tuples] = {}
-    for key in keys:
-        for shard in [locator.locate(key, context.shards)[1]] if is_routed and all_shards != [0] else all_shards:
-            by_shard.setdefault(shard, []).append(key)
+    if table.id == CATALOG_TABLE:
+        by_shard[0] = keys
+    elif set(table.shard_by) <= set(table.primary_key[:depth]):
+        for key in keys:
+            by_shard.setdefault(locator.locate(key, context.shards)[1], []).append(key)
+    else:
+        by_shard = dict.fromkeys(range(1, context.shards + 1), keys)
     parts: FragmentsByShard = {}
     for shard, shard_keys in by_shard.items():
         name, locks, step = f"s{shard}", _locks(context, table, locator, shard_keys), MAX_VALUES // max(depth, 1)
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
             chunks = [shard_keys[at : at + step] for at in range(0, len(shard_keys), step)]
-            parts[name] = [_fragment(context, table, each, row_filter, after, locks) for each in chunks]
+            parts[name] = [search.fragment(each, after, locks) for each in chunks]
     return parts
 
 
@@ -239,43 +241,74 @@ def _locks(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tup
     )
 
 
-def _fragment(
-    context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter, after: list[Value], locks: list[Lock]
-) -> Fragment:
-    names = [table.columns[at].sql for at in table.primary_key]
-    condition, params = _condition(table, keys, row_filter, after)
-    order = ", ".join([_sort_key(table, each) for each in row_filter.order] if row_filter.after is None else names)
-    tail, mode = f" ORDER BY {order}" if order else "", context.mode
-    row_locks = None if context.wait == WAIT else RowLocks(mode, context.wait, 0)
-    if context.wait == SKIP_LOCKED:
-        head = f"SELECT 1, CAST(json_array({rows.pack_row_sql(table)}) AS BLOB), NULL, {', '.join(names)} FROM "
-        tail += f" LIMIT ?{len(params) + 1} OFFSET ?{len(params) + 2}"
-        params += [row_filter.limit or -1, 0]
-        is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
-        row_locks = RowLocks(
-            mode, SKIP_LOCKED, len(names), -1 if is_page else row_filter.limit or -1, context.peeks, is_page
+class _Search:
+    """Builds the fragments of one search. They differ only in their keys, which are the last values of the condition,
+    so the rest of their text is built once."""
+
+    def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
+        self._statement, self._table = context.statement, table
+        self._names = names = [table.columns[at].sql for at in table.primary_key]
+        self._keyed = names[: len(keys[0])]
+        key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
+        self._conjuncts, self._params = _condition(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
+        order = ", ".join([_sort_key(table, each) for each in row_filter.order] if row_filter.after is None else names)
+        self._tail = f" ORDER BY {order}" if order else ""
+        self._limits: list[Value] = []  # LIMIT and OFFSET, if the shard sets them
+        self._row_locks = None if context.wait == WAIT else RowLocks(context.mode, context.wait, 0)
+        if context.wait == SKIP_LOCKED:
+            packed = f"CAST(json_array({rows.pack_row_sql(table)}) AS BLOB)"
+            self._head = f"SELECT 1, {packed}, NULL, {', '.join(names)} FROM "
+            self._limits = [row_filter.limit or -1, 0]
+            is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
+            wanted = -1 if is_page else row_filter.limit or -1
+            self._row_locks = RowLocks(context.mode, SKIP_LOCKED, len(names), wanted, context.peeks, is_page)
+        else:
+            pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
+            last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
+            packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
+            self._head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
+            limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
+            self._tail += f" LIMIT {limit}))" if limit else "))"
+        self._stops_early = self._row_locks is None and _reads_first_keys(table, row_filter)
+        self._texts: dict[tuple[int, bool], tuple[str, str, tuple[int, int]]] = {}
+
+    def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock]) -> Fragment:
+        params = self._params + [value for key in keys for value in key] + after + self._limits
+        shape = (len(keys), bool(after))
+        if shape not in self._texts:
+            self._texts[shape] = self._text(len(keys), bool(after))
+        sql, snapshot_sql, condition = self._texts[shape]
+        is_narrow = bool(self._keyed) and len(params) <= MAX_KEYS_ON_LOOP
+        return Fragment(
+            self._statement,
+            sql,
+            params,
+            [(self._table.id, self._table.version)],
+            locks,
+            writes=False,
+            snapshot_sql=snapshot_sql,
+            point=is_narrow and len(self._keyed) == len(self._names),
+            rows=self._row_locks,
+            condition=condition,
+            is_narrow=is_narrow or self._stops_early,
         )
-    else:
-        pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
-        last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
-        packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
-        head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
-        limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
-        tail += f" LIMIT {limit}))" if limit else "))"
-    start, is_narrow = len(head) + len(table.physical), len(keys[0]) > 0 and len(params) <= MAX_KEYS_ON_LOOP
-    return Fragment(
-        context.statement,
-        f"{head}{table.physical}{condition}{tail}",
-        params,
-        [(table.id, table.version)],
-        locks,
-        writes=False,
-        snapshot_sql=f"{head}{snapshot_of(table, len(params) + 1)}{condition}{tail}",
-        point=is_narrow and len(keys[0]) == len(names),
-        rows=row_locks,
-        condition=(start, start + len(condition)),
-        is_narrow=is_narrow or (row_locks is None and _reads_first_keys(table, row_filter)),
-    )
+
+    def _text(self, key_count: int, is_resumed: bool) -> tuple[str, str, tuple[int, int]]:
+        """Returns a fragment's `sql`, `snapshot_sql` and `condition`."""
+        conjuncts, count, tail = list(self._conjuncts), len(self._params), self._tail
+        if self._keyed:
+            conjuncts.append(one_of(self._keyed, key_count, count))
+            count += key_count * len(self._keyed)
+        if is_resumed:
+            conjuncts.append(f"({', '.join(self._names)}) > {placeholders(len(self._names), 1, count)}")
+            count += len(self._names)
+        if self._limits:
+            tail += f" LIMIT ?{count + 1} OFFSET ?{count + 2}"
+            count += len(self._limits)
+        where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
+        start = self._head + self._table.physical
+        snapshot_sql = f"{self._head}{snapshot_of(self._table, count + 1)}{where}{tail}"
+        return start + where + tail, snapshot_sql, (len(start), len(start) + len(where))
 
 
 def _reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
@@ -285,29 +318,29 @@ def _reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
     return 0 < row_filter.limit <= MAX_KEYS_ON_LOOP and (table.is_stored_index or not row_filter.conjuncts)
 
 
-def _condition(table: TableDef, keys: Tuples, row_filter: RowFilter, after: list[Value]) -> tuple[str, list[Value]]:
-    """Returns a WHERE clause and its parameters. It leaves out conditions that would need too many."""
-    names = [table.columns[at].sql for at in table.primary_key]
+def _condition(
+    table: TableDef, keyed: list[str], row_filter: RowFilter, max_values: int
+) -> tuple[list[str], list[Value]]:
+    """Returns the conditions besides those on the `keyed` columns, and their parameters. It leaves out conditions that
+    would need too many."""
     conjuncts = [each for each in row_filter.conjuncts if last_parameter(each) <= MAX_VALUES]
-    keyed = names[: len(keys[0])]
     others = [(exprs, tuples) for exprs, tuples in row_filter.equal if not set(exprs) <= set(keyed)]
     others = [(exprs, tuples) for exprs, tuples in others if last_parameter(",".join(exprs)) <= MAX_VALUES]
-    params = _used_values(" ".join([*conjuncts, *(each for exprs, _ in others for each in exprs)]), row_filter.params)
-    for compared, tuples in [(keyed, keys), *others]:
-        if compared and len(params) + len(compared) * len(tuples) <= 3 * MAX_VALUES:
+    params = _used_values(" ".join([*conjuncts, *[each for exprs, _ in others for each in exprs]]), row_filter.params)
+    for compared, tuples in others:
+        if len(params) + len(compared) * len(tuples) <= max_values:
             conjuncts.append(one_of(compared, len(tuples), len(params)))
             params += [value for values in tuples for value in values]
-    if after:
-        conjuncts.append(f"({', '.join(names)}) > {placeholders(len(names), 1, len(params))}")
-        params += after
     if row_filter.last:
         conjuncts.append(_keyset_condition(table, row_filter.order, row_filter.last, len(params)))
         params += row_filter.last
-    return f" WHERE {joined('AND', conjuncts)}" if conjuncts else "", params
+    return conjuncts, params
 
 
 def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
     """Leaves out the values that `sql` does not name, such as a long one that the statement writes."""
+    if "?" not in sql:
+        return []
     named, numbered = set(_PARAMETER.findall(sql)), enumerate(params[: last_parameter(sql)], 1)
     return [value if str(number) in named and not isinstance(value, list) else None for number, value in numbered]
 

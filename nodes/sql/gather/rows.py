@@ -6,6 +6,7 @@ A shard packs all rows of a fragment into one JSON text, so that no event loop h
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from operator import itemgetter
 from typing import Any
 
@@ -24,7 +25,8 @@ _NARROW_ROW_BYTES, _MAX_COUNTED_BYTES = 16, 64 << 10
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 
-def pack_sql(table: TableDef, projection: Sequence[int], max_bytes: int) -> str:
+@lru_cache(maxsize=128)
+def pack_sql(table: TableDef, projection: tuple[int, ...], max_bytes: int) -> str:
     """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `projection` has
     positions, the other columns are NULL, except for the key."""
     columns = {

@@ -115,7 +115,7 @@ def joined(keyword: str, items: Sequence[str]) -> str:
 
 def last_parameter(sql: str) -> int:
     """Returns the highest parameter number in the text. The engine requires exactly that many values."""
-    return max((int(number) for number in _NUMBERED.findall(_QUOTED.sub("", sql))), default=0)
+    return max(map(int, _NUMBERED.findall(_QUOTED.sub("", sql))), default=0) if "?" in sql else 0
 
 
 def shard_sql(sql: str) -> ShardSql:
