@@ -11,8 +11,7 @@ runs it again (nodes/workers).
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from txstore.errors import TooLarge
@@ -37,13 +36,16 @@ class TimeBudget:
         self.clock = clock
         self._deadline = 0.0
 
-    @contextmanager
-    def limited_to(self, milliseconds: float) -> Iterator[None]:
+    def limited_to(self, milliseconds: float) -> TimeBudget:
+        """Starts the budget for a `with` block. A join has a dozen of these, and `contextmanager` would cost more."""
         self.begin(milliseconds)
-        try:
-            yield
-        finally:
-            self.end()
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.end()
 
     def begin(self, milliseconds: float) -> None:
         """Starts the budget. 0 means unlimited."""

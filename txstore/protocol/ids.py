@@ -15,7 +15,6 @@ commit group.
 
 from __future__ import annotations
 
-import base64
 import functools
 import hashlib
 import re
@@ -27,7 +26,9 @@ ID_BYTES = 25
 PRIORITY_BYTES = 20
 TEXT_CHARS = 41
 _TEXT = re.compile("t[a-z2-7]{40}")
-_PAIRS = [first + second for first, second in product("abcdefghijklmnopqrstuvwxyz234567", repeat=2)]  # ten bits each
+_BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
+_PAIRS = [first + second for first, second in product(_BASE32, repeat=2)]  # ten bits each
+_TO_DIGITS = str.maketrans(_BASE32, "0123456789abcdefghijklmnopqrstuv")  # those of `int`
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -153,4 +154,4 @@ def from_text(text: str) -> bytes:
     """Inverts `to_text`. Raises ValueError for malformed text."""
     if not _TEXT.fullmatch(text):
         raise ValueError("a transaction id is 't' and 40 characters of lower-case base32")
-    return base64.b32decode(text[1:].upper())
+    return int(text[1:].translate(_TO_DIGITS), 32).to_bytes(ID_BYTES, "big")

@@ -95,10 +95,8 @@ def timestamptz_to_text(micros: int | None) -> str | None:
     """Formats the time as PostgreSQL does in UTC, without trailing zeros in the fraction."""
     if micros is None or micros in INFINITY_NAMES:
         return INFINITY_NAMES.get(micros or 0)
-    timestamp = to_datetime(micros)
-    text = timestamp.strftime("%H:%M:%S")
-    fraction = f".{timestamp.microsecond:06d}".rstrip("0") if timestamp.microsecond else ""
-    return f"{timestamp.year:04d}-{timestamp.month:02d}-{timestamp.day:02d} {text}{fraction}+00"
+    text = to_datetime(micros).isoformat(" ").removesuffix("+00:00")
+    return f"{text.rstrip('0') if '.' in text else text}+00"
 
 
 def parse(text: str) -> int:
