@@ -129,7 +129,10 @@ def is_transaction_boundary(sql: str) -> bool:
 def is_plain_select(sql: str) -> bool:
     """Returns True only for a SELECT that neither locks rows nor calls a sequence. The client asks this about every
     request, so it does not split the text, and returns False in doubt."""
-    return sql[:6].lower() == "select" and _MAY_WRITE.search(sql) is None
+    if sql[:6].lower() != "select":
+        return False
+    lower = sql.lower()  # the pattern takes thirty times as long as these searches
+    return ("for" not in lower and "val" not in lower) or _MAY_WRITE.search(sql) is None
 
 
 def _first_tokens(sql: str, count: int, skipping: str) -> list[str]:

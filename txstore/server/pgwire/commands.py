@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from sys import getsizeof
 from typing import NamedTuple
@@ -62,7 +63,7 @@ class SqlCommand(NamedTuple):
     @property
     def count(self) -> int:
         """Returns the number of its parameters."""
-        return max([int(placeholder.text[1:]) for placeholder in self.placeholders], default=0)
+        return max([int(placeholder.text[1:]) for placeholder in self.placeholders]) if self.placeholders else 0
 
     @property
     def size(self) -> int:
@@ -72,6 +73,14 @@ class SqlCommand(NamedTuple):
 
     def with_casts(self, casts: Sequence[str]) -> SqlCommand:
         """Gives the parameters these types. "" leaves a type to PostgreSQL."""
+        if not any(casts):
+            return self
+        is_short = len(self.sql) + sum(map(len, casts)) <= CACHED_CHARACTERS and len(casts) < SHORT_TOKENS
+        if is_short and len(self.tokens) + len(self.placeholders) < SHORT_TOKENS and not self.literals:
+            return _cached_casts(self, tuple(casts))
+        return self._add_casts(casts)
+
+    def _add_casts(self, casts: Sequence[str]) -> SqlCommand:
         pieces, shifts, end, length = [], [], 0, 0
         for placeholder in self.placeholders if self.kind != UTILITY else ():
             number = int(placeholder.text[1:])
@@ -97,6 +106,9 @@ class SqlCommand(NamedTuple):
         if start >= end:
             raise sql_error("42601", "syntax error: the query is missing")
         return _command(self.sql, self.tokens[start:end], self.start)
+
+
+_cached_casts = lru_cache(maxsize=CACHED_TEXTS // 4)(SqlCommand._add_casts)
 
 
 def split(text: str) -> tuple[SqlCommand, ...]:

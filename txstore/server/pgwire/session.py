@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 
@@ -10,7 +10,7 @@ from txstore.client.aio import AsyncCluster
 from txstore.errors import NotSupported, StoreError, TooManyRequests
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import Column, Result
+from txstore.protocol.requests import FIRST_TYPE_ID, Column, Result
 from txstore.server.pgwire import commands, notifications, session_functions, session_views
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand
@@ -137,9 +137,10 @@ class SqlSession:
             raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
         return rows
 
-    async def codecs(self, oids: Iterable[int]) -> BinaryCodecs:
+    async def codecs(self, oids: Sequence[int]) -> BinaryCodecs:
         """Returns what converts the values of these types from and to the binary format."""
-        return BinaryCodecs(self.settings.encoding, await self.user_types.with_parts(oids))
+        is_built_in = not oids or max(oids) < FIRST_TYPE_ID
+        return BinaryCodecs(self.settings.encoding, {} if is_built_in else await self.user_types.with_parts(oids))
 
     async def send_part(self, rows: ResultSet, size: int, encode: Callable[[], bytes]) -> None:
         """Encodes `size` bytes of the rows, and sends them. Both forms count for the user until the client reads."""

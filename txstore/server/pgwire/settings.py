@@ -153,6 +153,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     IDEMPOTENCY_KEY: ("", arguments.key),
     COMMITS_BEFORE_DDL: ("off", _boolean),
 }
+_DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
 
 SavedSettings = tuple[dict[str, str], dict[str, str]]
 
@@ -176,6 +177,7 @@ class SessionSettings:
 
     def _on_change(self) -> None:
         self._is_dirty = True
+        self._values = {**self._initial, **self._changed, **self._local}
         self.encoding = encodings.ENCODINGS[self["client_encoding"]]
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
@@ -183,7 +185,7 @@ class SessionSettings:
         self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         timeout_ms = _milliseconds(self["statement_timeout"])
-        is_explicit = any("statement_timeout" in each for each in (self._local, self._changed, self._initial))
+        is_explicit = "statement_timeout" in self._values
         self.statement_timeout_ms = timeout_ms if is_explicit else 0
         self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
         self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MAX_TIMEOUT_MS)
@@ -203,10 +205,9 @@ class SessionSettings:
         return name in _SETTABLE or name in _FIXED or name in self.server_values
 
     def __getitem__(self, name: str) -> str:
-        for values in (self._local, self._changed, self._initial, self.server_values, _FIXED):
-            if name in values:
-                return values[name]
-        return _SETTABLE[name][0]
+        if name in self._values:
+            return self._values[name]
+        return self.server_values[name] if name in self.server_values else _DEFAULTS[name]
 
     def with_all(self, identity: str, is_read_only: bool, isolation: str) -> str:
         """Adds all settings to one of the `identities`."""

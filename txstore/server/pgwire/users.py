@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from typing import Generic, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary, finalize
 
@@ -138,19 +138,29 @@ class UserState:
             self.check_memory_limit(size)
         return self.holding(size)
 
-    @contextmanager
-    def holding(self, size: int) -> Iterator[None]:
+    def holding(self, size: int) -> AbstractContextManager[None]:
         """Holds memory during the block."""
-        self.hold(size)
-        try:
-            yield
-        finally:
-            self.release(size)
+        return _Holding(self, size)
 
     def hold_for(self, holder: object, size: int) -> None:
         """Holds memory for as long as `holder` exists."""
         self.hold(size)
         finalize(holder, self.release, size).atexit = False
+
+
+class _Holding:
+    """Each statement has three such blocks, and `contextmanager` takes three times as long."""
+
+    __slots__ = ("_size", "_user")
+
+    def __init__(self, user: UserState, size: int) -> None:
+        self._user, self._size = user, size
+
+    def __enter__(self) -> None:
+        self._user.memory_bytes += self._size
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._user.memory_bytes -= self._size
 
 
 class MeteredDict(Generic[T]):

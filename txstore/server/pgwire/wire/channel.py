@@ -60,12 +60,14 @@ class FrontendChannel(asyncio.Protocol):
 
     async def next_type(self) -> bytes:
         """Returns the type of the next message, and leaves the message unread."""
-        await self._fill(1)
+        if not self._received:
+            await self._fill(1)
         return bytes(self._received[:1])
 
     async def is_sync_next(self) -> bool:
         """Looks past Flush and Close, which some drivers send in between, but only at what has already arrived."""
-        await self._fill(1)
+        if not self._received:
+            await self._fill(1)
         at = 0
         for _ in _AFTER_COMMIT:
             if (kind := self._received[at : at + 1]) not in (FLUSH, CLOSE) or len(self._received) < at + 5:
@@ -74,26 +76,31 @@ class FrontendChannel(asyncio.Protocol):
         return kind == SYNC
 
     async def next_length(self) -> int:
-        await self._fill(5)
+        if len(self._received) < 5:
+            await self._fill(5)
         return int.from_bytes(self._received[1:5], "big")
 
     async def _body(self, start: int, max_bytes: int) -> bytes:
-        await self._fill(start + 4)
+        if len(self._received) < start + 4:
+            await self._fill(start + 4)
         length = int.from_bytes(self._received[start : start + 4], "big")
         if not 4 <= length <= max_bytes:
             raise FatalError(f"invalid message length {length}: at most {max_bytes} bytes are allowed")
-        await self._fill(start + length)
+        if len(self._received) < start + length:
+            await self._fill(start + length)
         body = bytes(memoryview(self._received)[start + 4 : start + length])
         del self._received[: start + length]
         return body
 
     async def _fill(self, count: int) -> None:
+        """Callers check first whether the bytes are there, as they mostly are, because a coroutine costs more."""
         self._needed_bytes = count
         while len(self._received) < count:
             if self._is_paused and not self.is_closed:
                 self._is_paused = False
                 self._transport.resume_reading()
             await self._wait()
+        self._needed_bytes = 0
 
     async def _wait(self) -> None:
         self.check_termination()

@@ -5,6 +5,7 @@ The source is the chapter "Message Formats" of PostgreSQL's manual.
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 
 from txstore.protocol.requests import Column
 from txstore.server.pgwire.errors import sql_error
@@ -43,7 +44,9 @@ class MessageReader:
 
     def numbers(self, code: str) -> list[int]:
         """Reads a count, and so many numbers of the type that has this `code` in the module struct."""
-        layout = f">{self.count()}{code}"
+        if not (count := self.count()):
+            return []
+        layout = f">{count}{code}"
         return list(struct.unpack(layout, self.take(struct.calcsize(layout))))
 
     def string(self) -> str:
@@ -103,12 +106,15 @@ def row_description(columns: Sequence[Column] | None, formats: Sequence[int], en
     """Returns RowDescription, or NoData for a statement that returns no rows."""
     if columns is None:
         return NO_DATA
-    parts = [len(columns).to_bytes(2, "big")]
-    for column, format in zip(columns, formats, strict=True):
-        oid = types.oid_of(column)
-        details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
-        parts += [strings(column.name, encoding=encoding), details]
-    return framed(b"T", b"".join(parts))
+    fields = [_field(column, format, encoding) for column, format in zip(columns, formats, strict=True)]
+    return framed(b"T", len(columns).to_bytes(2, "big") + b"".join(fields))
+
+
+@lru_cache(maxsize=4_096)
+def _field(column: Column, format: int, encoding: Encoding) -> bytes:
+    oid = types.oid_of(column)
+    details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
+    return strings(column.name, encoding=encoding) + details
 
 
 def cells(values: Cells) -> bytes:
