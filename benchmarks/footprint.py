@@ -1,7 +1,7 @@
 """Measures the idle cost of `up` with the accounts loaded, and how soon `make up` is ready on that data directory.
 
-Memory is the Pss after the idle time. CPU is the sum over the nodes while all health checks run, except for the canary,
-which is a transaction.
+Memory is the Pss after the idle time. CPU is measured twice: for all programs as they are, and then for the nodes
+without the canary, which is a transaction.
 """
 
 from __future__ import annotations
@@ -80,7 +80,8 @@ class LauncherProcess:
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Returns `nodes_mb`, `all_mb`, each program's `mb` (10^6 bytes of Pss), the nodes' `cpu_percent` and `ready_s`."""
+    """Returns `nodes_mb`, `all_mb`, each program's `mb` (10^6 bytes of Pss), `all_cpu_percent`, the nodes'
+    `cpu_percent` and `ready_s`."""
     up = LauncherProcess(directory)
     try:
         up.start([sys.executable, "manage.py", "up"])
@@ -90,6 +91,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         found = up.processes()
         used: dict[str, float] = {name: sum(map(processes.pss_mb, pids)) for name, pids in found.items()}
         nodes = {name for name in used if re.fullmatch(r"n\d+", name)}
+        all_cpu = processes.cpu_percent((pid for pids in found.values() for pid in pids), options.cpu_seconds)
         up.disable_canary()
         time.sleep(min(CANARY_S, options.idle_seconds))
         cpu = processes.cpu_percent((pid for name in nodes for pid in found[name]), options.cpu_seconds)
@@ -102,6 +104,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "nodes_mb": round(sum(used[name] for name in nodes), 1),
         "all_mb": round(sum(used.values()), 1),
         "mb": {name: round(mb, 1) for name, mb in used.items()},
+        "all_cpu_percent": round(all_cpu, 2),
         "cpu_percent": round(cpu, 2),
         "ready_s": round(ready_s, 2),
     }

@@ -52,6 +52,7 @@ LIMIT_TARGETS = (
     LimitTarget("up", "nodes_mb", 300.0, "MB", "Pss of the three nodes with their PostgreSQL, idle"),
     LimitTarget("up", "all_mb", 900.0, "MB", "Pss of all of up, idle"),
     LimitTarget("up", "cpu_percent", 5.0, "% of a core", "CPU of the three nodes, idle"),
+    LimitTarget("up", "all_cpu_percent", 5.0, "% of a core", "CPU of all of up, idle"),
     LimitTarget("up", "ready_s", 12.0, "s", "make up on an installed data directory, until /readyz is 200"),
     LimitTarget("loading", "load_s", 5.0, "s", "loading a CSV file, with three replicas"),
     LimitTarget("loading", "revenue_s", 2.0, "s", "revenue per day over four such files"),

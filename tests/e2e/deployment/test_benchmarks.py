@@ -68,6 +68,7 @@ def test_a_figure_is_evaluated_by_its_worst_round() -> None:
     targets = {(target.subject, target.metric): target.threshold for target in report.LIMIT_TARGETS}
     assert targets == {
         ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
+        ("up", "all_cpu_percent"): 5,
         ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("shop", "latency"): 3, ("shop", "tpcb_failed"): 0,
         ("shop", "mix"): 0.45, ("shop", "select_simple"): 0.15, ("shop", "select_prepared"): 0.15,
         ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
