@@ -12,8 +12,8 @@ TOKEN = re.compile(
     |(?:[\s\0]|--[^\n\r]*+|/\*(?:(?!/\*).)*?\*/|(?:/\*|\{\#).*+)++""",
     re.S | re.X,
 )
-LIST = re.compile(r"\?(?: ?, ?-?\?)++")
-ROWS = re.compile(r"(\([^()]*+\))(?: ?, ?\1)++")
+LIST = re.compile(r"\?(?> ?, ?-?\?)++")
+ROWS = re.compile(r"(\([^()]*+\))(?> ?, ?\1)++")
 
 
 def normalized(sql: str) -> str:

@@ -167,6 +167,7 @@ COPIES = [
     ("t", "(ENCODING 'latin9')", b"4\t\xa4\n"),
     ("t", "(FORMAT csv, ENCODING 'win1252')", b"4,\x81\n"),
     ("t", "(FORMAT csv)", b'4,"never ends\n'),
+    ("t", "(FORMAT csv)", b'4,"\n'),
     ("t", "(FORMAT binary)", b"PGCOPY\n\xff\r\n\0" + bytes(8) + b"\0\2\0\0\0\4\0\0\0\7\xff\xff\xff\xff\xff\xff"),
     ("t", "(FORMAT binary)", b"PGCOPY\n\xff\r\n\0" + bytes(8) + b"\xff\xffmore"),
     ("kids (id, c)", "", b"1\tabcdef\n"),

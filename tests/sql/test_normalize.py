@@ -17,6 +17,7 @@ from nodes.sql.normalize import MAX_CHARACTERS, normalized
         ("SELECT a /* /* */ it's */ || 'secret'", "SELECT a"),
         ("SELECT a {# it's #} || 'secret'", "SELECT a"),
         ("SELECT 1 WHERE id IN (1, -2,3)", "SELECT ? WHERE id IN (?, …)"),
+        ("SELECT 1, 2, a", "SELECT ?, …, a"),
         ("INSERT INTO t VALUES (1, 'a'), (2, 'b'), ($1, $2)", "INSERT INTO t VALUES (?, …), …"),
     ],
 )

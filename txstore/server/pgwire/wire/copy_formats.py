@@ -131,10 +131,10 @@ def _unescaped(found: re.Match[bytes]) -> bytes:
 class CsvFormat(_LineFormat):
     def __init__(self, options: CopyOptions) -> None:
         self._quote, quote = options.quote, re.escape(options.quote)
-        super().__init__(options, ",", "", rf"((?:[^{quote}\r\n]++|{quote}[^{quote}]*+{quote})*+)\r?\n".encode())
+        super().__init__(options, ",", "", rf"((?>[^{quote}\r\n]++|{quote}[^{quote}]*+{quote})*+)\r?\n".encode())
         delimiter = re.escape(self._delimiter)
         self._special = re.compile(rf"[{quote}{delimiter}\r\n]|^\\\.$")
-        self._field = re.compile(rf"((?:[^{quote}{delimiter}]++|{quote}[^{quote}]*+{quote})*+){delimiter}")
+        self._field = re.compile(rf"((?>[^{quote}{delimiter}]++|{quote}[^{quote}]*+{quote})*+){delimiter}")
         self._quoted = re.compile(rf"{quote}((?:[^{quote}]++|{quote}{quote})*+){quote}")
 
     def write(self, row: Row) -> bytes:

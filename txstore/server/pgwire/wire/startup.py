@@ -127,7 +127,7 @@ def _verify_rate_limited(exchange: scram.ScramServer, final: bytes, name: str, a
 def startup_settings(parameters: dict[str, str]) -> dict[str, str]:
     """Returns the settings among the client's parameters, including those in `options`."""
     options = parameters.get("options", "").strip()
-    if not re.fullmatch(f"(?:{_OPTION.pattern})*+", options):
+    if not re.fullmatch(f"(?>{_OPTION.pattern})*+", options):
         raise FatalError("options may only have settings, as in -c name=value", "42601")
     found = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
     found |= {name: value for name, value in parameters.items() if name not in ("user", "database", "options")}

@@ -1,0 +1,18 @@
+"""The rows of COPY do not depend on where the client cuts its data into messages."""
+
+import pytest
+
+from txstore.server.pgwire.wire.copy_formats import CopyOptions, CsvFormat, TextFormat
+from txstore.server.pgwire.wire.encodings import UTF8
+
+ROWS = [["1", "\nb"], ["\r\n", 'a"\n"'], ["2", None], ["\\", "\t,\n"]]
+
+
+@pytest.mark.parametrize(("kind", "name"), [(CsvFormat, "csv"), (TextFormat, "text")])
+def test_data_may_be_cut_anywhere(kind: type[CsvFormat | TextFormat], name: str) -> None:
+    whole = b"".join(map(kind(CopyOptions(UTF8, name)).write, ROWS))
+    for cut in range(len(whole)):
+        reader, data = kind(CopyOptions(UTF8, name)), bytearray(whole[:cut])
+        rows = reader.read(data, is_last=False)
+        data += whole[cut:]
+        assert rows + reader.read(data, is_last=True) == ROWS, whole[:cut]
