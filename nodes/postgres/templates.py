@@ -3,7 +3,8 @@
 A literal becomes a parameter only if all of this holds. Otherwise it stays in the text, and is part of the cache's key.
 
 1. The typed tree shows it as a plain value: it is assigned to a column, is an operand beside a column, is the result of
-   a WHEN, or is the statement's LIMIT or OFFSET. `ORDER BY 1` and type modifiers are no such values.
+   a WHEN, is an array that an INSERT unnests, or is the statement's LIMIT or OFFSET. `ORDER BY 1` and type modifiers
+   are no such values.
 2. Nothing matches its expression against another one, as GROUP BY, ON CONFLICT and the definition of an index do.
 3. PostgreSQL gives the text with parameters the same typed tree, except for these values.
 4. The new plan finds its rows in the same way as the statement's own plan.
@@ -24,7 +25,7 @@ from nodes.postgres.rewriting import with_calls
 from nodes.sql import text, tree
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.planner import INSERT, UPDATE
-from nodes.sql.literals import STRING, SplitText, has_plain_form
+from nodes.sql.literals import INET, STRING, SplitText, has_plain_form
 from nodes.sql.plan import Plan, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Scope, TypedExpr, Untranslatable, shard_sql
@@ -32,15 +33,18 @@ from nodes.sql.pushdown.operators import COMPARISONS
 from nodes.sql.pushdown.planner import RELATION
 from nodes.sql.schema import DOUBLE, NUMERIC, TABLE
 from nodes.sql.tree import Node
-from nodes.sql.values.types import NATIVE
+from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS
 from txstore.protocol.requests import DEFAULT_TIMES
 
-_TYPES = NATIVE | {114: "JSON", 3802: "JSONB"}
+_TYPES = NATIVE | {id: f"{type}[]" for id, type in NATIVE_ARRAYS.items()}
+_TYPES |= {114: "JSON", 3802: "JSONB", 3807: "JSONB[]", 869: INET}
 _IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list
 _POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # so end the names of the fields
-_TYPE_PREFIX = re.compile(r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?) ?\Z", re.I)
+_TYPE_PREFIX = re.compile(
+    r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet|bool|boolean) ?\Z", re.I
+)
 
 
 class _Candidate(NamedTuple):
@@ -110,6 +114,8 @@ class _CandidateFinder:
                 query = item if item[""] == "QUERY" else query
                 yield from self.among(_assigned(item), is_assigned=True)
                 yield from self.among(self._operands(item, query))
+                if item[""] == "RANGETBLFUNCTION" and statement["commandType"] == INSERT:
+                    yield from self.among(self._unnested(item["funcexpr"]))
                 is_matched = any(item.get(clause) for clause in _MATCHING_CLAUSES)
                 skipped = (*_MATCHED_FIELDS, "targetList") if is_matched else _MATCHED_FIELDS
                 pending += [(value, query) for field, value in item.items() if field not in skipped]
@@ -141,12 +147,16 @@ class _CandidateFinder:
 
     def _converted(self, node: Node) -> Node | None:
         """Returns the argument of a cast, or of the calls with which Django ignores case."""
-        argument: Node | None = node["arg"] if node[""] == "RELABELTYPE" else None
+        argument: Node | None = node["arg"] if node[""] in ("RELABELTYPE", "ARRAYCOERCEEXPR") else None
         if node[""] == "FUNCEXPR" and node["args"]:
             is_cast = node["funcformat"] in ("1", _IMPLICIT_CAST)
             if is_cast or self._database.function(node["funcid"]) in ("lower", "upper"):
                 argument = node["args"][0]
         return argument
+
+    def _unnested(self, call: Node) -> list[Node]:
+        """Django's `bulk_create` and `add` send each column as an array."""
+        return call["args"] if call[""] == "FUNCEXPR" and self._database.function(call["funcid"]) == "unnest" else []
 
     def _operands(self, node: Node, query: Node) -> list[Node]:
         if node[""] == "CASEWHEN":
@@ -191,9 +201,12 @@ def _assigned(node: Node) -> list[Node]:
 
 def _translated(database: EmbeddedDatabase, candidate: _Candidate, number: int) -> TypedExpr:
     """Returns the candidate's expression over the parameter with this number. Raises Untranslatable."""
-    scope = Scope(database, None, -1)
-    scope.override = lambda node: TypedExpr(candidate.type, f"?{number}") if node is candidate.node else None
-    return scope.translate(candidate.expression)
+    scope, parameter = Scope(database, None, -1), TypedExpr(candidate.type.removesuffix("[]"), f"?{number}")
+    scope.override = lambda node: parameter if node is candidate.node else None
+    found = scope.element_of(candidate.expression, scope.translate)
+    if found.may_fail and candidate.type.endswith("[]"):
+        raise Untranslatable  # `Template.casts` has only single values
+    return found
 
 
 # -- rules 3 and 4

@@ -12,12 +12,17 @@ from functools import lru_cache
 from itertools import chain, product
 from typing import Any
 
+from msgspec.structs import replace
+
 from nodes.sql import keys
 from nodes.sql.literals import has_plain_form
 from nodes.sql.plan import (
     EXPLAIN_COLUMNS,
+    MAX_INSERTED_ROWS,
     BoundStatement,
+    GatherPlan,
     GatherStatement,
+    InlineInsert,
     InsertPlan,
     KeyRoute,
     MergePlan,
@@ -39,6 +44,7 @@ MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, 
 MAX_KEY_BYTES = 2_000  # such a key fits in an index of PostgreSQL; a longer one only if it can be compressed
 LONG_KEY = "long_key"  # marks the error after which an INSERT is planned again, for PostgreSQL to run it
 _MAX = (1 << 63) - 1
+_NATIVE_ARRAYS = frozenset([f"{name}[]" for name in types.NATIVE.values()])
 
 
 @lru_cache(maxsize=128)
@@ -342,6 +348,18 @@ def placeholders(width: int, rows: int, before: int) -> str:
     return ", ".join([f"({group})" for group in groups])
 
 
+def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
+    """The arrays of an inline INSERT say how many rows it has, and so how many values it draws from each sequence."""
+    inline = plan.inline
+    if not isinstance(inline, InlineInsert) or not inline.arrays:
+        return plan
+    counts = {len(values[at]) if isinstance(values[at], list) else 0 for at in inline.arrays}
+    count = counts.pop()
+    if counts or not 0 < count <= MAX_INSERTED_ROWS or any(list in map(type, values[at]) for at in inline.arrays):
+        return replace(plan, inline=None)
+    return replace(plan, inline=replace(inline, count=count), sequences=[(each, count) for each, _ in plan.sequences])
+
+
 class Binder:
     """Holds a plan together with everything that binding can compute in advance."""
 
@@ -368,7 +386,7 @@ class Binder:
         else:
             bound = BoundStatement(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
         if plan.gathered is not None:
-            bound.gathered = GatherStatement(plan.gathered, values, plan.entries)
+            bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
         bound.zone = plan.times.zone
@@ -386,7 +404,8 @@ class Binder:
                 evaluate(casts.current, values[: casts.values])
         except StoreError:
             return False
-        return True
+        pairs = zip(self.plan.parameters[-count:], values, strict=True)  # an array with a wrong element stays a text
+        return all(isinstance(value, list) for name, value in pairs if name in _NATIVE_ARRAYS)
 
     def describe(self) -> BoundStatement:
         """Returns a read that runs nothing. It waits for the newest catalog, because no shard checks its plan."""

@@ -10,29 +10,32 @@ which gives PostgreSQL's error and its position.
 from __future__ import annotations
 
 import re
+from ipaddress import ip_address
 
 import msgspec
 
 from nodes.sql import schema
-from nodes.sql.values import types
+from nodes.sql.time_budget import LOOP_BUDGET
+from nodes.sql.values import arrays, types
 
-MAX_LITERALS = 1_000
-STRING = "string"
+MAX_LITERALS, MAX_ELEMENTS = 1_000, 200
+STRING, INET = "string", "INET"
 
 # No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
 _PIECE_AND_LITERAL = re.compile(
     r"""((?:[^\w$"'.-]++|"[^"]*+"|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.\w*+|--[^\r\n]*+|(?<=[\w)"])-|-(?![0-9]))*)
-    ((?:'[^']*+')+|[eE]'(?:[^'\\]++|\\.|'')*'|-?[0-9][\w.]*+|.*)""",
+    ((?:'[^']*+')+|[eE]'(?:[^'\\]++|\\.|'')*'|-?[0-9][0-9.]*+e[-+][0-9][\w.]*+|-?[0-9][\w.]*+|.*)""",
     re.S | re.X,
 )
 _STRING = re.compile(r"(?:'[^']*+')+|[eE]'(?:[^'\\]++|\\\\|'')*'")
 _INTEGER = re.compile(r"(?!-0+\Z)-?[0-9]{1,40}")  # a cast of the literal -0 to a float loses the sign
-_DECIMAL = re.compile(r"(?!-[0.]+\Z)-?[0-9]{1,40}(?:\.[0-9]{1,40})?")
+_DECIMAL = re.compile(r"(?!-[0.]+(?:e|\Z))-?[0-9]{1,40}(?:\.[0-9]{1,40})?(?:e[-+][0-9]{1,2})?")
 _DATE, _TIME = "[12][0-9]{3}-[0-9]{2}-[0-9]{2}", r"(?:[01][0-9]|2[0-3]):[0-5][0-9](?::[0-5][0-9](?:\.[0-9]{1,6})?)?"
 # The readers of parameters certainly agree with PostgreSQL about these forms, which are those that drivers write.
 _FORMS = {
     **dict.fromkeys(types.INTEGERS, _INTEGER),
     **dict.fromkeys((schema.NUMERIC, schema.DOUBLE), _DECIMAL),
+    schema.BOOLEAN: re.compile("[tf]"),
     schema.UUID: re.compile("[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){4}[0-9a-fA-F]{8}"),
     schema.BYTEA: re.compile(r"\\x(?:[0-9a-fA-F]{2})*"),
     schema.DATE: re.compile(_DATE),
@@ -79,7 +82,7 @@ def _kind(literal: str) -> str:
     if not _DECIMAL.fullmatch(literal):
         return STRING if _STRING.fullmatch(literal) else ""
     sign = "-" if literal[0] == "-" else ""
-    if "." in literal or not -(1 << 63) <= (number := int(literal)) < 1 << 63:
+    if "." in literal or "e" in literal or not -(1 << 63) <= (number := int(literal)) < 1 << 63:
         return sign + schema.NUMERIC
     return sign + (schema.INT if -(1 << 31) <= number < 1 << 31 else schema.BIGINT)
 
@@ -88,7 +91,26 @@ def has_plain_form(type: str, value: str) -> bool:
     """Returns whether the value means the same as a parameter of this type, unless that type's reader refuses it."""
     if type in _FORMS:
         return _FORMS[type].fullmatch(value) is not None
+    if type.endswith("[]"):
+        return _is_plain_array(type[:-2], value)
+    if type == INET:
+        return _is_address(value)
     return _is_json(value) if type in types.JSONS else type in types.TEXTS
+
+
+def _is_plain_array(element: str, value: str) -> bool:
+    """May raise BudgetExceeded, because a text may have many arrays."""
+    LOOP_BUDGET.check(())
+    if value.count(",") >= MAX_ELEMENTS or not arrays.is_plain(value):
+        return False
+    return all(each is None or has_plain_form(element, each) for each in arrays.parse(value, str))
+
+
+def _is_address(value: str) -> bool:
+    try:
+        return "%" not in value and str(ip_address(value)) == value
+    except ValueError:
+        return False
 
 
 def _is_json(value: str) -> bool:

@@ -162,6 +162,9 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
         return self.key.detail
 
 
+MAX_INSERTED_ROWS = 50  # by an inline plan
+
+
 class InlineSelect(msgspec.Struct, array_like=True, tag="select"):
     """The `query` runs over the gathered rows (nodes/sql/inline/evaluation.py)."""
 
@@ -172,12 +175,16 @@ class InlineSelect(msgspec.Struct, array_like=True, tag="select"):
 class InlineInsert(msgspec.Struct, array_like=True, tag="insert"):
     """The `query` returns each of the `count` new rows that is valid, followed by its RETURNING. After the
     transaction's time, it takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An
-    index limits the length of the `sized` columns."""
+    index limits the length of the `sized` columns.
+
+    `arrays` are the positions of the parameters that the INSERT unnests. If there are any, the query makes one row from
+    an element of each, and binding sets the `count`."""
 
     query: ShardSql
     count: int
     draws: list[int]
     sized: list[int]
+    arrays: list[int] = []
 
 
 class InlineUpdate(msgspec.Struct, array_like=True, tag="update"):

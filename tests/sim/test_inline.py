@@ -32,6 +32,7 @@ SCHEMA = (
     "CREATE INDEX ON sale (placed)",
     f"CREATE TABLE watcher ({ID}, sale_id UUID NOT NULL REFERENCES sale {LATER},"
     f" customer_id BIGINT NOT NULL REFERENCES customer {LATER}, UNIQUE (sale_id, customer_id))",
+    f"CREATE TABLE label ({ID}, name VARCHAR(20) NOT NULL UNIQUE)",
     "CREATE TABLE profile (id BIGINT PRIMARY KEY REFERENCES customer)",
 )
 ROWS = (
@@ -43,6 +44,10 @@ ROWS = (
 SALE, PLACED = str(UUID(int=1)), "1970-01-01 00:00:01+00:00"
 RELATED = "SELECT * FROM sale LEFT OUTER JOIN customer ON (sale.customer_id = customer.id)"
 SAVE = "UPDATE sale SET customer_id = ($1::int8), price = ($2::numeric), placed = ($3::timestamptz) WHERE id = $4"
+ADD_ALL = (
+    "INSERT INTO watcher (sale_id, customer_id) SELECT * FROM UNNEST(($1::uuid[])::uuid[], ($2::int2[])::bigint[])"
+    " ON CONFLICT DO NOTHING"
+)
 # Each has its parameters, in which {} is a new number, and the number of its steps in autocommit.
 SHAPES = {
     "unique column": ("SELECT * FROM customer WHERE email = $1 LIMIT 21", ["c{}"], 0),
@@ -59,6 +64,8 @@ SHAPES = {
     "save JSON": ("UPDATE customer SET email = $1, settings = ($2::jsonb) WHERE id = $3", ["c1", "[{}]", "1"], 0),
     "save with a new parent": (SAVE, ["{}", "1", PLACED, str(UUID(int=2))], 3),
     "add": ("INSERT INTO watcher (sale_id, customer_id) VALUES ($1, $2) ON CONFLICT DO NOTHING", [SALE, "{}"], 2),
+    "add two": (ADD_ALL, [f"{{{{{UUID(int=3)},{UUID(int=4)}}}}}", "{{{0},{0}}}"], 2),
+    "bulk_create": ("INSERT INTO label (name) SELECT * FROM UNNEST($1::varchar[]) RETURNING id", ["{{a{0},b{0}}}"], 0),
 }
 numbers = count(3)
 

@@ -65,6 +65,39 @@ def test_a_value_that_needs_postgresql_gets_its_answer(databases):
         assert ours.value.info.detail["more"] == theirs.value.diag.message_detail
 
 
+def test_an_insert_of_unnested_arrays_gets_postgresqls_answer(databases):
+    columns = "id SERIAL PRIMARY KEY, a BIGINT UNIQUE CHECK (a > 0), s VARCHAR(3) NOT NULL, up INT REFERENCES t"
+    databases.run(f"CREATE TABLE t ({columns}, n NUMERIC(4, 1) DEFAULT 1.25)")
+    source = "FROM unnest($1::int2[]::bigint[], $2::text[])"
+    for sql, numbers, texts in [
+        (f"(a, s) SELECT * {source} RETURNING *", [1, None, 2], ["a", "b", "c  "]),
+        (f"(a, s) SELECT * {source} ON CONFLICT DO NOTHING RETURNING *", [3, 1, 3], ["a", "b", "c"]),
+        (f"(a, s) SELECT * {source} ON CONFLICT DO NOTHING RETURNING *", [4, 5], ["a", "b"]),
+        (f"(a, s) SELECT * {source} RETURNING *", [6], ["a", "b"]),
+        (f"(a, s) SELECT * {source} RETURNING *", [], []),
+        (f"(a, s) SELECT * {source} RETURNING *", None, ["a"]),
+        (f"(a, s) SELECT * {source} RETURNING *", list(range(100, 151)), ["a"] * 51),
+        (f"(a, s) SELECT * {source} RETURNING id, $2", [9, 10], ["a", "b"]),
+        (f"(a, s) SELECT * {source} LIMIT 1 RETURNING *", [11, 12], ["a", "b"]),
+        (f"(a, s) SELECT * {source} ORDER BY 1 RETURNING *", [14, 13], ["a", "b"]),
+        (f"(a, s) SELECT DISTINCT * {source} RETURNING *", [15, 15], ["a", "a"]),
+        (f"(a, s) SELECT * {source} AS u (a, s) WHERE a > 16 RETURNING *", [16, 17], ["a", "b"]),
+        (f"(s, a) SELECT s, a {source} AS u (a, s) RETURNING *", [18, 19], ["a", "b"]),
+        (f"(up, s, a) SELECT * {source} WITH ORDINALITY ON CONFLICT DO NOTHING", [1, 1], ["a", "b"]),
+        (f"(n, s) SELECT * {source} RETURNING *", [20, 21], ["a", "b"]),
+        (f"(up, s) SELECT * {source} RETURNING *", [1, 999], ["a", "b"]),
+        (f"(a, s) SELECT * {source}", [22, 1], ["a", "b"]),
+        (f"(a, s) SELECT * {source}", [22, 0], ["a", "b"]),
+        (f"(a, s) SELECT * {source}", [22, 23], ["a", None]),
+        (f"(a, s) SELECT * {source}", [22, 23], ["a", "long"]),
+    ]:
+        assert not difference(*databases.query(f"INSERT INTO t {sql}", [numbers, texts]), is_ordered=True), sql
+    nested = f"INSERT INTO t (id, s) SELECT * {source}"
+    databases.theirs.query(nested, ["{{777},{888}}", ["a", "b"]])
+    assert databases.ours.query(nested, [[[777], [888]], ["a", "b"]]).row_count == 2
+    assert not difference(*databases.query("SELECT * FROM t"), is_ordered=False)
+
+
 def test_a_join_without_rows_reports_the_errors_of_its_parameters(databases):
     databases.run("CREATE TABLE t (id INT PRIMARY KEY, up INT)")
     for tail in ("HAVING count(*) + 1 > 1 / ($1 + 1)", "GROUP BY a.id + 1 / ($1 + 1)", "LIMIT 0 OFFSET $1"):

@@ -22,6 +22,7 @@ SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeri
     CREATE TABLE jobs (id int PRIMARY KEY, t_id bigint REFERENCES t, state text, name text UNIQUE, rank int);
     CREATE TABLE history (delta int, at timestamp);
     CREATE TABLE prices (price numeric PRIMARY KEY);
+    CREATE TABLE visits (id serial PRIMARY KEY, t_id bigint REFERENCES t, s varchar(5), ip inet, tags text[], j jsonb);
     CREATE INDEX ON jobs (t_id);
     CREATE INDEX ON jobs (rank) WHERE state = 'new';
     CREATE INDEX ON jobs ((name || 'y'));
@@ -67,6 +68,30 @@ CASES = [
     ("INSERT INTO prices VALUES (@), (1@) RETURNING *", "1|2", ""),
     ("INSERT INTO jobs VALUES (2@, @, 'old', 'n@', 0) RETURNING *", "1|2|77", ""),
     ("INSERT INTO t (id) VALUES (9) ON CONFLICT (id) DO UPDATE SET a = @ RETURNING a", "1|2", ""),
+    (
+        "INSERT INTO visits (t_id, s) SELECT * FROM UNNEST((@::int2[])::bigint[], '{a,b}'::varchar[]) RETURNING t_id",
+        """'{1,2}'|'{3,NULL}'|'{"4"}'|'{1,2,3}'|'{}'|'{1,99}'""",
+        "'{1,x}'|'{1,32768}'|'{1, 2}'|'{{1},{2}}'|'[2:3]={1,2}'|'{1,null}'|'{1,}'|'{1}x'|NULL",
+    ),
+    (
+        "INSERT INTO visits (t_id, s) SELECT * FROM UNNEST('{1,2}'::int[], @::text[]) RETURNING s",
+        """'{a,"b c"}'|'{"NULL",NULL}'|'{"","{,}"}'|E'{"\\\\"","\\\\\\\\"}'|'{a,"too long"}'|'{é,"it''s  "}'""",
+        """'{a b, c}'|'{a,"b}'|'{a\\,b,c}'""",
+    ),
+    ("INSERT INTO visits (j) SELECT * FROM UNNEST(@::jsonb[]) RETURNING j", """'{1,"[1, 2]"}'|'{NULL}'""", "'{x}'"),
+    ("INSERT INTO visits (t_id) SELECT * FROM UNNEST(@::bigint[]::int2[]) RETURNING t_id", "'{1}'", "'{32768}'"),
+    ("INSERT INTO visits (tags) VALUES (@::text[]) RETURNING tags::text", """'{a}'|'{"b c",NULL}'|'{}'""", "'a'"),
+    (
+        "INSERT INTO visits (ip) VALUES (@::inet) RETURNING ip::text",
+        "'10.0.0.1'|'2001:db8::1'|'::1'",
+        "'10.0.0.256'|'10.0.0.0/8'|'fe80::1%eth0'|'010.0.0.1'",
+    ),
+    (
+        "UPDATE t SET d = @, n = @ WHERE id = 9 RETURNING d, n",
+        "1e-09|1.5e+02|2.5|5e-03",
+        "1.e-01|1e+16|-1e-09|-0e-01|1e-400|1e+999|1e+1x|1e+ 1",
+    ),
+    ("SELECT n * @ FROM t WHERE id = 2", "1e-09|1.50e+01|1e+20|0e+05", ""),
     ("DELETE FROM prices WHERE price = @", "1|2|3", ""),
     ("SELECT id FROM t WHERE day < date '2000-01-01' AND id = @", "8|9", ""),
     ("SELECT id, -id FROM t WHERE id < 4 ORDER BY @", "1", "2|3"),

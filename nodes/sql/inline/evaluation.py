@@ -70,11 +70,11 @@ def _check_folded(folded: ShardSql, values: list[Value]) -> None:
         _query(ShardSql(f"SELECT {folded.current}", values=folded.values), values)
 
 
-def _parameters(gathered: GatherStatement) -> list[Value]:
-    """Returns the values as the engine stores them."""
+def _parameters(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[Value]:
+    """Returns the values as the engine stores them. Those at the positions `arrays` are lists of such values."""
     values = list(gathered.values)
     for at, type in enumerate(gathered.plan.parameters):
-        if values[at] is not None and type not in types.NATIVE.values():
+        if values[at] is not None and type not in types.NATIVE.values() and at not in arrays:
             values[at] = jsonb.normalized(values[at]) if type == "JSONB" else None
             if values[at] is None:
                 raise NeedsPostgres("the engine cannot read a parameter")
@@ -143,7 +143,7 @@ def insert(context: ReadContext, gathered: GatherStatement, inline: InlineInsert
     """The values of the sequences must have been `drawn`. Hidden keys begin with `seed`."""
     stored = gathered.plan.tables[gathered.plan.written[0]]
     table, width = stored.table, len(stored.table.columns)
-    found = _query(inline.query, _parameters(gathered) + _drawn_values(gathered, inline.draws))
+    found = _valid_rows(gathered, inline)
     if len(found) < inline.count or len(found) * (1 + len(stored.indexes)) > MAX_ENTRIES:
         raise NeedsPostgres("a row violates a constraint, or there are too many")
     change = TableDelta(table, added=[row[:width] for row in found])
@@ -158,6 +158,18 @@ def insert(context: ReadContext, gathered: GatherStatement, inline: InlineInsert
         for fragment in [each for step in writes.steps for part in step.values() for each in part]:
             fragment.locks = [Lock(each.table, each.key, "NX") if each.mode == "X" else each for each in fragment.locks]
     return writes
+
+
+def _valid_rows(gathered: GatherStatement, inline: InlineInsert) -> list[Row]:
+    values, runs, width = _parameters(gathered, inline.arrays), inline.count if inline.arrays else 1, len(inline.draws)
+    drawn, found = _drawn_values(gathered, inline.draws * runs), []
+    for run in range(runs):
+        for at in inline.arrays:
+            values[at] = gathered.values[at][run]
+        found += _query(inline.query, values + drawn[run * width : (run + 1) * width])
+    if runs > 1 and sum(map(length_of, found)) > MAX_RESULT_BYTES:
+        raise BudgetExceeded
+    return found
 
 
 def _drawn_values(gathered: GatherStatement, draws: list[int]) -> list[Value]:
@@ -192,7 +204,7 @@ class RowUpdate:
     def __init__(self, context: ReadContext, gathered: GatherStatement, inline: InlineUpdate) -> None:
         self._context = context
         self._plan = gathered.plan
-        self._inline = inline
+        self._update = inline
         self._stored = gathered.plan.tables[gathered.plan.written[0]]
         self._values = _parameters(gathered)
         _check_folded(inline.folded, self._values)
@@ -202,13 +214,13 @@ class RowUpdate:
 
     def if_only_row_changes(self, expect_rows: int) -> list[Fragment]:
         """These fail if an index or a foreign key is affected. The last one is the UPDATE."""
-        update = self._fragment(self._inline.update, ShardSql(), writes=True)
+        update = self._fragment(self._update.update, ShardSql(), writes=True)
         update.expect_rows = expect_rows
-        return [*self._refuse_if(self._inline.indexed_changes), update]
+        return [*self._refuse_if(self._update.indexed_changes), update]
 
     def with_versions(self) -> list[Fragment]:
         """These fail if an opaque column changes. The last two return the old and the new row, for `consequences`."""
-        inline = self._inline
+        inline = self._update
         old = self._fragment(ShardSql(f"SELECT {inline.tracked} FROM {self._stored.table.physical}"), ShardSql())
         new = self._fragment(inline.update, ShardSql(f" RETURNING {inline.tracked}"), writes=True)
         return [*self._refuse_if(inline.opaque_changes), old, new]
@@ -216,9 +228,9 @@ class RowUpdate:
     def consequences(self, old: list[Row], new: list[Row]) -> Writes:
         change, plain = (
             TableDelta(self._stored.table, old, new),
-            [self._stored.indexes[at] for at in self._inline.indexes],
+            [self._stored.indexes[at] for at in self._update.indexes],
         )
-        return Writes(self._context, self._plan, change, _index_deltas(change, plain, self._inline.sized))
+        return Writes(self._context, self._plan, change, _index_deltas(change, plain, self._update.sized))
 
     def _refuse_if(self, test: ShardSql) -> list[Fragment]:
         if not test.current:
@@ -229,7 +241,7 @@ class RowUpdate:
         return [guard]
 
     def _fragment(self, head: ShardSql, tail: ShardSql, writes: bool = False) -> Fragment:
-        table, where, start = self._stored.table, self._inline.condition, len(head.current)
+        table, where, start = self._stored.table, self._update.condition, len(head.current)
         return Fragment(
             self._context.statement,
             head.current + where.current + tail.current,

@@ -8,24 +8,26 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from nodes.sql import tree
 from nodes.sql.gather import indexes
 from nodes.sql.gather.planner import sequence_in
 from nodes.sql.inline.evaluation import scratch_table
-from nodes.sql.plan import GatherPlan, IndexedTable, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.plan import MAX_INSERTED_ROWS, GatherPlan, IndexedTable, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
 from nodes.sql.schema import BIGINT, IMMEDIATE, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import types
 
-MAX_TABLES, MAX_INSERTED_ROWS = 12, 50
+MAX_TABLES = 12
 MAX_CHARACTERS = 10_000  # SQLite cannot be interrupted while it prepares a text
 
-_JOIN = "2"  # PostgreSQL's RTEKind
+_SUBQUERY, _JOIN, _FUNCTION = "1", "2", "3"  # PostgreSQL's RTEKind
 _JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}
+_ROW_CHANGING_CLAUSES = ("groupClause", "havingQual", "distinctClause", "sortClause", "limitCount", "limitOffset")
 _DO_NOTHING = "1"  # PostgreSQL's OnConflictAction
 
 
@@ -48,6 +50,7 @@ class InlinePlanner:
         self._entry_of = entry_of
         self._names = names
         self._draws: list[int] = []  # see `InlineInsert`
+        self._arrays: list[int] = []  # the same
 
     def _position(self, id: str, entries: list[TableDef]) -> int:
         entry, ids = self._entry_of(id), [each.id for each in entries]
@@ -110,33 +113,60 @@ class InlinePlanner:
         return stored, scope, opaque
 
     def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> InlineInsert:
-        """Takes VALUES, also with an ON CONFLICT DO NOTHING that has no target. `table` includes its checks."""
+        """Takes VALUES or `SELECT * FROM unnest(…)` of parameters, also with an ON CONFLICT DO NOTHING that has no
+        target. `table` includes its checks."""
         query, (stored, scope, opaque) = self._query, self._write_scope(indexed)
         conflict, others = query["onConflict"], query["rtable"][1:]
         if conflict and (
             conflict["action"] != _DO_NOTHING or conflict["arbiterElems"] or conflict["constraint"] != "0"
         ):
             raise Untranslatable
-        if opaque or not all(map(_is_plain, stored.indexes)) or any(o["rtekind"] != pushdown.VALUES for o in others):
+        if opaque or not all(map(_is_plain, stored.indexes)) or len(others) > 1:
             raise Untranslatable
-        lists = others[0]["values_lists"] if others else [[]]
+        is_values = not others or others[0]["rtekind"] == pushdown.VALUES
+        lists = [self._unnested(others[0])] if not is_values else others[0]["values_lists"] if others else [[]]
         if len(lists) > MAX_INSERTED_ROWS:
             raise Untranslatable
         outputs = ["*", *(scope.translate(each["expr"]).sql for each in query["returningList"] or ())]
-        rows = ", ".join([self._row(scope, table, values) for values in lists])
-        if Counter(self._draws) != {at: count for at, (_, count) in enumerate(self._plan.sequences)}:
+        translate = scope.translate if is_values else partial(scope.element_of, source=self._element)
+        rows = ", ".join([self._row(scope, table, values, translate) for values in lists])
+        counts = [count if is_values else abs(count) for _, count in self._plan.sequences]  # -1 means unknown
+        if Counter(self._draws) != dict(enumerate(counts)):
             raise Untranslatable  # a call of nextval may depend on a condition
         required = [at for at in table.visible if table.columns[at].not_null or at in table.primary_key]
         rules = [f"{table.columns[at].sql} IS NOT NULL" for at in required]
         rules += [f"({each.expression}) IS NOT 0" for each in table.checks]
         sql = f"WITH added ({', '.join([each.sql for each in table.columns])}) AS MATERIALIZED (VALUES {rows})"
         sql += f" SELECT {', '.join(outputs)} FROM added WHERE {joined('AND', rules or ['1'])}"
-        return InlineInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized))
+        return InlineInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized), self._arrays)
 
-    def _row(self, scope: Scope, table: TableDef, values: list[Node]) -> str:
+    def _unnested(self, source: Node) -> list[Node]:
+        """Returns the arrays of a subquery that does nothing but unnest them."""
+        query = source["subquery"] if source["rtekind"] == _SUBQUERY else None
+        if query is None or not pushdown.is_plain(query) or any(query[name] for name in _ROW_CHANGING_CLAUSES):
+            raise Untranslatable
+        if [each["rtekind"] for each in query["rtable"] or ()] != [_FUNCTION] or query["jointree"]["quals"]:
+            raise Untranslatable
+        calls = [each["funcexpr"] for each in query["rtable"][0]["functions"]]
+        columns = [(each["expr"][""], each["expr"].get("varattno")) for each in query["targetList"] or ()]
+        if columns != [("VAR", str(at + 1)) for at in range(len(calls))]:
+            raise Untranslatable
+        if any(each[""] != "FUNCEXPR" or self._names.function(each["funcid"]) != "unnest" for each in calls):
+            raise Untranslatable
+        return [each["args"][0] for each in calls]
+
+    def _element(self, array: Node) -> TypedExpr:
+        """An element takes the place of its parameter, so the statement must not use that elsewhere."""
+        type = types.NATIVE_ARRAYS.get(int(array["paramtype"])) if array[""] == "PARAM" else None
+        if type is None or sum(each.get("paramid") == array["paramid"] for each in tree.walk(self._query)) > 1:
+            raise Untranslatable
+        self._arrays.append(int(array["paramid"]) - 1)
+        return TypedExpr(type, f"?{array['paramid']}")
+
+    def _row(self, scope: Scope, table: TableDef, values: list[Node], translate: Callable[[Node], TypedExpr]) -> str:
         before = len(self._draws)
         scope.override = lambda node: (
-            scope.translate(values[int(node["varattno"]) - 1]) if node[""] == "VAR" else self._draw(node)
+            translate(values[int(node["varattno"]) - 1]) if node[""] == "VAR" else self._draw(node)
         )
         targets = pushdown.targets_of(scope, self._query, table)
         if len(set(self._draws[before:])) < len(self._draws[before:]):

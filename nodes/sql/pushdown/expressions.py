@@ -170,6 +170,16 @@ class Scope:
             one, others = others[0], [one]
         return (one, others) if one.uses_row and not any(other.uses_row for other in others) else None
 
+    def element_of(self, array: Node, source: Callable[[Node], TypedExpr]) -> TypedExpr:
+        """Translates one element of an array. `source` does that for the array without its casts."""
+        if array[""] != "ARRAYCOERCEEXPR":
+            return source(array)
+        self._subjects.append(self.element_of(array["arg"], source))
+        try:
+            return self.translate(array["elemexpr"])
+        finally:
+            self._subjects.pop()
+
     def column_at(self, position: int) -> TypedExpr:
         assert self.table is not None, "only a table has columns"
         column = self.table.columns[position]

@@ -8,6 +8,13 @@ from typing import Any
 
 _TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
 _ESCAPED = re.compile(r"\\(.)", re.S)
+_ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
+_PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?>,{_ELEMENT})*+)?\}}", re.S)
+
+
+def is_plain(text: str) -> bool:
+    """Returns whether this is an array with one dimension, in the form that `parse` reads."""
+    return _PLAIN_ARRAY.fullmatch(text) is not None
 
 
 def parse(text: str, element: Callable[[str], Any]) -> list[Any]:

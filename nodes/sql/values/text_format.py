@@ -20,8 +20,6 @@ _CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
 _ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"
 _DATETIME = re.compile(rf"(?P<year>\d{{4}})-(?P<month>\d\d?)-(?P<day>\d\d?)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
 _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
-_ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
-_PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?:,{_ELEMENT})*+)?\}}", re.S)
 
 
 def _read_datetime(type: str, zone: str, text: str) -> Value:
@@ -51,7 +49,7 @@ def _read_time(text: str) -> Value:
 
 def _read_array(element: str, zone: str, text: str) -> Value:
     """Returns a list if that is simple, so that a search can use its elements. PostgreSQL reads all others."""
-    if element in types.NATIVE.values() and _PLAIN_ARRAY.fullmatch(text):
+    if element in types.NATIVE.values() and arrays.is_plain(text):
         with suppress(BadRequest):
             return arrays.parse(text, reader(element, zone))
     return text

@@ -40,6 +40,12 @@ NATIVE = {
     1082: DATE, 1083: TIME, 1114: schema.TIMESTAMP, 1184: schema.TIMESTAMPTZ, 1700: NUMERIC, 2950: UUID,
 }  # fmt: skip
 """Maps PostgreSQL's type ids to the types that the engine understands."""
+NATIVE_ARRAYS = {
+    1000: BOOLEAN, 1001: BYTEA, 1016: BIGINT, 1005: SMALLINT, 1007: INT, 1009: TEXT, 1021: REAL, 1022: DOUBLE,
+    1015: schema.VARCHAR, 1182: DATE, 1183: TIME, 1115: schema.TIMESTAMP, 1185: schema.TIMESTAMPTZ, 1231: NUMERIC,
+    2951: UUID,
+}  # fmt: skip
+"""Maps the ids of their arrays to the same types."""
 BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
 
 _DISPLAY_NAMES = {INT: "integer", schema.VARCHAR: "character varying", schema.TIMESTAMPTZ: "timestamp with time zone"}
