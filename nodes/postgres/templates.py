@@ -42,9 +42,7 @@ _IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list
 _POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # so end the names of the fields
-_TYPE_PREFIX = re.compile(
-    r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet|bool|boolean) ?\Z", re.I
-)
+_TYPE_PREFIX = re.compile(r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet) ?\Z", re.I)
 
 
 class _Candidate(NamedTuple):

@@ -401,7 +401,7 @@ class Binder:
         try:
             values = [read(text) for read, text in zip(self.arguments.readers[-count:], texts, strict=True)]
             if casts.current:
-                evaluate(casts.current, values[: casts.values])
+                evaluate(casts.current, [None if isinstance(each, list) else each for each in values[: casts.values]])
         except StoreError:
             return False
         pairs = zip(self.plan.parameters[-count:], values, strict=True)  # an array with a wrong element stays a text

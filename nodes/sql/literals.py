@@ -35,7 +35,6 @@ _DATE, _TIME = "[12][0-9]{3}-[0-9]{2}-[0-9]{2}", r"(?:[01][0-9]|2[0-3]):[0-5][0-
 _FORMS = {
     **dict.fromkeys(types.INTEGERS, _INTEGER),
     **dict.fromkeys((schema.NUMERIC, schema.DOUBLE), _DECIMAL),
-    schema.BOOLEAN: re.compile("[tf]"),
     schema.UUID: re.compile("[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){4}[0-9a-fA-F]{8}"),
     schema.BYTEA: re.compile(r"\\x(?:[0-9a-fA-F]{2})*"),
     schema.DATE: re.compile(_DATE),
@@ -103,7 +102,10 @@ def _is_plain_array(element: str, value: str) -> bool:
     LOOP_BUDGET.check(())
     if value.count(",") >= MAX_ELEMENTS or not arrays.is_plain(value):
         return False
-    return all(each is None or has_plain_form(element, each) for each in arrays.parse(value, str))
+    values = [each for each in arrays.parse(value, str) if each is not None]
+    if element == schema.BOOLEAN:  # a single one stays a literal, because PostgreSQL simplifies its comparison
+        return {"t", "f"}.issuperset(values)
+    return all(has_plain_form(element, each) for each in values)
 
 
 def _is_address(value: str) -> bool:

@@ -98,6 +98,13 @@ def test_an_insert_of_unnested_arrays_gets_postgresqls_answer(databases):
     assert not difference(*databases.query("SELECT * FROM t"), is_ordered=False)
 
 
+def test_an_insert_of_unnested_arrays_draws_no_value_that_it_does_not_need(databases):
+    databases.run("CREATE SEQUENCE s")
+    databases.run("CREATE TABLE t (a INT UNIQUE, b INT8 DEFAULT CASE WHEN now() < '2000-01-01' THEN nextval('s') END)")
+    databases.run("INSERT INTO t (a) SELECT * FROM unnest($1::int[])", [[1, 2]])
+    assert databases.ours.query("SELECT nextval('s')").rows == [[1]]
+
+
 def test_a_join_without_rows_reports_the_errors_of_its_parameters(databases):
     databases.run("CREATE TABLE t (id INT PRIMARY KEY, up INT)")
     for tail in ("HAVING count(*) + 1 > 1 / ($1 + 1)", "GROUP BY a.id + 1 / ($1 + 1)", "LIMIT 0 OFFSET $1"):

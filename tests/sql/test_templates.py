@@ -22,7 +22,8 @@ SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeri
     CREATE TABLE jobs (id int PRIMARY KEY, t_id bigint REFERENCES t, state text, name text UNIQUE, rank int);
     CREATE TABLE history (delta int, at timestamp);
     CREATE TABLE prices (price numeric PRIMARY KEY);
-    CREATE TABLE visits (id serial PRIMARY KEY, t_id bigint REFERENCES t, s varchar(5), ip inet, tags text[], j jsonb);
+    CREATE TABLE visits (id serial PRIMARY KEY, t_id bigint REFERENCES t, s varchar(5), ip inet, tags text[], j jsonb,
+        ok bool);
     CREATE INDEX ON jobs (t_id);
     CREATE INDEX ON jobs (rank) WHERE state = 'new';
     CREATE INDEX ON jobs ((name || 'y'));
@@ -92,6 +93,9 @@ CASES = [
         "1.e-01|1e+16|-1e-09|-0e-01|1e-400|1e+999|1e+1x|1e+ 1",
     ),
     ("SELECT n * @ FROM t WHERE id = 2", "1e-09|1.50e+01|1e+20|0e+05", ""),
+    ("INSERT INTO visits (tags, s) VALUES ('{}'::text[], @) RETURNING s", "'a'|'b'", "'too long'"),
+    ("INSERT INTO visits (ok) SELECT * FROM UNNEST(@::bool[]) RETURNING ok", "'{t,f}'|'{NULL}'", "'{yes}'|'{x}'"),
+    ("SELECT s FROM visits JOIN jobs USING (t_id) WHERE name = @ AND ok = 't'", "'job 1'|'job 2'", ""),
     ("DELETE FROM prices WHERE price = @", "1|2|3", ""),
     ("SELECT id FROM t WHERE day < date '2000-01-01' AND id = @", "8|9", ""),
     ("SELECT id, -id FROM t WHERE id < 4 ORDER BY @", "1", "2|3"),

@@ -191,9 +191,14 @@ def _nextval_calls(top: Node, names: OidResolver) -> list[str]:
     ):
         return []
     rows = source.get("values_lists") or [[]]
-    found = []
     targets = [each["expr"] for each in source["targetlist"] or ()]
-    for node in targets * len(rows) + [each for row in rows for each in row]:
+    return certain_draws(targets * len(rows) + [each for row in rows for each in row], names)
+
+
+def certain_draws(expressions: list[Node], names: OidResolver) -> list[str]:
+    """Returns the id of a sequence for each expression that is its next value, perhaps with a cast."""
+    found = []
+    for node in expressions:
         while node[""] == "FUNCEXPR" and node["funcformat"] != "0" and node["args"]:  # a cast
             node = node["args"][0]
         found.append(sequence_in(node, names))

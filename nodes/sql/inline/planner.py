@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from nodes.sql import tree
 from nodes.sql.gather import indexes
-from nodes.sql.gather.planner import sequence_in
+from nodes.sql.gather.planner import certain_draws, sequence_in
 from nodes.sql.inline.evaluation import scratch_table
 from nodes.sql.plan import MAX_INSERTED_ROWS, GatherPlan, IndexedTable, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.pushdown import planner as pushdown
@@ -130,7 +130,11 @@ class InlinePlanner:
         outputs = ["*", *(scope.translate(each["expr"]).sql for each in query["returningList"] or ())]
         translate = scope.translate if is_values else partial(scope.element_of, source=self._element)
         rows = ", ".join([self._row(scope, table, values, translate) for values in lists])
-        counts = [count if is_values else abs(count) for _, count in self._plan.sequences]  # -1 means unknown
+        counts = [count for _, count in self._plan.sequences]
+        if not is_values:  # the plan does not know the number of rows, and the query has one
+            ids = certain_draws([each["expr"] for each in query["targetList"]], self._names)
+            drawn = [self._position(id, [each for each, _ in self._plan.sequences]) for id in ids]
+            counts = [drawn.count(at) for at in range(len(counts))]
         if Counter(self._draws) != dict(enumerate(counts)):
             raise Untranslatable  # a call of nextval may depend on a condition
         required = [at for at in table.visible if table.columns[at].not_null or at in table.primary_key]
