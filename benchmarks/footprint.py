@@ -91,10 +91,10 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         found = up.processes()
         used: dict[str, float] = {name: sum(map(processes.pss_mb, pids)) for name, pids in found.items()}
         nodes = {name for name in used if re.fullmatch(r"n\d+", name)}
-        all_cpu = processes.cpu_percent((pid for pids in found.values() for pid in pids), options.cpu_seconds)
+        all_cpu = processes.cpu_percent(found["supervisor"], options.cpu_seconds)
         up.disable_canary()
         time.sleep(min(CANARY_S, options.idle_seconds))
-        cpu = processes.cpu_percent((pid for name in nodes for pid in found[name]), options.cpu_seconds)
+        cpu = processes.cpu_percent([found[name][0] for name in nodes], options.cpu_seconds)
         up.stop()
         ready_s = up.start(["make", "--silent", "up"])
     finally:

@@ -25,11 +25,20 @@ def cpu_s(pid: int) -> float:
 
 
 def cpu_percent(pids: Iterable[int], seconds: float) -> float:
-    """Measures the processes' combined CPU use over the next `seconds`, in % of one core."""
+    """Measures the CPU use of these processes and their descendants over the next `seconds`, in % of one core. It
+    leaves out those that end meanwhile, as idle workers do."""
     chosen = list(pids)
-    started, before = time.monotonic(), sum(map(cpu_s, chosen))
+
+    def by_process() -> dict[int, float]:
+        found = {}
+        for pid in [each for root in chosen for each in process_tree(root)]:
+            with suppress(psutil.NoSuchProcess):
+                found[pid] = cpu_s(pid)
+        return found
+
+    started, before = time.monotonic(), by_process()
     time.sleep(seconds)
-    return (sum(map(cpu_s, chosen)) - before) / (time.monotonic() - started) * 100
+    return sum(used - before.get(pid, 0.0) for pid, used in by_process().items()) / (time.monotonic() - started) * 100
 
 
 def is_compiled(pid: int) -> bool:
