@@ -266,9 +266,15 @@ def test_idle_connections_keep_nobody_out(few_connections: WebServer, tokens: di
         assert ApiClient(few_connections.address, tokens["bystander"]).rows("SELECT v FROM rows WHERE id = 2") == [[0]]
 
 
+@pytest.fixture
+def impatient(local_cluster: LocalCluster) -> Iterator[WebServer]:
+    """This server waits one second for a client. Unlike with `strict`, a request may take long on a slow machine."""
+    yield from run_server(local_cluster, TXSTORE_WEB_READ_S="1")
+
+
 @pytest.mark.long
 def test_an_unread_response_loses_its_connection(
-    strict: WebServer, bystander: ApiClient, tokens: dict[str, str]
+    impatient: WebServer, bystander: ApiClient, tokens: dict[str, str]
 ) -> None:
     insert = "INSERT INTO rows (id, v, t) VALUES ($1, 0, $2)"
     for first in range(10_000, 11_000, 500):
@@ -277,7 +283,7 @@ def test_an_unread_response_loses_its_connection(
     body = json.dumps({"statements": [{"sql": "SELECT t FROM rows WHERE id >= 10000"}]}).encode()
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
-        host, _, port = strict.address.partition(":")
+        host, _, port = impatient.address.partition(":")
         sock.connect((host, int(port)))
         sock.sendall(post(tokens["bystander"], body))
         sock.settimeout(TIMEOUT_S)
