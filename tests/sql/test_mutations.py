@@ -59,6 +59,8 @@ def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table
         theirs, ours = answers(with_table, sql)
         if MALFORMED.search(sql) and ours.error[:2] == "42" and not theirs.columns:
             continue
+        if theirs.error == "42P02" and ours.error[:2] == "22":  # of two faults, either may be reported, if it is real
+            theirs = answers(with_table, re.sub(r"\$\d+", "NULL", sql))[0]
         if UNCERTAIN.search(sql):
             theirs, ours = theirs._replace(rows=[]), ours._replace(rows=[])
         if diff := mismatch(sql, theirs, ours, is_ordered=False):
