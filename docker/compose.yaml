@@ -141,9 +141,13 @@ services:
       TXSTORE_SERVERS: http://web:8000,postgresql://sql:5433
       TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
     volumes: ["backups:/var/lib/txstore"]
+    # The nodes are named so that they stop later. A running task would else wait for them until its timeout.
     depends_on: &after-broker
       prepare: {condition: service_completed_successfully}
       redis: {condition: service_healthy}
+      n1: {condition: service_started}
+      n2: {condition: service_started}
+      n3: {condition: service_started}
     healthcheck:
       test: [CMD-SHELL, "python -m celery --app txstore.celery inspect ping --destination celery@$$HOSTNAME --timeout 10"]
       interval: 60s

@@ -24,7 +24,7 @@ from nodes.workers.priority import NICENESS
 from nodes.workers.process import serve
 
 RESTART_DELAY_S = 0.1  # the pause before a new supervisor starts
-CLOSE_TIMEOUT_MS = 2_000
+CLOSE_TIMEOUT_MS = 60_000  # only against a hang; PostgreSQL alone gives its processes five seconds to end
 
 
 class ForkServer:

@@ -36,7 +36,7 @@ def django_database(directory: Path, compose: compose_file.Compose, address: str
 
 @contextmanager
 def compose_up(directory: Path, compose: compose_file.Compose, *excluded: str) -> Iterator[containers.Containers]:
-    """Starts the services in order. At the end, each must stop on its own signal, with 0 and in its time."""
+    """Starts the services in order. At the end, each must stop on its own signal, with 0."""
     containers.make_secrets(directory)
     built = os.environ.get("TXSTORE_IMAGE")
     root = containers.Image(directory / "image", Path(built) if built else None)

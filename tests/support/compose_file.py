@@ -27,7 +27,7 @@ WITHOUT_HEALTH_CHECK = "beat"
 # A node has all credentials.
 CREDENTIALS = {name: {FILES[CLIENT]} for name in ("web", "sql", "beat")} | {"worker": {FILES[CLIENT], FILES[OPERATOR]}}
 MONITORING = {"prometheus": "9090", "alertmanager": "9093", "grafana": "3000"}  # the profile, with its ports
-HEALTHY, COMPLETED = "service_healthy", "service_completed_successfully"
+STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 VARIABLE = re.compile(r"\$(?:(\$)|\{(\w+):-([^}]*)\}|(.?))")
 
 Compose = dict[str, Any]
@@ -66,7 +66,7 @@ def services_in_order(compose: Compose) -> list[str]:
         if name in ancestors:
             raise ValueError(f"{' -> '.join((*ancestors, name))} depend on each other")
         for other, condition in compose["services"][name].get("depends_on", {}).items():
-            if condition["condition"] not in (HEALTHY, COMPLETED):
+            if condition["condition"] not in (STARTED, HEALTHY, COMPLETED):
                 raise ValueError(f"{name}: {condition['condition']} is not known here")
             add(other, (*ancestors, name))
         if name not in ordered:

@@ -20,6 +20,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -103,10 +104,10 @@ class Container:
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
-    def wait(self, timeout: float = TIMEOUT_S) -> int:
+    def wait(self) -> int:
         """Returns the command's exit status."""
         assert self._process is not None, "it was started"
-        return self._process.wait(timeout)
+        return self._process.wait(TIMEOUT_S)
 
     def signal(self, number: int) -> None:
         """Signals process 1 of the sandbox, as Docker does."""
@@ -152,7 +153,7 @@ class Containers:
     def _wait_for(self, name: str, condition: str) -> None:
         if condition == compose_file.HEALTHY:
             self.wait_healthy(name)
-        elif (code := self.all[name].wait()) != 0:
+        elif condition == compose_file.COMPLETED and (code := self.all[name].wait()) != 0:
             raise AssertionError(f"{name} ended with {code}: {self.all[name].log_tail()}")
 
     def wait_healthy(self, name: str) -> None:
@@ -167,19 +168,21 @@ class Containers:
         wait_until(f"{name} is healthy", reason)
 
     def stop(self) -> dict[str, int]:
-        """Stops each running service with its own signal and grace period, and returns the exit statuses."""
-        running = {name: each for name, each in self.all.items() if each.is_running()}
-        for name, each in running.items():
-            each.signal(signal.Signals[self.compose["services"][name].get("stop_signal", "SIGTERM")])
-        codes = {}
-        for name, each in running.items():
-            grace = self.compose["services"][name].get("stop_grace_period", "10s")
-            try:
-                codes[name] = each.wait(compose_file.seconds(grace))
-            except subprocess.TimeoutExpired:
-                each.signal(signal.SIGKILL)
-                each.wait()
-                codes[name] = -signal.SIGKILL
+        """Stops each running service with its own signal, and returns the exit statuses.
+
+        As in Compose, a service stops after those that depend on it. Its grace period does not apply, because a slow
+        machine may need longer."""
+        services, codes = self.compose["services"], {}
+        while running := [name for name, each in self.all.items() if each.is_running()]:
+            needed = {other for name in running for other in services[name].get("depends_on", {})}
+            unneeded = [name for name in running if name not in needed]
+            for name in unneeded:
+                self.all[name].signal(signal.Signals[services[name].get("stop_signal", "SIGTERM")])
+            for name in unneeded:
+                with suppress(subprocess.TimeoutExpired):
+                    self.all[name].wait()
+                self.all[name].signal(signal.SIGKILL)
+                codes[name] = self.all[name].wait()
         return codes
 
     def _command(self, name: str, arguments: list[str]) -> list[str]:

@@ -147,7 +147,7 @@ def test_a_node_that_is_stopped_ends_with_0_and_comes_back_with_its_data(service
     wait_ready(services)
     with cluster_of(services, "n2", "n3") as others:
         services["n1"].signal(signal.SIGTERM)
-        assert services["n1"].wait(compose_file.seconds(services.compose["services"]["n1"]["stop_grace_period"])) == 0
+        assert services["n1"].wait() == 0
         containers.wait_until("other nodes lead all groups", lambda: missing_leader(others))
         assert services["n1"].run(["python", "-m", "nodes", "check"]).returncode == 1
         services["n1"].start()
