@@ -105,11 +105,14 @@ class WorkloadRunner:
         self.error: Exception | None = None
 
     def run_client(self, session: RecordingSession, ends_at: float) -> None:
-        """Runs until `ends_at`. Any error other than a StoreError stops the workload and appears in the finding."""
+        """Runs until `ends_at`, and for at least one step. Any error other than a StoreError stops the workload and
+        appears in the finding."""
         try:
-            while time.monotonic() < ends_at and self.error is None:
+            while self.error is None:
                 with suppress(StoreError):  # the rows are not there yet, so the next step retries
                     self.workload.step(session)
+                if time.monotonic() >= ends_at:
+                    break
         except Exception as error:
             self.error = error
 

@@ -46,13 +46,14 @@ def _group(name: str) -> Any:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Returns a function that advances the wall clock and the monotonic clock."""
+    """Stops the wall clock and the monotonic clock, and returns a function that advances them."""
 
     def move(seconds: float) -> None:
         now, monotonic = timezone.now() + timedelta(seconds=seconds), auth.time.monotonic() + seconds
         monkeypatch.setattr(timezone, "now", lambda: now)
         monkeypatch.setattr(auth.time, "monotonic", lambda: monotonic)
 
+    move(0)
     return move
 
 
@@ -74,14 +75,14 @@ def test_an_expired_token_is_refused(client: Any, bob: str, clock: Any) -> None:
 
 
 def test_a_token_is_not_cached_beyond_its_expiry(client: Any, bob: str, clock: Any) -> None:
-    clock(3_599)
+    AuthToken.objects.update(expiry=timezone.now() + timedelta(seconds=1))
     assert get(client, bob).status_code == 200
     clock(1.5)
     check_problem(get(client, bob), 401, "unauthenticated")
 
 
 @pytest.mark.parametrize("token", [TOKEN, "knox"])
-def test_a_cached_token_needs_no_database_query(client: Any, bob: str, token: str) -> None:
+def test_a_cached_token_needs_no_database_query(client: Any, bob: str, clock: Any, token: str) -> None:
     token = bob if token == "knox" else token
     assert get(client, token).status_code == 200
     with CaptureQueriesContext(
@@ -120,7 +121,7 @@ def test_a_token_in_use_is_refreshed_before_it_leaves_the_cache(
     assert calls.empty()
 
 
-def test_a_login_does_not_clear_the_token_cache(client: Any, bob: str) -> None:
+def test_a_login_does_not_clear_the_token_cache(client: Any, bob: str, clock: Any) -> None:
     assert get(client, bob).status_code == 200
     user_logged_in.send(User, request=None, user=User.objects.get(username="admin"))
     with CaptureQueriesContext(connection) as queries:

@@ -49,8 +49,7 @@ def test_begin_returns_the_location_and_the_lifetime(api: Any, cluster: FakeClus
     assert (response.status_code, response["Location"]) == (201, TXN_PATH)
     body = validated("Begun", response.json())
     assert (body["id"], body["state"], body["idle_ms"], body["lives_ms"]) == (TXN, "active", 30_000, 300_000)
-    left = datetime.fromisoformat(body["expires_at"]) - before
-    assert timedelta(seconds=30) <= left < timedelta(seconds=35)
+    assert before <= datetime.fromisoformat(body["expires_at"]) - timedelta(seconds=30) <= datetime.now(UTC)
     assert cluster.calls == [("begin", (10.0, ""))]
 
 

@@ -27,7 +27,8 @@ def threads() -> Iterator[ThreadPoolExecutor]:
 
 
 def connect(node: FakeNode, **options: int) -> Cluster:
-    return Cluster.connect("{}:{}".format(*node.address), secret=SECRET, timeout=CALL_TIMEOUT_S, **options)
+    timeouts = {"timeout": CALL_TIMEOUT_S, "connect_timeout": TIMEOUT_S}
+    return Cluster.connect("{}:{}".format(*node.address), secret=SECRET, **timeouts | options)
 
 
 def begin(threads: ThreadPoolExecutor, scope: CancelScope, call: Callable[[], object]) -> Future[object]:

@@ -25,7 +25,7 @@ host, _, port = sys.argv[1].rpartition(":")
 def sockets():
     return sum(each.raddr == (host, int(port)) for each in psutil.Process().net_connections("tcp"))
 
-options = {"secret": os.environ["SECRET"], "timeout": 60}
+options = {"secret": os.environ["SECRET"], "timeout": 60, "connect_timeout": 60}
 """
 
 # The program forks while one call is running and one connection is idle. Each process prints its number of sockets to

@@ -23,6 +23,7 @@ from tests.client.fake_node import (
     stopped,
     txn_id,
 )
+from tests.support.waiting import TIMEOUT_MS
 from txstore.client import Cluster
 from txstore.errors import (
     BadRequest,
@@ -40,7 +41,7 @@ from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Stateme
 MakeNode = Callable[..., FakeNode]
 MakeClient = Callable[..., Cluster]
 KEY = "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
-INSERT = Request([Statement("INSERT")], 4_000, key=KEY)
+INSERT = Request([Statement("INSERT")], TIMEOUT_MS, key=KEY)
 FIRST = txn_id(1)
 
 

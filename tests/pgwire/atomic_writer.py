@@ -16,6 +16,7 @@ from django.conf import settings
 from django.core.management import call_command
 from django.db import connections, transaction
 
+from tests.support import timeouts
 from tests.support.atomic_worker import database
 
 
@@ -51,6 +52,7 @@ def main(config: dict[str, Any]) -> None:
         TXSTORE_SECRET=config["secret"],
     )
     django.setup()
+    timeouts.lengthen_in_application()
     from txstore.atomic import commands, distributed_atomic
 
     if config["fault"] == "recovery":

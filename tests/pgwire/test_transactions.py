@@ -20,7 +20,7 @@ from psycopg import errors
 from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.errors import OutcomeUnknown
 from txstore.server.pgwire.errors import error_fields
 
@@ -44,7 +44,7 @@ def scalar(connection: Connection, sql: str, *params: Any) -> Any:
 def is_running(server: SqlServer, fragment: str) -> Callable[[], bool]:
     def check() -> bool:
         with server.cluster.client() as client:
-            return fragment in str(client.running().running)
+            return fragment in str(from_all_nodes(client.running).running)
 
     return check
 

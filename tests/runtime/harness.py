@@ -24,7 +24,7 @@ from txstore.protocol.handshake import CLIENT, NODE, OPERATOR, Handshake, PeerIn
 CLUSTER = b"cluster 1"
 SECRETS = {NODE: b"sesame, node", CLIENT: b"open sesame", OPERATOR: b"sesame, at once"}
 SECRET = SECRETS[CLIENT]
-FAST_RETRY = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1)
+FAST_RETRY = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, connect_s=TIMEOUT_S, handshake_s=TIMEOUT_S)
 SHORT_HANDSHAKE = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, handshake_s=0.2)
 
 messages: Codec[list[int | bytes]] = Codec(list[int | bytes])

@@ -32,6 +32,8 @@ import django
 from django.conf import settings
 from django.core.management import call_command
 
+from tests.support import timeouts
+
 STEPS = (
     "before PREPARE in left", "after PREPARE in left", "before PREPARE in right", "after PREPARE in right",
     "before the decision", "after the decision",
@@ -50,10 +52,11 @@ TABLES = f"""
 
 
 def database(address: str) -> dict[str, Any]:
-    """Converts a connection string to an entry of Django's DATABASES."""
+    """Converts a connection string to an entry of Django's DATABASES. It gives up on a server after a few seconds."""
     found = dict(part.split("=") for part in address.split())
     names = {"HOST": found["host"], "PORT": found["port"], "USER": found["user"], "NAME": found["dbname"]}
-    options = {"connect_timeout": 2, "options": "-c lock_timeout=2s"}
+    seconds = timeouts.scaled(2)
+    options = {"connect_timeout": seconds, "options": f"-c lock_timeout={seconds}s"}
     return {"ENGINE": "django.db.backends.postgresql", **names, "OPTIONS": options, "CONN_MAX_AGE": None}
 
 
@@ -69,6 +72,7 @@ def configure(databases: dict[str, str], nodes: str, secret: str) -> None:
         TXSTORE_SECRET=secret,
     )
     django.setup()
+    timeouts.lengthen_in_application()
 
 
 def move(id: str, rng: random.Random, account: int = 0) -> None:

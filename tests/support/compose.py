@@ -13,6 +13,7 @@ import psycopg
 
 from tests.support import compose_file, containers, postgres
 from tests.support.rest import http_client
+from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 
 TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"
@@ -74,4 +75,6 @@ def wait_ready(services: containers.Containers) -> None:
 
 def cluster_of(services: containers.Containers, *names: str) -> Cluster:
     secret = (services.directory / "secrets" / "cluster-secret").read_text().strip()
-    return Cluster.connect(",".join(f"{services.address(name)}:7101" for name in names), secret=secret)
+    return Cluster.connect(
+        ",".join(f"{services.address(name)}:7101" for name in names), secret=secret, timeout=TIMEOUT_S
+    )

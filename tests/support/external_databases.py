@@ -95,6 +95,7 @@ class DatabaseTestbed:
 def send(api: ApiClient, *statements: dict[str, Any], key: str = "", **fields: Any) -> ApiResponse:
     """Sends a one-shot transaction. The statements are already in JSON form."""
     headers = {"Idempotency_Key": key} if key else {}
+    fields.setdefault("timeout_ms", 60_000)
     return api.request("POST", PATH, json.dumps({"statements": statements, **fields}).encode(), **headers)
 
 

@@ -40,7 +40,7 @@ class SqlServer:
         with self.log.open("ab") as log:
             command, environment = (
                 [*die_with_parent(), sys.executable, "-m", "txstore.server.pgwire"],
-                os.environ | self._variables,
+                os.environ | {"DJANGO_SETTINGS_MODULE": "tests.support.server_settings"} | self._variables,
             )
             self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
         eventually(lambda: self._is_up() or self.process.poll() is not None)

@@ -17,6 +17,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from nodes.compiled import INTERPRETED
 from nodes.workers.priority import KEEP_PRIORITY, ProcessHandle
+from tests.support.timeouts import use_long_timeouts
 
 FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in `make test`.
@@ -24,6 +25,7 @@ FOLDERS_OF_WORKERS = (
     ("tests/pgwire/", "tests/api/", "tests/client/", "tests/e2e/databases/", "tests/e2e/deployment/"),
     ("tests/sql/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
 )
+FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/pgwire/", "tests/sql/")
 BACKGROUND_TIMEOUT_S = 3_600  # the time also runs while a test waits for the CPU
 
 
@@ -76,6 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """A node gives a long statement only the CPU time that nobody else wants, and other tests would leave it none."""
     os.environ[KEEP_PRIORITY] = "" if item.get_closest_marker("alone") else "1"
+    use_long_timeouts(item.nodeid.startswith(FOLDERS_WITH_CLUSTERS) and not item.get_closest_marker("long"))
     if item.get_closest_marker("background") and item.config.getoption("loadgroup", False):
         _use_only_idle_cpu()
 

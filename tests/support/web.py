@@ -44,7 +44,7 @@ class WebServer:
         self._environment = {
             **os.environ,
             "PYTHONPATH": str(ROOT),
-            "DJANGO_SETTINGS_MODULE": "tests.support.cheap_hash_settings",
+            "DJANGO_SETTINGS_MODULE": "tests.support.server_settings",
             "TXSTORE_HOME": str(cluster.directory),
             "TXSTORE_WEB_PORT": self.address.rpartition(":")[2],
             **settings,

@@ -182,10 +182,15 @@ def test_a_transaction_shows_its_statements_votes_decision_and_steps(window: Win
     window.page.fill("#find", id)
     window.page.press("#find", "Enter")
     window.page.wait_for_url(f"**/{id}/")
-    text = window.page.inner_text("#content")
-    for message in ("committed", "balance = balance - $1", "Their values are not kept", "ballot", "slot", "yes (term"):
-        assert message in text
-    assert window.page.locator(".tx-lane .tx-point").count() >= 10
+    messages = ("committed", "balance = balance - $1", "Their values are not kept", "ballot", "slot", "yes (term")
+
+    def is_complete() -> bool:
+        """The shards commit after the answer, and the page leaves out slow nodes."""
+        window.page.reload()
+        text = window.page.inner_text("#content")
+        return all(each in text for each in messages) and window.page.locator(".tx-lane .tx-point").count() >= 10
+
+    eventually(is_complete, lambda: window.page.inner_text("#content"))
 
 
 @pytest.mark.long

@@ -38,7 +38,7 @@ class AtomicTestbed:
                 connection.execute(TABLES)
         with self.cluster.client() as client:
             client.execute("CREATE TABLE moves (id TEXT PRIMARY KEY)")
-        self.program(recovery=True)
+        self.recovery = self.program(recovery=True)
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -36,11 +36,13 @@ def testbed(local_cluster: LocalCluster) -> Iterator[AtomicTestbed]:
 def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(testbed: AtomicTestbed, with_store: bool) -> None:
     """Each process uses its own account, and another process resolves their transactions."""
     first = 20 if with_store else 1
+    testbed.recovery.kill()  # it would abort a process that is only slow
     dying = [
         testbed.program(seed=number, account=number, die_at=step, store=with_store)
         for number, step in enumerate(STEPS, first)
     ]
     output = {program.communicate(timeout=TIMEOUT_S)[0]: program.returncode for program in dying}
+    testbed.recovery = testbed.program(recovery=True)
     assert output == {f"died {step}\n": -9 for step in STEPS}
     print("settled after", testbed.wait_resolved(TIMEOUT_S))
     for number, step in enumerate(STEPS, first):

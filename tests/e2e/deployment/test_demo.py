@@ -84,8 +84,13 @@ def test_the_commands_that_up_prints_work(up: Up) -> None:
 
 def test_a_node_is_killed_and_comes_back_and_the_proof_holds(up: Up) -> None:
     before = {node: node_pid(up.data_dir, node) for node in (1, 2, 3)}
-    status, output = run(up.data_dir.path, "--accounts", "700", "--seconds", "8", "--clients", "4", "--yes")
-    assert status == 0, output
+    with start_demo(up.data_dir.path, "--accounts", "700", "--seconds", "20", "--clients", "1", "--yes") as demo:
+        output = ""
+        for line in demo.stdout:
+            output += line
+            if "has started n" in line:  # only a slow machine needs the rest of the time
+                demo.send_signal(signal.SIGINT)
+    assert demo.returncode == 0, output
     assert "kill -9 of n" in output
     assert "has started n" in output
     assert "Before the kill" in output

@@ -62,7 +62,7 @@ def test_money_moves_through_the_web_server_of_the_compose_stack(services):
     wait_ready(services)
     statements = [{"sql": "INSERT INTO accounts (id, balance) VALUES (1, 10), (2, 20), (3, 30)"}]
     for each in ([{"sql": TABLE}], statements):
-        status, text = api_request(services, "POST", "/api/v1/transactions", {"statements": each})
+        status, text = api_request(services, "POST", "/api/v1/transactions", {"statements": each, "timeout_ms": 60_000})
         assert status == 200, text
     with cluster_of(services, "n1", "n2", "n3") as cluster:
         assert int(cluster.query("SELECT SUM(balance) FROM accounts")[0][0]) == 60

@@ -26,7 +26,6 @@ from tests.support.waiting import eventually
 from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 
-DOWN_S = 14.0
 MAX_MEMORY_MB = 90
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
@@ -36,7 +35,7 @@ def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     data_dir = DataDir(tmp_path_factory.mktemp(request.param) / "cluster")
     with contextlib.ExitStack() as stack:
         receiver = stack.enter_context(webhook_server())
-        variables = {**ports(), "TXSTORE_RESTART_S": str(DOWN_S), "TXSTORE_NOTIFY_URL": receiver.url}
+        variables = {**ports(), "TXSTORE_NOTIFY_URL": receiver.url}
         broker = {}
         if request.param == "redis":
             broker["TXSTORE_BROKER_URL"] = stack.enter_context(redis_server()).url
@@ -71,10 +70,15 @@ def test_a_killed_node_is_shown_and_its_return_too(observer):
     observer.receiver.match = {"check": "node_answers", "subject": "n2"}  # an earlier test's events may still arrive
     observer.receiver.statuses = [503]  # the first notification fails and is retried
     killed_at, killed = now(), node_pid(observer.data_dir, 2)
-    os.kill(killed, signal.SIGKILL)
-    eventually(lambda: observer.events("node_answers", "n2", killed_at))
-    assert observer.events("node_answers", "n2", killed_at) == [("ok", "fail")]
-    assert observer.state() == "fail"
+    launcher = psutil.Process(killed).parent()
+    launcher.suspend()  # so the node stays down until that is reported
+    try:
+        os.kill(killed, signal.SIGKILL)
+        eventually(lambda: observer.events("node_answers", "n2", killed_at))
+        assert observer.events("node_answers", "n2", killed_at) == [("ok", "fail")]
+        assert observer.state() == "fail"
+    finally:
+        launcher.resume()
     eventually(lambda: node_pid(observer.data_dir, 2) not in (0, killed))
     eventually(lambda: observer.events("node_answers", "n2", killed_at)[-1] == ("fail", "ok"))
     eventually(lambda: observer.state() == "ok")

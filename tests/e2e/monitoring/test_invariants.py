@@ -17,6 +17,7 @@ from monitoring.models import Invariant, Violation
 from nodes.recorders.trace import NEWEST_KEPT
 from tests.support.cluster import running_cluster
 from tests.support.statuses import reset_caches
+from tests.support.waiting import TIMEOUT_MS
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
 
 pytestmark = pytest.mark.django_db
@@ -149,7 +150,8 @@ def test_a_query_that_fails_is_a_warning_and_no_violation(bank):
     assert [each.state for each in checking.samples()] == ["warn"]
 
 
-def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(bank, admin_client):
+def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(bank, admin_client, monkeypatch):
+    monkeypatch.setattr("monitoring.pages.invariants.VALIDATION_TIMEOUT_MS", TIMEOUT_MS)
     path = f"{PAGE}{bank.invariant.pk}/change/"
     fields = {"name": "total", "query": bank.query, "expected": "100001", "every_s": 5, "enabled": "on"}
     for query in (f"DELETE FROM {bank.table}", f"DROP TABLE {bank.table}", "SELEKT", "SELECT 1 FROM x", "SELECT $1"):

@@ -32,6 +32,15 @@ def pair_of_two_shards(bank: Cluster) -> tuple[int, int]:
     raise AssertionError("all accounts lie on one shard")
 
 
+def is_complete(trace: Trace) -> bool:
+    """A trace leaves out slow nodes, and the status if its commit group is slow."""
+    return not trace.unreachable and trace.status is not None
+
+
+def fetch_trace(client: Cluster, id: str) -> Trace:
+    return eventually(lambda: is_complete(trace := client.trace(id)) and trace)
+
+
 def wait_for_trace(client: Cluster, id: str) -> Trace:
     """Waits for a trace from all nodes in which every shard has applied the outcome. Shards do that after the reply,
     and on a busy machine a node may report too late."""
@@ -43,7 +52,7 @@ def wait_for_trace(client: Cluster, id: str) -> Trace:
             for step in trace.steps
             if step.step in (trace_events.ENDED, trace_events.COMMITTED, trace_events.ABORTED)
         ]
-        if not trace.unreachable and trace.transaction is not None and len(ended) >= len(trace.transaction.shards) > 0:
+        if is_complete(trace) and trace.transaction is not None and len(ended) >= len(trace.transaction.shards) > 0:
             return trace
         return None
 
@@ -105,7 +114,7 @@ def test_an_interactive_transaction_that_only_read_is_confirmed_and_released_by_
     assert txn.reply is not None
     for node in local_cluster.node_ids:
         with local_cluster.client(node) as client:
-            trace = from_all_nodes(client.trace, txn.id)
+            trace = fetch_trace(client, txn.id)
             assert trace.status is not None
             assert trace.transaction is not None
             assert (trace.status.state, trace.status.commit_ts, trace.transaction.commit_ts) == ("committed", 0, 0)
@@ -186,7 +195,7 @@ def test_invalid_filters_and_ids_are_refused(bank: Cluster) -> None:
 def test_an_id_that_was_never_begun_has_no_steps_and_a_status(bank: Cluster) -> None:
     real_id = ids.from_text(transfer(bank, 1, 2).id)
     unused = ids.to_text(ids.new_txn_id(ids.time_of(real_id), 1, 1, 1 << 39, "c2", real_id[22:]))
-    trace = bank.trace(unused)
+    trace = fetch_trace(bank, unused)
     assert trace.status is not None
     assert (trace.steps, trace.transaction, trace.status.state) == ([], None, "undecided")
     assert all(since_us > 0 for since_us in trace.since_us.values())
@@ -206,15 +215,15 @@ def test_a_restarted_node_does_not_trace_replayed_entries(bank: Cluster, local_c
 
 
 def test_the_status_has_rates_per_second_and_changes(bank: Cluster, local_cluster: LocalCluster) -> None:
-    committed = local_cluster.status()["requests"]["committed"]
+    committed = local_cluster.complete_status()["requests"]["committed"]
 
     def is_counted() -> bool:
         transfer(bank, 1, 2)
-        status = local_cluster.status()
+        status = local_cluster.complete_status()
         return status["requests"]["committed"] > committed and any(entry[1] for entry in status["per_second"])
 
     eventually(is_counted)
-    status = local_cluster.status()
+    status = local_cluster.complete_status()
     leads = {(change["node"], change["group"]) for change in status["changes"] if change["kind"] == "leads"}
     assert {(group["leader"], group["group"]) for group in status["groups"]} <= leads
     assert all(node["since_ms"] <= status["clock_ms"] for node in status["nodes"])

@@ -79,7 +79,7 @@ class WriteLoad:
     def __init__(self, cluster: LocalCluster) -> None:
         self.done, self.failures = 0, list[str]()
         data_dir = DataDir(cluster.directory)
-        self._client = Cluster.connect(",".join(cluster.addresses.values()), secret=data_dir.cluster_secret_file)
+        self._client = Cluster.connect(cluster.endpoints(), secret=data_dir.cluster_secret_file, timeout=TIMEOUT_S)
         self._rows = sorted(bank.counter_ids(cluster.shards).values())
         self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._work, args=(row,)) for row in self._rows[:4]]

@@ -92,11 +92,16 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
         writer.write_acked(50)
         with filled(disk):
             eventually(lambda: all(node["refusal"] for node in cluster.status()["nodes"]))
-            assert not writer.try_one(timeout=6)
+
+            def is_refused_by_a_node() -> bool:
+                """The client retries until its timeout, so a slow node may not have answered."""
+                assert not writer.try_one(timeout=2)
+                return "MiB free" in str(writer.refused[-1])
+
+            eventually(is_refused_by_a_node, lambda: writer.refused[-1])
             refusal = writer.refused[-1]
             assert isinstance(refusal, Unavailable)
             assert refusal.info.outcome == DID_NOT_HAPPEN
-            assert "MiB free" in str(refusal)
             assert str(disk) in str(refusal)
             assert writer.missing() == set()
         writer.write_acked()

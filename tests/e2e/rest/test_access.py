@@ -210,7 +210,7 @@ def test_too_many_requests_get_retry_after(web: WebServer, apis: dict[str, ApiCl
 
 
 def test_the_status_is_printed(web: WebServer) -> None:
-    printed = web.manage("cluster", "status")
+    printed = eventually(lambda: "down:" not in (text := web.manage("cluster", "status")) and text)
     for message in ("n1", "n3", "c1", "s6", "coordinator", "In doubt: 0"):
         assert message in printed
     assert "none" not in printed

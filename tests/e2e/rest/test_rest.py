@@ -84,7 +84,9 @@ def test_a_fence_does_not_affect_a_committed_transaction(bank: ApiClient) -> Non
 
 def with_key(api: ApiClient, key: str, *statements: tuple[Any, ...]) -> ApiResponse:
     listed = [dict(zip(("sql", "params", "expect_rows"), each, strict=False)) for each in statements]
-    return api.request("POST", PATH, json.dumps({"statements": listed}).encode(), Idempotency_Key=key)
+    return api.request(
+        "POST", PATH, json.dumps({"statements": listed, "timeout_ms": 60_000}).encode(), Idempotency_Key=key
+    )
 
 
 def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: ApiClient) -> None:
@@ -303,15 +305,18 @@ def test_a_malformed_or_foreign_id_is_not_found(bank: ApiClient) -> None:
 def test_readiness_needs_no_token_and_names_only_the_checks(web: WebServer, bank: ApiClient) -> None:
     anonymous = ApiClient(web.address, "")
     assert anonymous.request("GET", "/healthz")[::2] == (200, "ok\n")
-    ready = anonymous.request("GET", "/readyz")
-    assert ready.status == 200, ready
+    ready = eventually(lambda: (response := anonymous.request("GET", "/readyz")).status == 200 and response)
     lines = [line.split("\t") for line in ready.body.splitlines()]
     assert lines[0][1] == "ready"
     assert {name for _, name in lines[1:]} == TITLES.keys() - {"self_check"}
 
 
 def test_the_cluster_is_shown(bank: ApiClient) -> None:
-    cluster = bank.request("GET", "/api/v1/cluster").body
+    def complete_report() -> dict[str, Any]:
+        body = bank.request("GET", "/api/v1/cluster").body
+        return body if all(node["up"] for node in body["nodes"]) else {}
+
+    cluster = eventually(complete_report)
     assert [node["name"] for node in cluster["nodes"] if node["up"]] == ["n1", "n2", "n3"]
     assert len(cluster["groups"]) == 10
     assert all(len(group["replicas"]) == 3 for group in cluster["groups"])

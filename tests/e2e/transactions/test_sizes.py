@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, TooLarge
 
@@ -27,7 +27,7 @@ def shared_client(local_cluster):
 def is_served(client: Cluster) -> bool:
     """Returns whether the shard still accepts writes and every group has a leader."""
     client.execute("UPDATE large SET b = b + 1 WHERE id = 1", expect_rows=1)
-    return not [group for group in client.status()["groups"] if not group["leader"]]
+    return eventually(lambda: all(group["leader"] for group in client.status()["groups"]))
 
 
 @pytest.mark.long

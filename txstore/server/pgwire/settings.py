@@ -17,6 +17,7 @@ from txstore.server.pgwire.wire import encodings
 from txstore.version import VERSION
 
 MAX_DURATION_MS = 2**31 - 1
+OUTCOME_MARGIN_MS = 2_000  # after its timeout, a statement has at least this long to learn whether it has happened
 MAX_CHARACTERS = 200
 AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
 LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
@@ -188,7 +189,7 @@ class SessionSettings:
         is_explicit = "statement_timeout" in self._values
         self.statement_timeout_ms = timeout_ms if is_explicit else 0
         self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
-        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + 2_000, MAX_TIMEOUT_MS)
+        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + OUTCOME_MARGIN_MS, MAX_TIMEOUT_MS)
 
     @contextmanager
     def without_default_timeout(self) -> Iterator[None]:

@@ -1,0 +1,42 @@
+"""Lengthens the timeouts after which the product works around a silent process, for the real clusters of `make test`.
+
+A busy machine stalls a process for a second or two. The product then rightly answers with an error such as ResultsLost,
+which the test does not expect. The long tests keep the product's values, and tests/client/ tests these timeouts.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from importlib import import_module
+
+VARIABLE = "TXSTORE_TEST_LONG_TIMEOUTS"  # passes the choice on to the servers that a test starts
+FACTOR = 10
+_CONSTANTS = (
+    ("txstore.client.exchange", "PROBE_INTERVAL_S"),
+    ("txstore.client.transaction", "RESEND_TIMEOUT_S"),
+    ("txstore.client.transaction", "ROLLBACK_TIMEOUT_S"),
+    ("txstore.server.config.api_settings", "REDIS_TIMEOUT_S"),
+    ("txstore.server.pgwire.settings", "OUTCOME_MARGIN_MS"),
+)
+_DEFAULTS = {(module, name): getattr(import_module(module), name) for module, name in _CONSTANTS}
+
+
+def scaled(timeout: int) -> int:
+    return timeout * FACTOR if os.environ.get(VARIABLE) else timeout
+
+
+def use_long_timeouts(are_long: bool) -> None:
+    """Sets the timeouts of this process, and of the web and SQL servers that it starts from now on."""
+    os.environ[VARIABLE] = "1" if are_long else ""
+    for (module, name), default in _DEFAULTS.items():
+        setattr(import_module(module), name, scaled(default))
+
+
+def lengthen_in_application() -> None:
+    """Gives a program that uses `distributed_atomic` the timeouts of the test that has started it. Its own recovery
+    thread then does not abort a transaction that is only slow."""
+    from txstore.atomic import recovery
+
+    use_long_timeouts(bool(os.environ.get(VARIABLE)))
+    recovery.settle = partial(recovery.settle, grace_s=scaled(recovery.GRACE_S))
