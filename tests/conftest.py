@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+from django.conf import settings
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 
 from nodes import compiled
@@ -21,3 +22,6 @@ for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 
 # A real hash takes half a second, and hundreds of tests create a user. `up` and the containers compute real ones.
 PBKDF2PasswordHasher.iterations = 1_000
+
+# WhiteNoise would else list all static files for each of Django's test clients. Real web servers still do that.
+settings.WHITENOISE_AUTOREFRESH = True

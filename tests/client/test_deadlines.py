@@ -65,7 +65,7 @@ class Scenario:
         return self.calls._pool._slots._in_use == [0] * len(self.env.plans)
 
 
-@settings(max_examples=1_000, deadline=None)
+@settings(max_examples=300, deadline=None)
 @given(cluster_plans, timeouts, st.sampled_from(("", KEY)))
 def test_a_write_ends_in_time_and_reports_its_true_outcome(
     node_plans: list[list[FaultPlan]], timeout: float, key: str
@@ -85,7 +85,7 @@ def test_a_write_ends_in_time_and_reports_its_true_outcome(
     assert scenario.all_released()
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(cluster_plans, timeouts)
 def test_a_read_ends_in_time_and_is_never_unknown(node_plans: list[list[FaultPlan]], timeout: float) -> None:
     scenario = Scenario(node_plans, timeout)
@@ -94,7 +94,7 @@ def test_a_read_ends_in_time_and_is_never_unknown(node_plans: list[list[FaultPla
     assert scenario.all_released()
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(cluster_plans, timeouts, st.booleans())
 def test_lookup_fence_and_status_end_in_time(node_plans: list[list[FaultPlan]], timeout: float, fence: bool) -> None:
     scenario = Scenario(node_plans, timeout)

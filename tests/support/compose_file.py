@@ -6,6 +6,7 @@ Only the Compose features that the file uses are supported; other forms of varia
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -35,7 +36,7 @@ Compose = dict[str, Any]
 
 def read(path: Path = COMPOSE, environment: Mapping[str, str] | None = None) -> Compose:
     """Substitutes the variables from `environment`. Raises ValueError for an unsupported form."""
-    return dict(_interpolate(yaml.safe_load(path.read_text()), environment or {}))
+    return dict(_interpolate(yaml.load(path.read_text(), yaml.CSafeLoader), environment or {}))
 
 
 def _interpolate(value: Any, environment: Mapping[str, str]) -> Any:
@@ -157,6 +158,7 @@ def _check_variables(compose: Compose) -> Iterator[str]:
         yield from (f"{name}: {each} is missing, or nobody reads it" for each in sorted(wrong))
 
 
+@functools.cache
 def server_variables() -> set[str]:
     """Returns the variable names in the code of the web server, the worker and beat."""
     files = [file for folder in ("txstore", "monitoring") for file in (ROOT / folder).rglob("*.py")]

@@ -7,8 +7,8 @@ which the test does not expect. The long tests keep the product's values, and te
 from __future__ import annotations
 
 import os
-from functools import partial
 from importlib import import_module
+from typing import Any
 
 VARIABLE = "TXSTORE_TEST_LONG_TIMEOUTS"  # passes the choice on to the servers that a test starts
 FACTOR = 10
@@ -22,7 +22,7 @@ _CONSTANTS = (
 _DEFAULTS = {(module, name): getattr(import_module(module), name) for module, name in _CONSTANTS}
 
 
-def scaled(timeout: int) -> int:
+def scaled(timeout: Any) -> Any:
     return timeout * FACTOR if os.environ.get(VARIABLE) else timeout
 
 
@@ -39,4 +39,4 @@ def lengthen_in_application() -> None:
     from txstore.atomic import recovery
 
     use_long_timeouts(bool(os.environ.get(VARIABLE)))
-    recovery.settle = partial(recovery.settle, grace_s=scaled(recovery.GRACE_S))
+    recovery.settle.__defaults__ = (scaled(recovery.GRACE_S),)  # only that thread omits the argument

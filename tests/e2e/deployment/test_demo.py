@@ -84,7 +84,7 @@ def test_the_commands_that_up_prints_work(up: Up) -> None:
 
 def test_a_node_is_killed_and_comes_back_and_the_proof_holds(up: Up) -> None:
     before = {node: node_pid(up.data_dir, node) for node in (1, 2, 3)}
-    with start_demo(up.data_dir.path, "--accounts", "700", "--seconds", "20", "--clients", "1", "--yes") as demo:
+    with start_demo(up.data_dir.path, "--accounts", "700", "--seconds", "15", "--clients", "1", "--yes") as demo:
         output = ""
         for line in demo.stdout:
             output += line

@@ -103,6 +103,7 @@ def test_the_worker_runs_the_checks_that_beat_sends_through_redis(services):
     containers.wait_until("every check has run", reason)
 
 
+@pytest.mark.long
 def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(services):
     wait_ready(services)
     status, text = api_request(services, "PUT", "/api/v1/groups/s1/leader", {"node": 3})
@@ -123,6 +124,7 @@ def test_a_credential_is_replaced_in_the_containers_while_they_run(services):
             cluster.status()
 
 
+@pytest.mark.long
 def test_the_admin_can_log_in_with_the_generated_password(services):
     """Django's users live in PostgreSQL: `prepare` has made the tables and the user there."""
     password = (services.directory / "secrets" / "admin-password").read_text().strip()
@@ -143,6 +145,7 @@ def test_a_service_sees_its_own_secrets_and_its_own_networks_and_cannot_write_it
     assert result.stderr.count("Read-only file system") == 1
 
 
+@pytest.mark.long
 def test_a_node_that_is_stopped_ends_with_0_and_comes_back_with_its_data(services):
     wait_ready(services)
     with cluster_of(services, "n2", "n3") as others:

@@ -176,6 +176,7 @@ def test_a_legacy_table_keeps_a_check_that_postgresql_does_not_know(tmp_path: Pa
             assert client.query("SELECT count(*), max(price) FROM goods")[0] == [3, 1.5]
 
 
+@pytest.mark.long
 def test_a_node_refuses_a_journal_without_the_format_marker_and_keeps_it(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
     data = cluster.data_dir(1) / "data"

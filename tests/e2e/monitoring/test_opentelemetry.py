@@ -160,6 +160,7 @@ def test_only_sampled_requests_of_users_are_exported(web: WebServer, collector: 
     assert collector.received(unsampled) == collector.received(anonymous) == []
 
 
+@pytest.mark.long
 def test_registered_databases_take_part_in_the_trace(testbed: DatabaseTestbed, collector: SpanCollector) -> None:
     parent = new_parent()
     response = post(testbed.web, parent, add(-1, 1, "billing"), add(1, 1, "shipping"), ECHO_QUERY)

@@ -85,7 +85,7 @@ class WriteLoad:
         self._threads = [threading.Thread(target=self._work, args=(row,)) for row in self._rows[:4]]
 
     def _work(self, row: int) -> None:
-        while not self._stopping.is_set():
+        while not self._stopping.wait(0.1):
             try:
                 self._client.execute(bank.INCREMENT, [row], expect_rows=1)
                 self.done += 1

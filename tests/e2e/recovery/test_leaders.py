@@ -67,6 +67,7 @@ def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:
         client.transfer_leader("s1", 7)
 
 
+@pytest.mark.long
 def test_a_stall_within_the_election_timeout_causes_no_election(tmp_path: Path) -> None:
     with running_cluster(tmp_path, shards=1, constants={"election_timeout_ms": 2 * TIMEOUT_MS}) as cluster:
         before = epochs(cluster.complete_status())

@@ -9,6 +9,7 @@ import pytest
 from tests.support import large_transactions
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.logs import log_errors
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
 from txstore.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
@@ -19,10 +20,11 @@ LOADED = [ROWS, str(ROWS)]
 
 
 @pytest.fixture(scope="module")
-def local_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Keeps logs so short that a node which was down needs copies of the stores."""
-    short_logs = {"compact_entries": 10, "kept_entries": 2}
-    with running_cluster(tmp_path_factory.mktemp("cluster"), shards=2, restart_s=None, constants=short_logs) as cluster:
+def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Keeps logs so short that a node which was down needs copies of the stores. A parameter gives the nodes."""
+    short_logs, nodes = {"compact_entries": 10, "kept_entries": 2}, getattr(request, "param", 3)
+    options = {"nodes": nodes, "replicas": nodes, "shards": 2, "restart_s": None}
+    with running_cluster(tmp_path_factory.mktemp("cluster"), short_logs, **options) as cluster:
         yield cluster
         assert log_errors(cluster.directory) == []
 
@@ -60,6 +62,7 @@ def leader_and_client(cluster: LocalCluster) -> tuple[int, Cluster]:
     return leader, cluster.client(next(node for node in cluster.node_ids if node != leader))
 
 
+@pytest.mark.parametrize("local_cluster", [1, long(3)], indirect=True)
 def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
         txn.execute(large_transactions.UPDATE)

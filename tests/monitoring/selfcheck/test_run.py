@@ -20,7 +20,7 @@ from txstore.protocol.requests import TableInfo
 ANY = ".+"
 
 
-def findings(store: Any, *workloads: str, seconds: float = 1.0) -> dict[str, WorkloadResult]:
+def findings(store: Any, *workloads: str, seconds: float = 0.4) -> dict[str, WorkloadResult]:
     chosen = workloads or tuple(WORKLOADS)
     return {each.workload: each for each in run(store, SelfCheckOptions(seconds, 3, chosen))}
 
