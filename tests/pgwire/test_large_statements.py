@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
-from tests.support.tiers import long, sampled
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.backend.operations import UNICODE
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
@@ -104,7 +104,7 @@ def test_a_large_read_works_on_a_snapshot_and_under_locks(both, sql):
         assert answer(ours, sql) == answer(theirs, sql)
 
 
-@pytest.mark.parametrize("sql", sampled(WRITES, 2), ids=range(len(WRITES)))
+@pytest.mark.parametrize("sql", WRITES, ids=range(len(WRITES)))
 def test_a_large_write_changes_the_same_rows_as_in_postgresql(both, sql):
     ours, theirs = both
     with ours.transaction(force_rollback=True), theirs.transaction(force_rollback=True):

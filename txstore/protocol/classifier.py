@@ -131,7 +131,7 @@ def is_plain_select(sql: str) -> bool:
     request, so it does not split the text, and returns False in doubt."""
     if sql[:6].lower() != "select":
         return False
-    lower = sql.lower()  # the pattern takes thirty times as long as these searches
+    lower = sql.lower()  # these searches are faster than the pattern
     return ("for" not in lower and "val" not in lower) or _MAY_WRITE.search(sql) is None
 
 

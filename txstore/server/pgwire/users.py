@@ -149,7 +149,7 @@ class UserState:
 
 
 class _Holding:
-    """Each statement has three such blocks, and `contextmanager` takes three times as long."""
+    """Each statement has three such blocks, and `contextmanager` is slower."""
 
     __slots__ = ("_size", "_user")
 
