@@ -157,6 +157,7 @@ def is_prompt(run: FeedRun) -> bool:
     return sum(delay > WAIT_MS * MS / 3 for delay in run.delays) <= len(run.delays) / 10
 
 
+@pytest.mark.long
 def test_a_waiting_consumer_is_woken(monkeypatch: pytest.MonkeyPatch) -> None:
     assert any(is_prompt(FeedRun(seed, "calm")) for seed in range(10))
     monkeypatch.setattr(Watches, "add", lambda *_: None)

@@ -97,7 +97,7 @@ WITH_PARAMETERS: list[tuple[str, list[object]]] = [
 
 @pytest.mark.parametrize(
     ("shared", "part"),
-    [case if case in [("event loop", 0), ("workers", 1)] else long(*case) for case in product(PATHS, range(PARTS))],
+    [case if case == ("event loop", 0) else long(*case) for case in product(PATHS, range(PARTS))],
     indirect=["shared"],
 )
 def test_known_traps_agree_with_postgresql(with_table, part):

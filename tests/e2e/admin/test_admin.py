@@ -73,6 +73,7 @@ def window(web: WebServer, browser: Browser) -> Iterator[Window]:
     opened.context.close()
 
 
+@pytest.mark.long
 def test_the_page_of_the_api_runs_a_request(window: Window) -> None:
     page = window.page
     window.open("/api/docs/")

@@ -32,20 +32,23 @@ def testbed(local_cluster: LocalCluster) -> Iterator[AtomicTestbed]:
         yield testbed
 
 
-@pytest.mark.parametrize("with_store", [long(False), True])
-def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(testbed: AtomicTestbed, with_store: bool) -> None:
+@pytest.mark.parametrize(
+    ("with_store", "steps", "first"), [(True, STEPS[1::3], 40), long(False, STEPS, 1), long(True, STEPS, 20)]
+)
+def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(
+    testbed: AtomicTestbed, with_store: bool, steps: tuple[str, ...], first: int
+) -> None:
     """Each process uses its own account, and another process resolves their transactions."""
-    first = 20 if with_store else 1
     testbed.recovery.kill()  # it would abort a process that is only slow
     dying = [
         testbed.program(seed=number, account=number, die_at=step, store=with_store)
-        for number, step in enumerate(STEPS, first)
+        for number, step in enumerate(steps, first)
     ]
     output = {program.communicate(timeout=TIMEOUT_S)[0]: program.returncode for program in dying}
     testbed.recovery = testbed.program(recovery=True)
-    assert output == {f"died {step}\n": -9 for step in STEPS}
+    assert output == {f"died {step}\n": -9 for step in steps}
     print("settled after", testbed.wait_resolved(TIMEOUT_S))
-    for number, step in enumerate(STEPS, first):
+    for number, step in enumerate(steps, first):
         is_decided = STEPS.index(step) > STEPS.index("before the decision")
         assert sorted(testbed.changes(number)) == ([-1, 1] if is_decided else [0, 0]), step
 

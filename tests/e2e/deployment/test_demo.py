@@ -86,10 +86,10 @@ def test_a_node_is_killed_and_comes_back_and_the_proof_holds(up: Up) -> None:
     before = {node: node_pid(up.data_dir, node) for node in (1, 2, 3)}
     with start_demo(up.data_dir.path, "--accounts", "700", "--seconds", "15", "--clients", "1", "--yes") as demo:
         output = ""
-        for line in demo.stdout:
+        while "has started n" not in output and (line := demo.stdout.readline()):
             output += line
-            if "has started n" in line:  # only a slow machine needs the rest of the time
-                demo.send_signal(signal.SIGINT)
+        demo.send_signal(signal.SIGINT)  # only a slow machine needs the rest of the time
+        output += demo.stdout.read()
     assert demo.returncode == 0, output
     assert "kill -9 of n" in output
     assert "has started n" in output
@@ -165,6 +165,7 @@ def test_the_next_run_works_after_ctrl_c_during_loading(up: Up, client: Cluster)
         long(["--clients", "0"], "from 1 to"),
     ],
 )
+@pytest.mark.long
 def test_invalid_options_are_refused(tmp_path: Path, options: list[str], message: str) -> None:
     status, output = run(tmp_path / "nowhere", *options)
     assert status == 2
