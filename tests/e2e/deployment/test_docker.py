@@ -35,6 +35,11 @@ def test_nothing_is_wrong_in_the_compose_stack():
     assert compose_file.problems(compose_file.read()) == []
 
 
+def test_the_worker_stops_before_the_nodes():
+    """Its tasks would else wait for them, and outlast its grace period."""
+    assert {"n1", "n2", "n3"} <= compose_file.read()["services"]["worker"]["depends_on"].keys()
+
+
 def test_the_image_runs_as_a_user_of_its_own_and_ends_by_sigterm():
     stages = image.parse(image.DOCKERFILE.read_text())
     settings = image.settings_of(stages, stages[-1])

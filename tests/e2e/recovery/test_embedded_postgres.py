@@ -52,6 +52,10 @@ def server_is_up(client: Cluster) -> None:
     client.query(JOIN)
 
 
+def sessions_of(cluster: LocalCluster) -> list[int]:
+    return [pid for pid in pids_of(cluster, "postgres") if "txstore worker" in " ".join(psutil.Process(pid).cmdline())]
+
+
 def test_a_closed_connection_frees_its_trees_without_a_garbage_collection(local_cluster: LocalCluster) -> None:
     """A worker that changes between databases closes one for each statement."""
     connection = PostgresConnection(directory_of(local_cluster))
@@ -120,9 +124,7 @@ def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalClust
 @pytest.mark.long
 def test_a_session_that_does_not_end_is_killed(local_cluster: LocalCluster, client: Cluster) -> None:
     """PostgreSQL has loops that no signal ends. The next worker must do without the database of such a session."""
-    sessions = [
-        pid for pid in pids_of(local_cluster, "postgres") if "txstore worker" in " ".join(psutil.Process(pid).cmdline())
-    ]
+    sessions = sessions_of(local_cluster)
     assert sessions
     try:
         for pid in sessions:
@@ -211,10 +213,12 @@ def test_its_files_go_when_the_node_is_killed(tmp_path: Path) -> None:
 
 
 def test_a_node_that_stops_has_ended_it_and_deleted_its_files(tmp_path: Path) -> None:
+    """A session is paused, as it may be on a busy machine. PostgreSQL then needs five seconds to end."""
     with running_cluster(tmp_path, nodes=1, shards=1, replicas=1, restart_s=None) as cluster:
         with cluster.client() as client:
             client.query("SELECT pi()")
         directory, node = directory_of(cluster), cluster.processes[1]
+        os.kill(sessions_of(cluster)[0], signal.SIGSTOP)
     assert node.returncode == 0
     assert not directory.exists()
 
