@@ -80,7 +80,9 @@ class Interrupts:
         try:
             async with asyncio.timeout(None) as limit:
                 self._interrupt = lambda: limit.reschedule(0)
-                return await work()
+                result = await work()
+            self._is_pending |= limit.when() is not None  # the answer was quicker, but the statement may go on
+            return result
         except TimeoutError:
             raise self._error() from None
         finally:
