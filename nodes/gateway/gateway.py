@@ -19,6 +19,7 @@ from nodes.core.txn.messages import (
     InDoubtResponse,
     Refused,
     SchemaChangeHeartbeat,
+    SkipQueue,
     StepResponse,
     WaitGraphRequest,
 )
@@ -87,7 +88,7 @@ class Gateway(Services):
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.interactive = InteractiveTxns(self)
         self.feeds = FeedServer(self)
-        self._deadlocks = DeadlockHandler(self, self.interactive)
+        self._deadlocks = DeadlockHandler(self, self.interactive, self.requests)
         self._sweeper = StagedEntrySweeper(self)
         self._heartbeats = HeartbeatSender(self)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
@@ -102,6 +103,7 @@ class Gateway(Services):
             SpoolRequest: self.spool.on_request,
             SchemaChangeHeartbeat: lambda sender, message: self._sweeper.on_heartbeat(message.job_ids),
             Deadlock: self._deadlocks.on_deadlock,
+            SkipQueue: self._deadlocks.on_skip_queue,
             WaitGraphRequest: lambda sender, message: self._deadlocks.report(message.round),
             InDoubt: self._on_in_doubt,
             GatewayStatusRequest: self._on_status_request,

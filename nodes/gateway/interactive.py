@@ -52,15 +52,17 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
     ABORTED,
     ACTIVE,
     COMMITTED,
     UNDECIDED,
+    NamedLockWait,
     OpenTxnInfo,
     Reply,
     Request,
+    Result,
     Results,
     Statement,
 )
@@ -90,7 +92,9 @@ class InteractiveTxn:
         self.begun_at = self.used_at = host.now
         self.last: list[Statement] = []  # the beginning of its current or last statements
         self.seq, self.op = 0, RUN
-        self.is_busy = self.is_done = False
+        self.held_locks: list[str] = []  # like `lock_wait`, it comes from the last call
+        self.lock_wait: NamedLockWait | None = None
+        self.is_busy = self.is_done = self.skips_queue = False
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._task: Task | None = None
@@ -133,6 +137,7 @@ class InteractiveTxn:
             self._waiting.append(callback)
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
+        self.held_locks, self.lock_wait = message.held_locks, message.wait
         if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
@@ -153,6 +158,9 @@ class InteractiveTxn:
             self._savepoint(message.name)
         elif message.op == ROLLBACK_TO:
             self._rollback_to(message.name)
+        elif message.op == WAIT:
+            skips_queue, self.skips_queue = self.skips_queue, False
+            self._respond([Result(row_count=int(skips_queue))])
         else:
             raise BadRequest(f"{message.op} is not a known operation of a transaction")
 

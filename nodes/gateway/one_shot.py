@@ -116,7 +116,7 @@ class OneShotRequest:
         self._deadline = deadline_after(self._host.now, request.timeout_ms)
         self._priority = priority
         self._on_started = on_started
-        self._txn = b""
+        self.txn = b""
         self._record: AttemptRecord | None = None
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
@@ -164,7 +164,7 @@ class OneShotRequest:
         self._cancelled = error
         if self.task is not None:
             self.task.cancel(error)
-        if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
+        if (attempt := self._gateway.attempts.running.get(self.txn)) is not None:
             attempt.cancel(is_awaited)
 
     async def _execute(self) -> Reply | KeyRecord:
@@ -424,7 +424,7 @@ class OneShotRequest:
         """Generates the id of an attempt, and tells it to the client."""
         if self._cancelled is not None:
             raise self._cancelled
-        self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
+        self.txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
         self.id = ids.to_text(txn)
         self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == DDL else None
         self._priority = self._priority or priorities.provisional_priority(txn)
@@ -446,13 +446,13 @@ class OneShotRequest:
 
     async def _check(self, rows: Rows) -> Refused | KeyBinding | None:
         """All shards have prepared. Returns a reason not to commit, or else what the commit binds to the key."""
-        if outdated := self._gateway.attempts.refuse_outdated(self._txn):
+        if outdated := self._gateway.attempts.refuse_outdated(self.txn):
             return outdated
         try:
             if self._results is None:
                 self._results = await self._merge(rows)
         except StoreError as error:
-            return Refused(self._txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
+            return Refused(self.txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
         return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
 
     async def _merge(self, rows: Rows) -> Results:
@@ -491,7 +491,7 @@ class OneShotRequest:
         """Gives the request a priority. Without one, a retry would lose to every transaction that began meanwhile."""
         if not priorities.has_timestamp(self._priority):
             await self._gateway.attempts.fetch_timestamp(deadline)
-            self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self._txn)
+            self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self.txn)
 
     # -- answering
 

@@ -328,6 +328,58 @@ def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connec
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("BEGIN; UPDATE {} SET balance = 0", "BEGIN; SELECT pg_advisory_xact_lock(261)"),
+        ("BEGIN; SELECT pg_advisory_xact_lock(262)", "BEGIN; SELECT pg_advisory_xact_lock(261)"),
+        ("BEGIN; UPDATE {} SET balance = 0", "SELECT pg_advisory_lock(261)"),
+    ],
+)
+def test_a_deadlock_with_an_advisory_lock_has_one_victim(
+    server: SqlServer, table: str, first: str, second: str
+) -> None:
+    def finish(session: Connection, sql: str) -> str:
+        try:
+            session.execute(sql)
+        except errors.DeadlockDetected as error:
+            return str(error)
+        finally:
+            session.execute("ROLLBACK")
+        return ""
+
+    with closing(server.connect()) as one, closing(server.connect()) as other, ThreadPoolExecutor(2) as pool:
+        one.execute(first.format(table))
+        other.execute(second)
+        closing_sql = first.format(table).removeprefix("BEGIN; "), "SELECT pg_advisory_xact_lock(261)"
+        (message,) = filter(None, pool.map(finish, (other, one), closing_sql))
+        assert "waited for the lock advisory:26" in message
+        other.execute("SELECT pg_advisory_unlock_all()")
+
+
+def test_a_shared_advisory_lock_skips_the_queue_to_break_a_deadlock(server: SqlServer, connection, table: str) -> None:
+    with server.connect() as sharer, server.connect() as exclusive, ThreadPoolExecutor(2) as pool:
+        sharer.execute("BEGIN; SELECT pg_advisory_xact_lock_shared(263)")
+        connection.execute(f"BEGIN; UPDATE {table} SET balance = 0")
+        waiting = [pool.submit(exclusive.execute, "SELECT pg_advisory_xact_lock(263)")]
+        with server.cluster.client() as client:
+            eventually(lambda: len(client.locks("advisory:263")) == 2)
+        waiting.append(pool.submit(sharer.execute, f"UPDATE {table} SET balance = 1; COMMIT"))
+        connection.execute("SELECT pg_advisory_xact_lock_shared(263); COMMIT")
+        for each in waiting:
+            each.result(TIMEOUT_S)
+
+
+def test_a_transaction_goes_on_after_its_wait_for_an_advisory_lock_has_timed_out(server, connection, table) -> None:
+    with server.connect() as holder:
+        holder.execute("BEGIN; SELECT pg_advisory_xact_lock(264)")
+        connection.execute(f"BEGIN; UPDATE {table} SET balance = 0; SAVEPOINT s; SET LOCAL lock_timeout = 400")
+        with pytest.raises(errors.LockNotAvailable):
+            connection.execute("SELECT pg_advisory_xact_lock(264)")
+        connection.execute("ROLLBACK TO s; COMMIT")
+        assert scalar(holder, f"SELECT sum(balance) FROM {table}") == 0
+
+
 def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_path: Path) -> None:
     locks = [f"SELECT pg_advisory_xact_lock({n})" for n in range(30)]
     with serve_sql(tmp_path, nodes=1, shards=1, replicas=1) as server, ThreadPoolExecutor(1) as pool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from nodes.replicas.driver import Driver
@@ -11,8 +11,8 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, Steps, as_received, statement
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
-from txstore.protocol.requests import OpenTxnInfo, Statement
+from txstore.protocol.messages import COMMIT, RUN, WAIT, TxnRequest
+from txstore.protocol.requests import NamedLockWait, OpenTxnInfo, Statement
 
 
 def until(simulation: Simulation, condition: Callable[[], Any]) -> None:
@@ -62,9 +62,10 @@ class SqlClient:
     def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.driver = simulation, simulation.cluster.drivers()[0]
 
-    def send(self, sql: str, limit_ms: int = 0, priority: bytes = b"") -> Operation:
+    def send(self, sql: str, limit_ms: int = 0, priority: bytes = b"", held_locks: Sequence[str] = ()) -> Operation:
         operation = Operation(len(self.simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
         operation.request.statements[0].lock_timeout_ms = limit_ms
+        operation.request.held_locks = list(held_locks)
         return self.simulation.send(operation, priority)
 
     def query(self, sql: str, limit_ms: int = 0) -> Any:
@@ -94,12 +95,13 @@ class SqlTransaction:
     def __init__(self, simulation: Simulation, driver: Driver, is_read_committed: bool = False) -> None:
         self._simulation, self._driver, self._is_read_committed = simulation, driver, is_read_committed
         self.responses: list[Any] = []
+        self.held_locks: list[str] = []
         driver.gateway.interactive.begin(0, b"", self.responses.append)
         driver.wake()
         self.id: str = self.response().id
 
-    def _send(self, op: int, *statements: Statement) -> None:
-        request = TxnRequest(0, self.id, op, 0, list(statements), "s")
+    def _send(self, op: int, *statements: Statement, wait: NamedLockWait | None = None) -> None:
+        request = TxnRequest(0, self.id, op, 0, list(statements), "s", held_locks=self.held_locks, wait=wait)
         self._driver.gateway.interactive.handle(request, self.responses.append)
         self._driver.wake()
 
@@ -128,6 +130,12 @@ class SqlTransaction:
         self._send(op)
         response = self.response()
         assert not isinstance(response, StoreError), response
+
+    def report_wait(self, *holders: str, is_queued: bool = False) -> Any:
+        """Returns the error, or whether it must skip the queue of the named lock. Without `holders`, the wait ends."""
+        self._send(WAIT, wait=NamedLockWait("advisory:7", list(holders), is_queued) if holders else None)
+        response = self.response()
+        return response if isinstance(response, StoreError) else bool(as_received(response)[0].row_count)
 
     def blocked_commit(self) -> None:
         self._send(COMMIT)

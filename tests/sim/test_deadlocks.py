@@ -306,3 +306,63 @@ def test_a_query_does_not_wait_for_a_half_prepared_request_that_waits_for_it(sta
     reader.commit()
     stage.reply_to(request)
     assert stage.rows(SUM) == [[10]]
+
+
+def test_a_cycle_of_a_row_and_a_named_lock_aborts_the_holder_of_the_row(stage: Stage) -> None:
+    waiter, holder = stage.transactions(2)
+    waiter.rows(ADD(1))
+    holder.held_locks = ["claim"]
+    holder.blocked(ADD(1))
+    waiter.report_wait("claim")
+    stage.simulation.cluster.run(SECOND // 4)
+    error = waiter.report_wait("claim")
+    assert error
+    assert (error.info.sqlstate, error.info.conflict.transaction) == ("40P01", holder.id)
+    holder.result()
+    holder.commit()
+    steps = [
+        step for each in stage.simulation.cluster.drivers() for step in each.trace.find(ids.from_text(waiter.id))[1]
+    ]
+    waits = {each.detail["waiter"]: each.detail for each in steps if each.step == trace_events.DEADLOCK}
+    assert (waits[waiter.id]["lock"], waits[waiter.id]["behind"]) == ("the lock advisory:7", holder.id)
+    assert waits[holder.id]["statement"].startswith("UPDATE")
+
+
+def test_a_cycle_of_named_locks_aborts_its_youngest_member(stage: Stage) -> None:
+    bystander, older, younger = stage.transactions(3)
+    older.held_locks, younger.held_locks = ["a"], ["b"]
+    for each, claim in (bystander, "a"), (younger, "a"), (older, "b"):
+        each.report_wait(claim)
+    stage.simulation.cluster.run(SECOND // 4)
+    assert [bool(each.report_wait()) for each in (bystander, older, younger)] == [False, False, True]
+
+
+def test_a_request_whose_client_holds_a_named_lock_is_in_the_cycle(stage: Stage) -> None:
+    (waiter,) = stage.transactions(1)
+    waiter.rows(ADD(1))
+    request = stage.send(ADD(1), held_locks=["claim"])
+    waiter.report_wait("claim")
+    stage.simulation.cluster.run(SECOND // 2)
+    assert waiter.report_wait("claim")
+    stage.reply_to(request)
+
+
+def test_a_wait_for_a_named_lock_ends_with_the_next_call(stage: Stage) -> None:
+    waiter, holder = stage.transactions(2)
+    waiter.report_wait("claim")
+    waiter.rows(ADD(1))
+    holder.held_locks = ["claim"]
+    holder.blocked(ADD(1))
+    waiter.commit()
+    holder.result()
+
+
+def test_a_waiter_that_could_share_a_named_lock_skips_the_queue(stage: Stage) -> None:
+    waiter, holder = stage.transactions(2)
+    waiter.rows(ADD(1))
+    assert waiter.report_wait("claim", is_queued=True) is False
+    holder.held_locks = ["claim"]
+    holder.blocked(ADD(1))
+    assert waiter.report_wait("claim", is_queued=True) is True
+    waiter.commit()
+    holder.result()

@@ -119,6 +119,10 @@ def name_of(lease: str) -> str:
     return str(_parse_lease(lease)[0])
 
 
+def claim_of(lease: str) -> str:
+    return lease[:16]
+
+
 def conditions_of(fence: Fence) -> list[Statement]:
     """Returns the conditions of a request or a commit that check the fence."""
     leases = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
@@ -142,7 +146,7 @@ def _parse_lease(lease: str) -> list[Value]:
     name = ""
     with suppress(ValueError):
         name = base64.urlsafe_b64decode(f"{lease[32:]}==").decode()
-    return [name if name.isprintable() else "", lease[:16], lease[16:32]]
+    return [name if name.isprintable() else "", claim_of(lease), lease[16:32]]
 
 
 def _insert(request: ClaimRequest, nonce: str, ticket: int, seconds: float) -> Statement:

@@ -56,9 +56,11 @@ class LeaseClient:
         self.env = channel.env
         self._channel, self._seconds = channel, seconds
 
-    async def take(self, name: str, ttl: float, shared: bool, holder: str, wait: float) -> Lease:
+    async def take(
+        self, name: str, ttl: float, shared: bool, holder: str, wait: float, skips_queue: Callable[[], bool] = bool
+    ) -> Lease:
         """Waits for up to `wait` seconds, which may be 0 or infinite, and then raises LockNotAvailable. While it waits,
-        it outlasts an unavailable cluster."""
+        it outlasts an unavailable cluster. Once `skips_queue` returns True, it waits only for the holders."""
         lock_table.check_text("name", name)
         lock_table.check_text("holder", holder, may_be_empty=True)
         _check_ttl(ttl)
@@ -68,7 +70,7 @@ class LeaseClient:
         if not wait >= 0:
             raise errors.BadRequest(f"the time to wait for a lock cannot be {wait}; nothing was asked")
         request = ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._channel.user)
-        acquisition = _Acquisition(self, request, ttl)
+        acquisition = _Acquisition(self, request, ttl, skips_queue)
         try:
             return await acquisition.run(Deadline(self.env, wait))
         except errors.StoreError:
@@ -120,8 +122,8 @@ class LeaseClient:
 class _Acquisition:
     """Serves one claim, from its first try to its grant."""
 
-    def __init__(self, leases: LeaseClient, request: ClaimRequest, ttl: float) -> None:
-        self._leases, self._request, self._ttl = leases, request, ttl
+    def __init__(self, leases: LeaseClient, request: ClaimRequest, ttl: float, skips_queue: Callable[[], bool]) -> None:
+        self._leases, self._request, self._ttl, self._skips_queue = leases, request, ttl, skips_queue
         self._now = leases.env.now
         self._ticket = lock_table.NO_TICKET
         self._may_have_row = False
@@ -166,6 +168,8 @@ class _Acquisition:
         """Pauses, counts the claims ahead, and keeps its place behind them."""
         pause = MIN_POLL_S * self._ahead**2 + (self._now() - self._moved_at) / 10
         await self._leases.env.sleep(max(0.0, min(pause, MAX_POLL_S, deadline.left())))
+        if self._skips_queue():
+            self._ticket = 0
         reply = await self._leases.submit(lock_table.claims_ahead(self._request, self._ticket))
         self._ticket, ahead = min(self._ticket, reply.ts), len(reply.results[0].rows)
         if ahead != self._ahead:
@@ -214,6 +218,7 @@ class AsyncLock:
         self._leases, self._options = leases, options
         self._env = leases(None).env
         self._held: _HeldLease | None = None
+        self.skips_queue = False  # the SQL server sets it during a wait, to break a deadlock
 
     async def __aenter__(self) -> Self:
         await self._take(self._options.wait)
@@ -281,7 +286,9 @@ class AsyncLock:
             raise errors.BadRequest(f"this object already holds the lock {options.name!r}; nothing was asked")
         with suppress(errors.LockLost):
             await self.release()
-        lease = await self._leases(None).take(options.name, options.ttl, options.shared, options.holder, wait)
+        lease = await self._leases(None).take(
+            options.name, options.ttl, options.shared, options.holder, wait, lambda: self.skips_queue
+        )
         self._held = held = _HeldLease(lease, lease.sent_at + options.ttl, self._env.new_wakeup())
         self._env.spawn(self._renew(held))
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from txstore.client.balancer import Candidates
 from txstore.client.environment import Backoff, Deadline
@@ -45,6 +45,7 @@ from txstore.protocol.messages import (
     ROLLBACK_TO,
     RUN,
     SAVEPOINT,
+    WAIT,
     BeginRequest,
     BeginResponse,
     ErrorResponse,
@@ -53,7 +54,7 @@ from txstore.protocol.messages import (
     TxnRequest,
     TxnResponse,
 )
-from txstore.protocol.requests import COMMITTED, OpenTxnInfo, Reply, Result, Statement
+from txstore.protocol.requests import COMMITTED, NamedLockWait, OpenTxnInfo, Reply, Result, Statement
 
 RESEND_TIMEOUT_S = 2.0
 NOT_OPEN = "25P01"  # the node does not know the transaction, or no longer knows it
@@ -82,9 +83,10 @@ class TxnChannel:
         until: Deadline,
         statements: Sequence[Statement] = (),
         name: str = "",
-        lock_timeout_ms: int = 0,
+        **options: Any,
     ) -> Response:
-        """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
+        """`options` are further fields of TxnRequest. Raises the node's error, or Unavailable if no node answered. A
+        cancelled call may still have run."""
         self.was_lost = False
         if self._in_flight and op != ROLLBACK:
             raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
@@ -93,9 +95,7 @@ class TxnChannel:
         seq = self._seq + 1 if self._is_numbered and op != ROLLBACK else 0
 
         def make_request(request_id: int, ms: int) -> TxnRequest:
-            return TxnRequest(
-                request_id, self._id, op, seq, list(statements), name, ms, lock_timeout_ms=lock_timeout_ms
-            )
+            return TxnRequest(request_id, self._id, op, seq, list(statements), name, ms, **options)
 
         self._in_flight = True
         is_repeatable = seq > 0 or op == ROLLBACK
@@ -199,6 +199,7 @@ class AsyncTransaction:
         self._priority = priority
         self.fence = fence
         self.commit_lock_timeout_ms = 0  # see TxnRequest
+        self.held_locks: list[str] = []  # see TxnRequest
         self._txn_channel = TxnChannel(channel, id, is_numbered=False) if id else None
         self._final_state = ""  # says how the transaction ended, for error messages; "" while it is open
         self._abort_error: StoreError | None = None
@@ -258,13 +259,20 @@ class AsyncTransaction:
         """Undoes the changes since the savepoint, but keeps the locks. An unknown name raises BadRequest (3B001)."""
         await self._run(ROLLBACK_TO, name=name)
 
+    async def report_wait(self, wait: NamedLockWait | None) -> bool:
+        """Tells the deadlock detector that the caller waits for a named lock, or no longer does. Returns whether it
+        must skip that lock's queue. Raises Conflict (40P01) if an earlier report has ended in a deadlock."""
+        return (await self._run(WAIT, wait=wait))[0].row_count > 0
+
     async def commit(self) -> Reply:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         txn_channel, deadline = self._require_open(), Deadline(self._channel.env, self._left())
         try:
             until = deadline.minus(fence_reserve(deadline.left()))
             conditions, wait_ms = conditions_of(self.fence), self.commit_lock_timeout_ms
-            response = await txn_channel.call(COMMIT, ExecuteResponse, until, conditions, lock_timeout_ms=wait_ms)
+            response = await txn_channel.call(
+                COMMIT, ExecuteResponse, until, conditions, lock_timeout_ms=wait_ms, held_locks=self.held_locks
+            )
             self.reply = response.reply
         except StoreError as error:
             is_in_doubt = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
@@ -304,10 +312,15 @@ class AsyncTransaction:
                     raise
         self._final_state = "is rolled back"
 
-    async def _run(self, op: int, statements: list[Statement] | None = None, name: str = "") -> list[Result]:
+    async def _run(
+        self, op: int, statements: Sequence[Statement] = (), name: str = "", wait: NamedLockWait | None = None
+    ) -> list[Result]:
         txn_channel = self._require_open()
         try:
-            return (await txn_channel.call(op, TxnResponse, self._deadline(), statements or (), name)).results
+            response = await txn_channel.call(
+                op, TxnResponse, self._deadline(), statements, name, held_locks=self.held_locks, wait=wait
+            )
+            return response.results
         except StoreError as error:
             if error.info.sqlstate == NOT_OPEN or (
                 is_rolled_back(error) and error.info.sqlstate != IN_FAILED_TRANSACTION

@@ -67,13 +67,15 @@ class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     info: requests.OpenTxnInfo
 
 
-RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO = range(5)
+RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT = range(6)
 
 
 class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
     """These fields follow `user`, which must keep its position."""
 
     lock_timeout_ms: int = 0  # limits each wait of the deferred checks of COMMIT, unless it is 0
+    held_locks: list[str] = []  # as in a Request
+    wait: requests.NamedLockWait | None = None
 
 
 class TxnRequest(_TxnOptions, array_like=True, tag=11):
@@ -83,6 +85,9 @@ class TxnRequest(_TxnOptions, array_like=True, tag=11):
     COMMIT first runs them as `Request.conditions`. The answer is ExecuteResponse for COMMIT, TxnResponse for the other
     ops, or ErrorResponse. A caller may number its calls from 1 in `seq`; a repeat of the last number then gets the
     same answer.
+
+    WAIT tells the deadlock detector of a `wait`, which lasts until the next call. Its result has a `row_count` of 1 if
+    the client must skip the lock's queue.
     """
 
     request_id: int

@@ -133,6 +133,16 @@ class Request(msgspec.Struct, array_like=True):
     conditions: list[Statement] = []
     load_ts: int = 0  # names the load that this batch belongs to, by the commit timestamp of its first batch
     needs_snapshot_ts: bool = True  # False saves a round trip, but the reply's `ts` may be outdated for other rows
+    held_locks: list[str] = []  # the claims of the named locks that the caller cannot release before the reply
+
+
+class NamedLockWait(msgspec.Struct, array_like=True, frozen=True):
+    """A transaction's client waits for the named lock `name`, which has the claims `holders`. If it `is_queued`, it
+    could share the lock with them, and only stands behind another waiter."""
+
+    name: str
+    holders: list[str]
+    is_queued: bool
 
 
 class OpenTxnInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -7,7 +7,8 @@ remedies then applies, to the youngest member for which it works:
 1. A member that only stands behind another waiter skips the queue.
 2. A member whose running statement has taken the contested lock releases that statement's locks, and runs it again.
 3. A one-shot request is aborted, and is retried.
-4. An interactive transaction is aborted. Only this remedy reaches an application.
+4. An interactive transaction that holds the contested lock, or waits for a named one, is aborted. Only this remedy
+   reaches an application.
 
 *Invariant*: all edges of a confirmed cycle existed when the second round began. Any message may be lost, because the
 reports repeat for as long as the waits last.
@@ -18,8 +19,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 from graphlib import CycleError, TopologicalSorter
 
+from msgspec.structs import replace
+
 from nodes.core.host import GATEWAY, Host
-from nodes.core.txn.messages import HOLDER, QUEUE, Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitGraphRequest
+from nodes.core.txn.messages import (
+    CLAIM,
+    HOLDER,
+    NAMED_LOCK,
+    QUEUE,
+    Deadlock,
+    SkipQueue,
+    WaitEdge,
+    WaitGraph,
+    WaitGraphRequest,
+)
 from txstore.protocol import ids
 
 DETECTOR_GROUP = "c1"
@@ -90,8 +103,12 @@ class DeadlockDetector:
             self._remedied.update([(edge, host.now) for edge in edges if edge.waiter == cycle[0].waiter])
         if remedy != ABORT:  # a member that gives way keeps its place in the queue, so the winner must pass it
             winner = cycle[0] if remedy == SKIP_QUEUE else cycle[-1]
-            host.to_leader(winner.source, SkipQueue(winner.waiter, winner.statement))
+            if winner.source == GATEWAY:
+                host.send(ids.node_of(winner.waiter), GATEWAY, SkipQueue(winner.waiter, winner.statement))
+            else:
+                host.to_leader(winner.source, SkipQueue(winner.waiter, winner.statement))
         if remedy != SKIP_QUEUE:
+            cycle = _without_claims(cycle)
             for node in sorted({ids.node_of(edge.waiter) for edge in cycle}):
                 host.send(node, GATEWAY, Deadlock(cycle, restarts=remedy == RESTART_STATEMENT))
 
@@ -111,6 +128,15 @@ def find_cycles(edges: Sequence[WaitEdge]) -> list[Cycle]:
     return found
 
 
+def _without_claims(cycle: Cycle) -> Cycle:
+    following = [*cycle[1:], cycle[0]]
+    return [
+        replace(edge, blocker=after.blocker) if after.kind == CLAIM else edge
+        for edge, after in zip(cycle, following, strict=True)
+        if edge.kind != CLAIM
+    ]
+
+
 def _any_cycle(graph: dict[bytes, dict[bytes, WaitEdge]]) -> Cycle:
     try:
         TopologicalSorter(graph).prepare()
@@ -125,6 +151,8 @@ def _remedy(cycle: Cycle, at: int) -> int:
     own, incoming = cycle[at], cycle[at - 1]
     if own.kind == QUEUE:
         return SKIP_QUEUE
+    if own.kind == NAMED_LOCK:
+        return ABORT
     if incoming.kind != HOLDER:
         return NO_REMEDY
     if own.statement and incoming.blocker_statement == own.statement:

@@ -231,6 +231,9 @@ class Wound(msgspec.Struct, array_like=True, tag=11):
 
 
 HOLDER, QUEUE, INTERNAL_TXN = range(3)  # the blocker holds a lock, waits for it too, or works for the waiter
+# A named lock belongs to no transaction, so its claim stands in the graph between the waiter and the transaction that
+# the holder is blocked in. The waiter's edge has the lock's name as its key, and may also be of the kind QUEUE.
+NAMED_LOCK, CLAIM = range(3, 5)
 
 
 class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
@@ -265,7 +268,7 @@ class WaitGraphRequest(msgspec.Struct, array_like=True, tag=231):
 
 
 class SkipQueue(msgspec.Struct, array_like=True, tag=232):
-    """The detector lets a waiting statement pass the other waiters of a shard."""
+    """The detector lets a waiting statement pass the other waiters of a shard, or of a named lock."""
 
     txn: bytes
     statement: int

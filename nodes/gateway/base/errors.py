@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from nodes.core.host import GATEWAY
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import BUSY, DEADLOCK, ENDED, FAILED, STALE, TIMED_OUT, TXN_TOO_OLD, WOUNDED, Refused
 from nodes.sql import keys
@@ -82,7 +83,8 @@ def txn_timed_out(timeout_ms: int) -> TransactionAborted:
 def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
     winner = ids.to_text(refusal.winner) if refusal.winner else ""
     key = [] if table is None else key_values(table, refusal.key)
-    message, help = _explained(refusal, winner, describe_lock(table, key))
+    where = describe_named_lock(refusal.key) if refusal.shard == GATEWAY else describe_lock(table, key)
+    message, help = _explained(refusal, winner, where)
     name = "" if table is None else table.name
     info = ConflictInfo(winner, name, key, refusal.waited_ms, CAUSES[refusal.cause], help)
     if refusal.cause == DEADLOCK:
@@ -96,6 +98,8 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
         return f"{where} was altered or dropped while the transaction ran", _PLAN_AGAIN
     if refusal.cause == DEADLOCK:
         message = f"the transaction waited for {where} behind {winner}, which in turn waited for it"
+        if refusal.shard == GATEWAY:
+            return message, "try again, and prevent it by taking advisory locks in one order, and before any row"
         return message, "try again, and prevent it by locking rows in one order, with FOR UPDATE if they will change"
     if refusal.cause == WOUNDED:
         message = f"the older transaction {winner} needs {where}, which this one had locked"
@@ -120,6 +124,10 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
     else:
         decoded = [to_client(name, value) for name, value in zip(types, values, strict=False)]
     return [truncate_message(value) if isinstance(value, str) else value for value in decoded]
+
+
+def describe_named_lock(name: bytes) -> str:
+    return f"the lock {name.decode()}"
 
 
 def describe_lock(table: TableDef | None, key: Sequence[Value]) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from math import inf
 
 from txstore.client.aio import AsyncCluster
 from txstore.errors import NotSupported, StoreError, TooManyRequests
@@ -22,7 +21,7 @@ from txstore.server.pgwire.session_functions import PG_DUMP_PROBE, FunctionCall
 from txstore.server.pgwire.settings import SessionSettings, is_on
 from txstore.server.pgwire.store import advisory_locks
 from txstore.server.pgwire.store.result_sets import ResultSet, size_of_columns
-from txstore.server.pgwire.store.transactions import Params, TransactionManager
+from txstore.server.pgwire.store.transactions import TransactionManager
 from txstore.server.pgwire.store.user_types import UserTypeCache
 from txstore.server.pgwire.timeouts import SessionTimeouts
 from txstore.server.pgwire.users import MAX_INLINE_BYTES, MeteredDict, UserState
@@ -125,7 +124,7 @@ class SqlSession:
         if calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)
         elif (call := advisory_locks.parse_call(command)) is not None:
-            rows = await self._advisory(call, params)
+            rows = await self.transactions.run_advisory(call, params)
         elif (notify := notifications.parse_call(command)) is not None:
             rows = await self.notifications.run(notify, params)
         else:
@@ -149,14 +148,6 @@ class SqlSession:
             with self.user.holding(2 * len(data)):  # the socket's buffer has a copy
                 self.channel.send(data)
                 await self.retries.yield_control()
-
-    async def _advisory(self, call: advisory_locks.AdvisoryCall, params: Params) -> ResultSet:
-        transactions, seconds = self.transactions, self.settings.timeouts_ms[guc.LOCK_TIMEOUT] / 1000 or inf
-        transactions.require_writer()
-        key = await transactions.evaluate(call.key, params)
-        run = partial(transactions.locks.run, call, key, seconds)
-        value = await (run() if call.unlocks else transactions.interrupts.interruptible(run))
-        return ResultSet("SELECT", Result([call.column], [[value]]), is_counted=True)
 
     async def describe(self, statement: PreparedStatement) -> None:
         """Finds the columns of a statement, and the types of its parameters."""

@@ -33,6 +33,7 @@ from nodes.core.txn.messages import (
     Outcome,
     Refused,
     StepResponse,
+    WaitEdge,
 )
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
@@ -176,7 +177,10 @@ class TxnSession:
             for shard in self.statement_shards:
                 self._give_way(shard)
         else:
-            self._abort(Refused(self.txn, own.source, DEADLOCK, winner=own.blocker, table=own.table, key=own.key))
+            self.abort_in_deadlock(own)
+
+    def abort_in_deadlock(self, own: WaitEdge) -> None:
+        self._abort(Refused(self.txn, own.source, DEADLOCK, winner=own.blocker, table=own.table, key=own.key))
 
     def _give_way(self, shard: str) -> None:
         self._sender.to_leader(shard, GiveWay(self.txn, self.shards[shard].step))

@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from txstore.client.aio import AsyncCluster
@@ -31,7 +32,7 @@ from txstore.server.pgwire.commands import SqlCommand, new_defaults, split
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.settings import SavedSettings, SessionSettings
 from txstore.server.pgwire.store import object_ids, result_sets
-from txstore.server.pgwire.store.advisory_locks import AdvisoryLocks
+from txstore.server.pgwire.store.advisory_locks import AdvisoryCall, AdvisoryLocks
 from txstore.server.pgwire.store.interrupts import Interrupts
 from txstore.server.pgwire.store.result_sets import ResultSet
 from txstore.server.pgwire.users import UserState
@@ -172,6 +173,19 @@ class TransactionManager:
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
 
+    async def run_advisory(self, call: AdvisoryCall, params: Params) -> ResultSet:
+        self.require_writer()
+        key, seconds = await self.evaluate(call.key, params), self._settings.timeouts_ms[guc.LOCK_TIMEOUT] / 1000 or inf
+        if (txn := self.block.txn if self.block else None) is not None:
+            self._configure(txn)
+        run = partial(self.locks.run, call, key, seconds, txn)
+        try:
+            value = await (run() if call.unlocks else self.interrupts.interruptible(run))
+        except StoreError as error:
+            self._priority = str(error.info.detail.get("age", self._priority))
+            raise
+        return ResultSet("SELECT", Result([call.column], [[value]]), is_counted=True)
+
     def _snapshot_scope(self, block: TransactionBlock | None) -> TransactionBlock:
         """Returns the block that keeps the snapshot of a statement, which may be one just for that statement."""
         if block is not None and (block.snapshot or not self._is_read_committed or self._reads_past()):
@@ -296,6 +310,7 @@ class TransactionManager:
     async def _submit(self, request: Request, commands: Sequence[SqlCommand], in_order: bool = False) -> Reply:
         writes = not request.read_only and any(each.kind != READ for each in commands)
         fence = self.locks.fence if writes and commands[0].kind != DDL else ()
+        request.held_locks = self.locks.claims
         submit, permits = partial(self.client().submit, request, in_order, fence), self._user.requests
         needs_permit = self.block is None or self.block.txn is None  # the others may be waiting for this block's locks
         if needs_permit:
@@ -345,7 +360,7 @@ class TransactionManager:
     async def _step(self, block: TransactionBlock, statement: Statement) -> list[Result]:
         if block.txn is None:
             block.txn = await self._begin()
-        block.txn.timeout = self._settings.timeout_ms / 1000
+        self._configure(block.txn)
         if waiting := [each for each in block.savepoints if each.number < 0]:
             number = max(each.number for each in block.savepoints) + 1
             await block.txn.savepoint(str(number))
@@ -353,6 +368,9 @@ class TransactionManager:
                 each.number = number
         statement.is_read_committed = self._is_read_committed
         return await block.txn.submit([statement])
+
+    def _configure(self, txn: AsyncTransaction) -> None:
+        txn.timeout, txn.held_locks = self._settings.timeout_ms / 1000, self.locks.claims
 
     async def _begin(self) -> AsyncTransaction:
         priority, self._priority = self._priority, ""
@@ -480,7 +498,7 @@ class TransactionManager:
             if block.txn is None:
                 reply = await self._submit(Request(list(last), self._settings.timeout_ms), [_COMMIT_COMMAND])
             else:
-                block.txn.timeout = self._settings.timeout_ms / 1000
+                self._configure(block.txn)
                 if last:
                     await block.txn.submit(list(last))
                 self.interrupts.check_not_abandoned()
@@ -545,7 +563,7 @@ class TransactionManager:
         savepoint = block.savepoints[-1]
         self._settings.restore(savepoint.settings)
         if block.txn is not None and savepoint.number >= 0:
-            block.txn.timeout = self._settings.timeout_ms / 1000
+            self._configure(block.txn)
             await block.txn.rollback_to(str(savepoint.number))
         del block.notify_actions[savepoint.notify_actions :]
         block.is_failed = False
