@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.client.fake_node import SECRET, txn_id
 from tests.client.virtual import CALLS, DIALS, HANDSHAKES, LOOKUPS, ClusterModel, FaultPlan, VirtualEnvironment
+from tests.support.tiers import examples
 from txstore.client.base import BaseCluster
 from txstore.client.pool import ConnectionPool, PoolLimits
 from txstore.client.threads import run
@@ -65,7 +66,7 @@ class Scenario:
         return self.calls._pool._slots._in_use == [0] * len(self.env.plans)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(1_000), deadline=None)
 @given(cluster_plans, timeouts, st.sampled_from(("", KEY)))
 def test_a_write_ends_in_time_and_reports_its_true_outcome(
     node_plans: list[list[FaultPlan]], timeout: float, key: str
@@ -85,7 +86,7 @@ def test_a_write_ends_in_time_and_reports_its_true_outcome(
     assert scenario.all_released()
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(cluster_plans, timeouts)
 def test_a_read_ends_in_time_and_is_never_unknown(node_plans: list[list[FaultPlan]], timeout: float) -> None:
     scenario = Scenario(node_plans, timeout)
@@ -94,7 +95,7 @@ def test_a_read_ends_in_time_and_is_never_unknown(node_plans: list[list[FaultPla
     assert scenario.all_released()
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(300), deadline=None)
 @given(cluster_plans, timeouts, st.booleans())
 def test_lookup_fence_and_status_end_in_time(node_plans: list[list[FaultPlan]], timeout: float, fence: bool) -> None:
     scenario = Scenario(node_plans, timeout)
@@ -103,7 +104,7 @@ def test_lookup_fence_and_status_end_in_time(node_plans: list[list[FaultPlan]], 
     assert scenario.all_released()
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(1_000), deadline=None)
 @given(st.lists(st.lists(plans, min_size=1, max_size=3), min_size=2, max_size=2))
 def test_one_healthy_node_suffices_for_a_read_unless_another_keeps_it_waiting(
     node_plans: list[list[FaultPlan]],

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from random import Random
 from threading import Barrier
 
 import psycopg
@@ -61,6 +63,43 @@ def test_what_never_fails_on_postgresql_never_fails(server, connection, level: s
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(client, range(CLIENTS)))
     assert connection.execute(SOLD).fetchone() == (before + CLIENTS * ROUNDS * sold,)
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("is_ordered", [True, False])
+def test_rows_and_advisory_locks_deadlock_only_out_of_order(server, connection, seed: int, is_ordered: bool) -> None:
+    """The locks are held for long enough that their waits are reported. A missed deadlock would end in a timeout."""
+    steps = [
+        ["SELECT pg_advisory_xact_lock(1)", "SELECT pg_advisory_xact_lock_shared(1)"],
+        [TAKE.format(1)],
+        ["SELECT pg_advisory_lock(2)", "SELECT pg_advisory_lock_shared(2)"],
+        [TAKE.format(2)],
+        ["SELECT pg_advisory_xact_lock(3)"],
+    ]
+
+    def client(number: int) -> tuple[int, int]:
+        rng, sold, deadlocks = Random(seed + number), 0, 0
+        with server.connect() as own:
+            for _ in range(10):
+                chosen = rng.sample(range(len(steps)), 3)
+                statements = [rng.choice(steps[at]) for at in (sorted(chosen) if is_ordered else chosen)]
+                try:
+                    with own.transaction():
+                        for sql in statements:
+                            own.execute(sql)
+                            time.sleep(rng.choice([0, 0, 0.3]))
+                    sold += sum(sql.startswith("UPDATE") for sql in statements)
+                except psycopg.errors.DeadlockDetected:
+                    deadlocks += 1
+                own.execute("SELECT pg_advisory_unlock_all()")
+        return sold, deadlocks
+
+    (before,) = connection.execute(SOLD).fetchone()
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        sold, deadlocks = map(sum, zip(*pool.map(client, range(CLIENTS)), strict=True))
+    assert connection.execute(SOLD).fetchone() == (before + sold,)
+    assert (deadlocks == 0) is is_ordered
 
 
 def test_a_deadlock_has_its_sqlstate_and_the_admin_has_its_statements(server: SqlServer) -> None:

@@ -27,6 +27,7 @@ FOLDERS_OF_WORKERS = (
 )
 FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/pgwire/", "tests/sql/")
 BACKGROUND_TIMEOUT_S = 3_600  # the time also runs while a test waits for the CPU
+_has_fresh_seed = False
 
 
 def long(*values: Any, id: str | None = None) -> Any:
@@ -37,6 +38,11 @@ def long(*values: Any, id: str | None = None) -> Any:
 def sampled(values: Iterable[Any], every: int) -> list[Any]:
     """Keeps the first of each `every` values of one parameter in `make test`, and moves the others to the long tier."""
     return [long(value) if index % every else value for index, value in enumerate(values)]
+
+
+def examples(count: int) -> int:
+    """Returns Hypothesis's `max_examples`, which is `count` in `make fuzz`, and a third of it with the fixed seed."""
+    return count if _has_fresh_seed else count // 3
 
 
 @pytest.fixture(scope="session")
@@ -52,6 +58,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Gives Hypothesis the seed, and keeps it from using the clock or the examples of earlier runs."""
+    global _has_fresh_seed
+    _has_fresh_seed = config.getoption("seed") != FIXED_SEED
     config.option.hypothesis_seed = str(config.getoption("seed"))
     no_deadline = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}
     hypothesis.settings.register_profile("seeded", database=None, derandomize=False, print_blob=True, **no_deadline)

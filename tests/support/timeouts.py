@@ -22,13 +22,22 @@ _CONSTANTS = (
 _DEFAULTS = {(module, name): getattr(import_module(module), name) for module, name in _CONSTANTS}
 
 
+def are_long() -> bool:
+    return bool(os.environ.get(VARIABLE))
+
+
 def scaled(timeout: Any) -> Any:
-    return timeout * FACTOR if os.environ.get(VARIABLE) else timeout
+    return timeout * FACTOR if are_long() else timeout
 
 
-def use_long_timeouts(are_long: bool) -> None:
+def load_pause_s() -> float:
+    """In `make test`, a background load leaves the CPU to what the test waits for. The long tests get the full load."""
+    return 0.1 if are_long() else 0.0
+
+
+def use_long_timeouts(lengthens: bool) -> None:
     """Sets the timeouts of this process, and of the web and SQL servers that it starts from now on."""
-    os.environ[VARIABLE] = "1" if are_long else ""
+    os.environ[VARIABLE] = "1" if lengthens else ""
     for (module, name), default in _DEFAULTS.items():
         setattr(import_module(module), name, scaled(default))
 
@@ -38,5 +47,5 @@ def lengthen_in_application() -> None:
     thread then does not abort a transaction that is only slow."""
     from txstore.atomic import recovery
 
-    use_long_timeouts(bool(os.environ.get(VARIABLE)))
+    use_long_timeouts(are_long())
     recovery.settle.__defaults__ = (scaled(recovery.GRACE_S),)  # only that thread omits the argument

@@ -6,12 +6,12 @@ import threading
 from random import Random
 
 from tests.support import bank
+from tests.support.timeouts import load_pause_s
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import HAPPENED, UNKNOWN, StoreError
 
 THREADS = 4
-PAUSE_S = 0.1  # so that the load does not take the CPU from what the test waits for
 
 
 class TransferLoad:
@@ -37,7 +37,7 @@ class TransferLoad:
 
     def _work(self, number: int) -> None:
         generator = bank.TransferGenerator(number, self._shards, Random(number))
-        while not self._stopping.wait(PAUSE_S):
+        while not self._stopping.wait(load_pause_s()):
             entry, source, target, amount, _ = generator.draw()
             try:
                 self._client.execute_many(bank.transfer_statements(entry, source, target, amount), expect_rows=1)

@@ -13,6 +13,7 @@ from nodes.messages import peer_codec
 from tests.runtime.harness import refusal
 from tests.support import bank
 from tests.support.cluster import LocalCluster
+from tests.support.timeouts import load_pause_s
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, StoreError
@@ -85,7 +86,7 @@ class WriteLoad:
         self._threads = [threading.Thread(target=self._work, args=(row,)) for row in self._rows[:4]]
 
     def _work(self, row: int) -> None:
-        while not self._stopping.wait(0.1):
+        while not self._stopping.wait(load_pause_s()):
             try:
                 self._client.execute(bank.INCREMENT, [row], expect_rows=1)
                 self.done += 1
