@@ -44,7 +44,9 @@ SAVEPOINT = "joined_{}"  # numbered by nesting depth
 
 
 def require_plain_function(function: Callable[..., Any]) -> None:
-    """Raises TypeError for a coroutine function or a generator."""
+    """Raises TypeError for a coroutine function, a generator or a Celery task."""
+    if any(each.__module__.startswith("celery.") for each in type(function).__mro__):  # a lazy task stays lazy
+        raise TypeError("put this decorator below that of the Celery task; above it, a worker would not run it")
     if any(is_deferred(function) for is_deferred in _DEFERRED_KINDS):
         message = (
             "runs after its call has returned, so it cannot be in a transaction or hold a lock; for coroutines, use"

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from celery import Celery
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.test import APIRequestFactory
@@ -257,6 +258,11 @@ def test_coroutines_and_generators_are_refused() -> None:
     for function in (coroutine, generator):
         with pytest.raises(TypeError, match="aio"):
             transactional(function)
+
+
+def test_a_decorator_above_that_of_a_task_is_refused() -> None:
+    with pytest.raises(TypeError, match="below"):
+        transactional(Celery(set_as_current=False).task(lambda: None))
 
 
 class View(APIView):

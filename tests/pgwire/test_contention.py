@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from random import Random
@@ -88,7 +87,7 @@ def test_rows_and_advisory_locks_deadlock_only_out_of_order(server, connection, 
                     with own.transaction():
                         for sql in statements:
                             own.execute(sql)
-                            time.sleep(rng.choice([0, 0, 0.3]))
+                            own.execute(f"SELECT pg_sleep({rng.choice([0, 0, 0.3])})")
                     sold += sum(sql.startswith("UPDATE") for sql in statements)
                 except psycopg.errors.DeadlockDetected:
                     deadlocks += 1

@@ -354,6 +354,7 @@ def test_a_deadlock_with_an_advisory_lock_has_one_victim(
         closing_sql = first.format(table).removeprefix("BEGIN; "), "SELECT pg_advisory_xact_lock(261)"
         (message,) = filter(None, pool.map(finish, (other, one), closing_sql))
         assert "waited for the lock advisory:26" in message
+        assert message.count("in one order") == 1
         other.execute("SELECT pg_advisory_unlock_all()")
 
 

@@ -45,6 +45,7 @@ def error_fields(error: errors.StoreError, is_partly_committed: bool) -> dict[st
         fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):
         advice = info.conflict.help if info.conflict else ""
+        fields["M"] = info.message.removesuffix(f": {advice}")
         hint = "The transaction did not happen, and may succeed if it runs again."
         fields |= {"C": sqlstate if sqlstate == DEADLOCK_DETECTED else SERIALIZATION_FAILURE, "D": advice, "H": hint}
     return fields
