@@ -51,8 +51,8 @@ class DeadlockHandler:
         """A client releases no claim during a call or a wait, so each edge is as current as the report."""
         edges: list[WaitEdge] = []
         for request in self._requests:
-            if request.request.held_locks and request.txn:
-                edges += _claim_edges(request.request.held_locks, request.txn)
+            if request.request.held_locks:
+                edges += [edge for txn in request.txns for edge in _claim_edges(request.request.held_locks, txn)]
         for each in self._interactive.open.values():
             wait = each.lock_wait
             if each.held_locks and (each.is_busy or wait is not None):

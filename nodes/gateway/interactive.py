@@ -94,7 +94,7 @@ class InteractiveTxn:
         self.seq, self.op = 0, RUN
         self.held_locks: list[str] = []  # like `lock_wait`, it comes from the last call
         self.lock_wait: NamedLockWait | None = None
-        self.is_busy = self.is_done = self.skips_queue = False
+        self.is_busy = self.is_done = self.skips_queue = self.only_waits = False
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._task: Task | None = None
@@ -137,7 +137,7 @@ class InteractiveTxn:
             self._waiting.append(callback)
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
-        self.held_locks, self.lock_wait = message.held_locks, message.wait
+        self.held_locks, self.lock_wait = message.held_locks, None
         if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
@@ -159,6 +159,7 @@ class InteractiveTxn:
         elif message.op == ROLLBACK_TO:
             self._rollback_to(message.name)
         elif message.op == WAIT:
+            self.lock_wait = message.wait
             skips_queue, self.skips_queue = self.skips_queue, False
             self._respond([Result(row_count=int(skips_queue))])
         else:
@@ -325,21 +326,25 @@ class InteractiveTxns:
 
     # -- calls of clients
 
-    def begin(self, user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None]) -> None:
-        Task(self._begin(user, priority), callback)
+    def begin(
+        self, user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None], only_waits: bool = False
+    ) -> None:
+        Task(self._begin(user, priority, only_waits), callback)
 
-    async def _begin(self, user: int, priority: bytes) -> OpenTxnInfo:
+    async def _begin(self, user: int, priority: bytes, only_waits: bool) -> OpenTxnInfo:
         await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
         node, constants = ids.node_name(self.host.node), self.host.constants
         if len(self.open) >= MAX_OPEN:
             raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
-        if user and sum(each.user == user for each in self.open.values()) >= MAX_OPEN_PER_USER:
+        count = sum(each.user == user and not each.only_waits for each in self.open.values())
+        if user and not only_waits and count >= MAX_OPEN_PER_USER:
             reason = (
                 f"this user has {MAX_OPEN_PER_USER} transactions open at {node}, which is the limit: end one of them"
             )
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
         txn = self.attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
         self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
+        self.open[txn].only_waits = only_waits
         return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)
 
     def handle(self, message: TxnRequest, callback: Respond) -> None:

@@ -116,7 +116,7 @@ class OneShotRequest:
         self._deadline = deadline_after(self._host.now, request.timeout_ms)
         self._priority = priority
         self._on_started = on_started
-        self.txn = b""
+        self._txn = b""
         self._record: AttemptRecord | None = None
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
@@ -129,6 +129,13 @@ class OneShotRequest:
         if self._as_of is not None:
             return self._as_of.ts
         return 0 if self.snapshot is None else self.snapshot.ts
+
+    @property
+    def txns(self) -> list[bytes]:
+        """Returns the ids under which it may be waiting for a lock."""
+        read = b"" if self.snapshot is None else self.snapshot.txn
+        internal = b"" if self.changer is None else self.changer.internal_txn
+        return [each for each in (self._txn, read, internal) if each]
 
     async def run(self) -> Reply:
         """Returns the reply, or raises the error for the client."""
@@ -164,7 +171,7 @@ class OneShotRequest:
         self._cancelled = error
         if self.task is not None:
             self.task.cancel(error)
-        if (attempt := self._gateway.attempts.running.get(self.txn)) is not None:
+        if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
             attempt.cancel(is_awaited)
 
     async def _execute(self) -> Reply | KeyRecord:
@@ -274,6 +281,8 @@ class OneShotRequest:
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )
         self.snapshot = snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
+        if request.held_locks:  # others may wait for its client, so its own waits need an id
+            snapshot.txn = gateway.attempts.new_txn_id(DEFAULT_COMMIT_GROUP, self.user)
         snapshot.is_single_statement = len(self.bounds) == 1
         if not (request.needs_snapshot_ts or request.session_token or request.max_staleness_ms):
             snapshot.mode = LATEST
@@ -424,7 +433,7 @@ class OneShotRequest:
         """Generates the id of an attempt, and tells it to the client."""
         if self._cancelled is not None:
             raise self._cancelled
-        self.txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
+        self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
         self.id = ids.to_text(txn)
         self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == DDL else None
         self._priority = self._priority or priorities.provisional_priority(txn)
@@ -446,13 +455,13 @@ class OneShotRequest:
 
     async def _check(self, rows: Rows) -> Refused | KeyBinding | None:
         """All shards have prepared. Returns a reason not to commit, or else what the commit binds to the key."""
-        if outdated := self._gateway.attempts.refuse_outdated(self.txn):
+        if outdated := self._gateway.attempts.refuse_outdated(self._txn):
             return outdated
         try:
             if self._results is None:
                 self._results = await self._merge(rows)
         except StoreError as error:
-            return Refused(self.txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
+            return Refused(self._txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
         return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
 
     async def _merge(self, rows: Rows) -> Results:
@@ -491,7 +500,7 @@ class OneShotRequest:
         """Gives the request a priority. Without one, a retry would lose to every transaction that began meanwhile."""
         if not priorities.has_timestamp(self._priority):
             await self._gateway.attempts.fetch_timestamp(deadline)
-            self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self.txn)
+            self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self._txn)
 
     # -- answering
 

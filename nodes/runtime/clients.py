@@ -156,7 +156,7 @@ class ClientHandler:
         priority = self._priority(connection, message, horizon)
         if priority is not None:
             callback = self._responder(connection, message.request_id, BeginResponse)
-            gateway.interactive.begin(message.user, priority, callback)
+            gateway.interactive.begin(message.user, priority, callback, message.only_waits)
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
         if _validate_params(connection, message.request_id, message.statements):

@@ -358,6 +358,17 @@ def test_a_deadlock_with_an_advisory_lock_has_one_victim(
         other.execute("SELECT pg_advisory_unlock_all()")
 
 
+def test_an_implicit_transaction_is_not_retried_into_the_same_deadlock(server: SqlServer, table: str) -> None:
+    with server.connect() as older, server.connect() as younger, ThreadPoolExecutor(1) as pool:
+        older.execute(f"BEGIN; SELECT pg_advisory_xact_lock(265); SELECT FROM {table} WHERE id = 1")
+        younger.execute("SELECT pg_advisory_lock(266)")
+        waiting = pool.submit(older.execute, "SELECT pg_advisory_xact_lock(266); COMMIT")
+        with pytest.raises(errors.DeadlockDetected):
+            younger.execute(f"UPDATE {table} SET balance = 0 WHERE id = 2; SELECT pg_advisory_xact_lock(265)")
+        younger.execute("SELECT pg_advisory_unlock(266)")
+        waiting.result(TIMEOUT_S)
+
+
 def test_a_shared_advisory_lock_skips_the_queue_to_break_a_deadlock(server: SqlServer, connection, table: str) -> None:
     with server.connect() as sharer, server.connect() as exclusive, ThreadPoolExecutor(2) as pool:
         sharer.execute("BEGIN; SELECT pg_advisory_xact_lock_shared(263)")

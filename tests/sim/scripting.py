@@ -100,13 +100,13 @@ class SqlTransaction:
         driver.wake()
         self.id: str = self.response().id
 
-    def _send(self, op: int, *statements: Statement, wait: NamedLockWait | None = None) -> None:
+    def send(self, op: int, *statements: Statement, wait: NamedLockWait | None = None) -> None:
         request = TxnRequest(0, self.id, op, 0, list(statements), "s", held_locks=self.held_locks, wait=wait)
         self._driver.gateway.interactive.handle(request, self.responses.append)
         self._driver.wake()
 
     def start(self, sql: str, **options: Any) -> None:
-        self._send(RUN, Statement(sql, is_read_committed=self._is_read_committed, **options))
+        self.send(RUN, Statement(sql, is_read_committed=self._is_read_committed, **options))
 
     def blocked(self, sql: str) -> None:
         self.start(sql)
@@ -127,18 +127,18 @@ class SqlTransaction:
         return self.result()
 
     def call(self, op: int) -> None:
-        self._send(op)
+        self.send(op)
         response = self.response()
         assert not isinstance(response, StoreError), response
 
     def report_wait(self, *holders: str, is_queued: bool = False) -> Any:
         """Returns the error, or whether it must skip the queue of the named lock. Without `holders`, the wait ends."""
-        self._send(WAIT, wait=NamedLockWait("advisory:7", list(holders), is_queued) if holders else None)
+        self.send(WAIT, wait=NamedLockWait("advisory:7", list(holders), is_queued) if holders else None)
         response = self.response()
         return response if isinstance(response, StoreError) else bool(as_received(response)[0].row_count)
 
     def blocked_commit(self) -> None:
-        self._send(COMMIT)
+        self.send(COMMIT)
         self._simulation.cluster.run(SECOND // 2)
         assert not self.responses
 

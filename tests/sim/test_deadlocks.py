@@ -15,8 +15,8 @@ from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
-from txstore.protocol.messages import ROLLBACK, ROLLBACK_TO, SAVEPOINT
-from txstore.protocol.requests import Reply
+from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
+from txstore.protocol.requests import NamedLockWait, Reply
 
 ADD, READ = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT a FROM t WHERE id = {}".format
 SUM = "SELECT sum(a) FROM t"
@@ -337,14 +337,34 @@ def test_a_cycle_of_named_locks_aborts_its_youngest_member(stage: Stage) -> None
     assert [bool(each.report_wait()) for each in (bystander, older, younger)] == [False, False, True]
 
 
-def test_a_request_whose_client_holds_a_named_lock_is_in_the_cycle(stage: Stage) -> None:
+@pytest.mark.parametrize("sql", [ADD(1), "CREATE INDEX ON t (a)"])
+def test_a_request_whose_client_holds_a_named_lock_is_in_the_cycle(stage: Stage, sql: str) -> None:
     (waiter,) = stage.transactions(1)
     waiter.rows(ADD(1))
-    request = stage.send(ADD(1), held_locks=["claim"])
+    request = stage.send(sql, held_locks=["claim"])
     waiter.report_wait("claim")
     stage.simulation.cluster.run(SECOND // 2)
     assert waiter.report_wait("claim")
     stage.reply_to(request)
+
+
+def test_a_query_whose_client_holds_a_named_lock_passes_a_half_prepared_request(stage: Stage) -> None:
+    (waiter,) = stage.transactions(1)
+    waiter.rows(ADD(stage.one))
+    change = stage.blocked("ALTER TABLE t ADD b INT")
+    waiter.report_wait("claim")
+    assert stage.reply_to(stage.send(SUM, held_locks=["claim"])).results[0].rows == [[0]]
+    waiter.commit()
+    stage.reply_to(change)
+
+
+def test_a_commit_is_no_wait_for_a_named_lock(stage: Stage) -> None:
+    (txn,) = stage.transactions(1)
+    txn.rows("UPDATE t SET a = 1")
+    txn.held_locks = ["claim"]
+    txn.send(COMMIT, wait=NamedLockWait("advisory:7", ["claim"], False))
+    assert stage.driver.gateway.interactive.open[ids.from_text(txn.id)].lock_wait is None
+    assert isinstance(txn.response(), Reply)
 
 
 def test_a_wait_for_a_named_lock_ends_with_the_next_call(stage: Stage) -> None:

@@ -223,13 +223,16 @@ class AsyncTransaction:
                 with suppress(StoreError):
                     await self._roll_back(ROLLBACK_TIMEOUT_S)
 
-    async def begin(self) -> OpenTxnInfo:
-        """Opens the transaction on some node. Nothing is locked yet."""
+    async def begin(self, only_waits: bool = False) -> OpenTxnInfo:
+        """Opens the transaction on some node. Nothing is locked yet. `only_waits` is for callers of `report_wait`."""
         if self.id:
             raise BadRequest(f"the transaction {self.id} has already begun")
         seconds = self._deadline().left()
         response = await call_any_node(
-            self._channel, lambda request_id, ms: BeginRequest(request_id, self._priority), BeginResponse, seconds
+            self._channel,
+            lambda request_id, ms: BeginRequest(request_id, self._priority, only_waits=only_waits),
+            BeginResponse,
+            seconds,
         )
         self.info, self.id = response.info, response.info.id
         self._txn_channel = TxnChannel(self._channel, self.id, is_numbered=True)

@@ -54,7 +54,13 @@ class ErrorResponse(msgspec.Struct, array_like=True, tag=4):
     error: ErrorInfo
 
 
-class BeginRequest(ClientMessage, array_like=True, tag=9):
+class _BeginOptions(ClientMessage, array_like=True, kw_only=True):
+    """These fields follow `user`, which must keep its position."""
+
+    only_waits: bool = False  # it only reports waits for named locks, so the user's limit does not count it
+
+
+class BeginRequest(_BeginOptions, array_like=True, tag=9):
     """Opens an interactive transaction without locking anything. The answer is BeginResponse or ErrorResponse. See
     ExecuteRequest for `priority`."""
 

@@ -59,6 +59,7 @@ class SchemaChanger:
         self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
         self.rows_read = 0
+        self.internal_txn = b""  # the newest one
         self._has_staged = False
         self._begun: set[int] = set()  # the tables that backfills have begun to write
         self._done: list[TablePass] = []
@@ -144,6 +145,7 @@ class SchemaChanger:
 
     async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
         async def with_timeout(access: LockingAccess) -> None:
+            self.internal_txn = access.session.txn
             access.session.lock_timeout_ms = self._lock_timeout_ms
             await work(access)
 

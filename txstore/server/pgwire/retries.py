@@ -130,7 +130,9 @@ class AutoRetry:
         try:
             await attempt()
         except StoreError as error:
-            is_conflict = error_fields(error, False)["C"] in (SERIALIZATION_FAILURE, DEADLOCK_DETECTED)
+            sqlstate = error_fields(error, False)["C"]
+            may_recur = self._transactions.locks.outlast_transaction  # only the client can end a deadlock over those
+            is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
             if is_conflict and self._transactions.begun_count > txn_count and self._rewind():
                 return False
             raise

@@ -18,13 +18,13 @@ from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooMa
 from txstore.protocol.classifier import UTILITY
 from txstore.protocol.requests import Column, NamedLockWait
 from txstore.server.pgwire.commands import ADVISORY, SqlCommand, first_call, split
-from txstore.server.pgwire.errors import sql_error
+from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from txstore.server.pgwire.users import UserState
 
 TTL_S = 10.0
 MAX_LOCKS = 200  # that one user holds or waits for, because each costs a write every few seconds
 REPORT_EVERY_S = 0.25  # a wait is reported to the deadlock detector after this long, and then this often
-LISTING_TIMEOUT_S = 2.0
+REPORT_TIMEOUT_S = 2.0
 
 
 class AdvisoryCall(NamedTuple):
@@ -79,6 +79,10 @@ class AdvisoryLocks:
     @property
     def claims(self) -> list[str]:
         return [claim_of(each.lock.lease) for each in self._held.values()]
+
+    @property
+    def outlast_transaction(self) -> bool:
+        return any(n and not use.is_xact for each in self._held.values() for use, n in each.uses.items())
 
     async def run(
         self, call: AdvisoryCall, key: str | None, seconds: float, txn: AsyncTransaction | None
@@ -182,7 +186,7 @@ class _ReportedWait:
             try:
                 lock.skips_queue |= await self._report(await self._wait())
             except StoreError as error:
-                if error.info.sqlstate == "40P01" or not self._is_own_txn:
+                if error.info.sqlstate == DEADLOCK_DETECTED or not self._is_own_txn:
                     raise
                 self._txn = None
         if self._txn is not None and self._is_own_txn:
@@ -193,7 +197,7 @@ class _ReportedWait:
 
     async def _wait(self) -> NamedLockWait | None:
         try:
-            claims = await self._client.locks(self._name, MAX_LOCKS, LISTING_TIMEOUT_S)
+            claims = await self._client.locks(self._name, MAX_LOCKS, REPORT_TIMEOUT_S)
         except StoreError:
             return None
         holders = [each for each in claims if each.is_held]
@@ -202,7 +206,7 @@ class _ReportedWait:
 
     async def _report(self, wait: NamedLockWait | None) -> bool:
         if self._txn is None:
-            self._txn = self._client.transaction()
-            await self._txn.begin()
+            self._txn = self._client.transaction(REPORT_TIMEOUT_S)
+            await self._txn.begin(only_waits=True)
         self._txn.held_locks, self._has_reported = self._claims, True
         return await self._txn.report_wait(wait)

@@ -29,7 +29,7 @@ from txstore.protocol.classifier import DDL, READ, WRITE
 from txstore.protocol.requests import PageRequest, Reply, Request, Result, Statement
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand, new_defaults, split
-from txstore.server.pgwire.errors import sql_error
+from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from txstore.server.pgwire.settings import SavedSettings, SessionSettings
 from txstore.server.pgwire.store import object_ids, result_sets
 from txstore.server.pgwire.store.advisory_locks import AdvisoryCall, AdvisoryLocks
@@ -183,6 +183,8 @@ class TransactionManager:
             value = await (run() if call.unlocks else self.interrupts.interruptible(run))
         except StoreError as error:
             self._priority = str(error.info.detail.get("age", self._priority))
+            if txn is not None and error.info.sqlstate == DEADLOCK_DETECTED:
+                self.current_block().abort_reason = error
             raise
         return ResultSet("SELECT", Result([call.column], [[value]]), is_counted=True)
 
@@ -312,7 +314,8 @@ class TransactionManager:
         fence = self.locks.fence if writes and commands[0].kind != DDL else ()
         request.held_locks = self.locks.claims
         submit, permits = partial(self.client().submit, request, in_order, fence), self._user.requests
-        needs_permit = self.block is None or self.block.txn is None  # the others may be waiting for this block's locks
+        # The requests that have the permits may be waiting for this session's locks.
+        needs_permit = not request.held_locks and (self.block is None or self.block.txn is None)
         if needs_permit:
             await (self.interrupts.interruptible(permits.acquire) if permits.locked() else permits.acquire())
         try:
