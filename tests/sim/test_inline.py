@@ -5,7 +5,7 @@ autocommit take one round unless that would be wrong. tests/sql/scripts/inline.s
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import count
 from typing import Any
 from unittest.mock import patch
@@ -94,18 +94,48 @@ def spy(owner: type, name: str) -> Any:
     return patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
 
 
+@contextmanager
+def no_worker() -> Iterator[None]:
+    with spy(SimEnvironment, "work") as work:
+        yield
+    assert {type(each.args[2]).__name__ for each in work.call_args_list} <= {"DigestRows"}  # that is no statement
+
+
 @pytest.mark.parametrize("name", SHAPES)
 def test_a_known_statement_needs_no_worker(client: SqlClient, name: str) -> None:
     sql, params, max_steps = SHAPES[name]
     autocommit(client, statement(sql, params))
     id = client.begin("SELECT 1")
-    with spy(SimEnvironment, "work") as work:
+    with no_worker():
         with spy(TxnSession, "run") as steps:
             assert autocommit(client, statement(sql, params)).results[0].row_count > 0
         assert as_received(client.call(id, RUN, statement(sql, params)))[0].row_count > 0
         assert isinstance(client.call(id, COMMIT), Reply)
-    assert {type(each.args[2]).__name__ for each in work.call_args_list} <= {"DigestRows"}  # that is no statement
     assert steps.call_count <= max_steps
+
+
+def test_adding_links_that_exist_needs_no_worker(client: SqlClient) -> None:
+    def add(*customers: int) -> Statement:
+        sales = ",".join([str(UUID(int=9))] * len(customers))
+        return Statement(ADD_ALL, [f"{{{sales}}}", f"{{{','.join(map(str, customers))}}}"], as_text=True)
+
+    autocommit(client, add(1))
+    id = client.begin("SELECT 1")
+    with no_worker():
+        assert [autocommit(client, each).results[0].row_count for each in (add(1), add(2, 1, 3))] == [0, 2]
+        assert [as_received(client.call(id, RUN, add(3, 4)))[0].row_count for _ in range(2)] == [1, 0]
+        assert isinstance(client.call(id, COMMIT), Reply)
+
+
+def test_a_link_that_an_insert_has_skipped_stays_until_the_commit(client: SqlClient) -> None:
+    add = f"INSERT INTO watcher (sale_id, customer_id) VALUES ('{UUID(int=10)}', 1) ON CONFLICT DO NOTHING"
+    client.query(add)
+    holder = client.begin(add)
+    delete = client.send(f"DELETE FROM watcher WHERE sale_id = '{UUID(int=10)}'")
+    client.simulation.cluster.run(SECOND // 2)
+    assert delete.response is None
+    assert isinstance(client.call(holder, COMMIT), Reply)
+    assert wait_for_response(client.simulation, delete).results[0].row_count == 1
 
 
 def test_a_shard_that_has_both_child_and_parent_does_not_commit_an_orphan(client: SqlClient) -> None:

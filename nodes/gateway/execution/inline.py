@@ -67,24 +67,42 @@ class InlineExecutor:
         access, inline = reads.access, self._inline_plan
         if not isinstance(access, LockingAccess) or not isinstance(inline, (InlineInsert, InlineUpdate)):
             return None
-        try:
-            with access.atomic(SAVEPOINT):
-                if isinstance(inline, InlineInsert):
-                    writes = await self._new_rows(inline, reads.deadline, self._gathered.lock_timeout_ms)
-                else:
-                    writes = await self._update_row(inline, reads)
-                if writes is None:
-                    raise NeedsPostgres("the event loop cannot evaluate it")
-                for step in writes.steps:
-                    await reads.run(step)
-                return self._result(writes.returned, len(writes.added), writes.checks)
-        except StoreError as error:
-            if access.session.state == DONE or not self._needs_postgres(error):
-                raise
-        reads.start_over()
+        for skips_conflicts in (False, True):  # most rows are new, and looking for conflicts takes a step
+            try:
+                with access.atomic(SAVEPOINT):
+                    return await self._write_in_steps(inline, reads, skips_conflicts)
+            except StoreError as error:
+                if access.session.state == DONE or not self._needs_another_try(error):
+                    raise
+                reads.start_over()
+                if error.info.sqlstate != UNIQUE_VIOLATION:
+                    break
         return None
 
-    def _needs_postgres(self, error: StoreError) -> bool:
+    async def _write_in_steps(
+        self, inline: InlineInsert | InlineUpdate, reads: ShardReads, skips_conflicts: bool
+    ) -> GatherResult:
+        if isinstance(inline, InlineInsert):
+            writes = await self._new_rows(inline, reads.deadline, self._gathered.lock_timeout_ms)
+        else:
+            writes = await self._update_row(inline, reads)
+        if writes is not None and skips_conflicts:
+            writes = await self._without_conflicts(writes, reads)
+        if writes is None:
+            raise NeedsPostgres("the event loop cannot evaluate it")
+        for step in writes.steps:
+            await reads.run(step)
+        return self._result(writes.returned, len(writes.added), writes.checks)
+
+    async def _without_conflicts(self, writes: Writes, reads: ShardReads) -> Writes | None:
+        context, plan = self._context, self._gathered.plan
+        if (plans := try_inline(self._size, partial(evaluation.conflict_reads, context, writes))) is None:
+            return None
+        found = await reads.fetch(plans)
+        packed, size = [each.packed for each in found], sum([each.size for each in found])
+        return try_inline(size, partial(evaluation.without_conflicts, context, plan, writes, packed))
+
+    def _needs_another_try(self, error: StoreError) -> bool:
         """PostgreSQL's errors have more details, but it leaves it to the shards to refuse a duplicate."""
         if error.info.sqlstate == UNIQUE_VIOLATION:
             return self._gathered.plan.resolves_conflicts

@@ -16,7 +16,7 @@ from nodes.sql.binding import MAX_KEY_BYTES, KeyRouter
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherPlan, GatherStatement, InlineInsert, InlineSelect, InlineUpdate, ShardSql
 from nodes.sql.schema import Fragment, Lock, TableDef
@@ -136,6 +136,7 @@ class Writes:
         self.steps: list[FragmentsByShard] = changes.steps(context, pending)
         self.checks: list[ConstraintCheck] = changes.checks(context, plan, {**deltas, change.table.id: change})
         self.added = change.added
+        self.pending = pending
         self.returned: list[Row] = []
 
 
@@ -152,12 +153,38 @@ def insert(context: ReadContext, gathered: GatherStatement, inline: InlineInsert
     deltas = [change, *_index_deltas(change, stored.indexes, inline.sized)]
     if any(len({rows.key_of(each.table, row) for row in each.added}) < len(found) for each in deltas):
         raise NeedsPostgres("the rows conflict with each other")
-    writes = Writes(context, gathered.plan, change, deltas)
-    writes.returned = [row[width:] for row in found if len(row) > width]
-    if gathered.plan.resolves_conflicts:  # an existing row keeps its key, and the shard itself takes X for a new one
+    return _insertion(context, gathered.plan, deltas, [row[width:] for row in found if len(row) > width])
+
+
+def _insertion(context: ReadContext, plan: GatherPlan, deltas: list[TableDelta], returned: list[Row]) -> Writes:
+    """`deltas` has the new rows, and then their entries in each index, in the same order."""
+    writes = Writes(context, plan, deltas[0], deltas)
+    writes.returned = returned
+    if plan.resolves_conflicts:  # an existing row keeps its key, and the shard itself takes X for a new one
         for fragment in [each for step in writes.steps for part in step.values() for each in part]:
             fragment.locks = [Lock(each.table, each.key, "NX") if each.mode == "X" else each for each in fragment.locks]
     return writes
+
+
+def conflict_reads(context: ReadContext, insertion: Writes) -> list[ReadPlan]:
+    """Returns a locking read of the new keys for the table, and one for each of its indexes."""
+    context, found = ReadContext(context.statement, context.shards, writes=True, row_mode="NX"), []
+    for delta in insertion.pending:
+        table = delta.table
+        may_conflict = indexes.detail_of(table).is_unique if table.is_stored_index else not table.has_hidden_key
+        keys = [rows.key_of(table, row) for row in delta.added] if may_conflict else []
+        found.append(ReadPlan(context, table, by_keys(context, table, keys, table.primary_key), "by key"))
+    return found
+
+
+def without_conflicts(context: ReadContext, plan: GatherPlan, insertion: Writes, existing: list[PackedRows]) -> Writes:
+    """Leaves out each row of which the `conflict_reads` have found a key. The new rows have no key in common."""
+    kept = list(range(len(insertion.added)))
+    for delta, packed in zip(insertion.pending, existing, strict=True):
+        taken = {rows.key_of(delta.table, row) for row in rows.unpack(delta.table, packed)}
+        kept = [at for at in kept if rows.key_of(delta.table, delta.added[at]) not in taken]
+    deltas = [TableDelta(each.table, added=[each.added[at] for at in kept]) for each in insertion.pending]
+    return _insertion(context, plan, deltas, [insertion.returned[at] for at in kept] if insertion.returned else [])
 
 
 def _valid_rows(gathered: GatherStatement, inline: InlineInsert) -> list[Row]:

@@ -50,3 +50,14 @@ SELECT c.id FROM c JOIN p ON p.id = c.p ORDER BY c.id LIMIT NULL
 SELECT c.id FROM c JOIN p ON p.id = c.p LIMIT -1 -- fails
 SELECT c.id FROM c JOIN p ON p.id = c.p OFFSET -1 -- fails
 SELECT 1 / (p.id - 1) FROM c JOIN p ON p.id = c.p -- fails
+CREATE TABLE link (id SERIAL PRIMARY KEY, p INT REFERENCES p, tag TEXT CHECK (tag <> ''), n NUMERIC UNIQUE, f FLOAT8 UNIQUE NULLS NOT DISTINCT, UNIQUE (p, tag))
+CREATE INDEX ON link (tag)
+INSERT INTO link (p, tag, n, f) VALUES (1, 'a', 1.0, 0), (1, NULL, NULL, NULL)
+INSERT INTO link (p, tag, f) VALUES (1, 'a', 1) ON CONFLICT DO NOTHING RETURNING *
+INSERT INTO link (p, tag, n, f) VALUES (99, 'b', 1.00, 1), (1, NULL, NULL, 2), (2, 'b', 2, '-0'), (2, 'c', 3, NULL), (2, 'a', 4, 3) ON CONFLICT DO NOTHING RETURNING *
+INSERT INTO link (id, p, f) VALUES (1, 99, 4), (50, 3, 5) ON CONFLICT DO NOTHING
+INSERT INTO link (p, tag, f) VALUES (1, 'a', 6), (3, 'a', 6), (3, 'a', 7) ON CONFLICT DO NOTHING RETURNING *
+INSERT INTO link (p, tag, f) VALUES (1, 'a', 8), (99, 'a', 9) ON CONFLICT DO NOTHING -- fails
+INSERT INTO link (tag, f) VALUES ('', 0) ON CONFLICT DO NOTHING -- fails
+SELECT * FROM link WHERE tag IN ('a', 'b', 'c')
+SELECT * FROM link
