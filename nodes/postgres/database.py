@@ -79,6 +79,7 @@ class EmbeddedDatabase:
         self._is_vacuuming = False
         self.entries = Catalog()
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
+        self.literals: list[int] = []  # the same; see `OidResolver`
         self._loaded: dict[str, LoadedEntry] = {}
         self.read_loaded()
         self._objects: ObjectNames | None = None

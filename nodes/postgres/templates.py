@@ -2,9 +2,9 @@
 
 A literal becomes a parameter only if all of this holds. Otherwise it stays in the text, and is part of the cache's key.
 
-1. The typed tree shows it as a plain value: it is assigned to a column, is an operand beside a column, is the result of
-   a WHEN, is an array that an INSERT unnests, or is the statement's LIMIT or OFFSET. `ORDER BY 1` and type modifiers
-   are no such values.
+1. The typed tree shows it as a plain value: it is assigned to a column, is an operand beside a column or the current
+   time, is the result of a WHEN, is an array that an INSERT unnests, or is the statement's LIMIT or OFFSET.
+   `ORDER BY 1` and type modifiers are no such values.
 2. Nothing matches its expression against another one, as GROUP BY, ON CONFLICT and the definition of an index do.
 3. PostgreSQL gives the text with parameters the same typed tree, except for these values.
 4. The new plan finds its rows in the same way as the statement's own plan.
@@ -25,7 +25,7 @@ from nodes.postgres.rewriting import with_calls
 from nodes.sql import text, tree
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.planner import INSERT, UPDATE
-from nodes.sql.literals import INET, STRING, SplitText, has_plain_form
+from nodes.sql.literals import INET, INTERVAL, STRING, SplitText, has_plain_form
 from nodes.sql.plan import Plan, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Scope, TypedExpr, Untranslatable, shard_sql
@@ -37,12 +37,13 @@ from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS
 from txstore.protocol.requests import DEFAULT_TIMES
 
 _TYPES = NATIVE | {id: f"{type}[]" for id, type in NATIVE_ARRAYS.items()}
-_TYPES |= {114: "JSON", 3802: "JSONB", 3807: "JSONB[]", 869: INET}
+_TYPES |= {114: "JSON", 3802: "JSONB", 3807: "JSONB[]", 869: INET, 1186: INTERVAL}
 _IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list
+_CLOCKS = ("now", "current_timestamp", "statement_timestamp")
 _POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # so end the names of the fields
-_TYPE_PREFIX = re.compile(r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet) ?\Z", re.I)
+_TYPE_PREFIX = re.compile(r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet|interval)\s*\Z", re.I)
 
 
 class _Candidate(NamedTuple):
@@ -90,7 +91,7 @@ class _CandidateFinder:
     """Finds the literals of a text that may become parameters."""
 
     def __init__(self, database: EmbeddedDatabase, split: SplitText, plan: Plan) -> None:
-        self._database, self._split, self._zone = database, split, plan.times.zone
+        self._database, self._split, self._times = database, split, plan.times
         parts = [part for pair in zip(split.pieces, split.literals, strict=True) for part in pair]
         starts = list(accumulate([len(part.encode()) for part in parts]))[::2]
         self._by_location = {str(start): at for at, start in enumerate(starts) if split.kinds[at]}
@@ -136,8 +137,10 @@ class _CandidateFinder:
         if at is None or _TYPE_PREFIX.search(self._split.pieces[at][-20:]):  # `date $1` is a syntax error
             return None
         type = _TYPES.get(int(node["consttype"]), "")
-        if self._zone and type.startswith(("DATE", "TIME")) and node is not expression:
+        if self._times.zone and type.startswith(("DATE", "TIME")) and node is not expression:
             return None  # `_translated` does not know the zone
+        if type.startswith(INTERVAL) and (self._times.interval_style or node["consttypmod"] != "-1"):
+            return None  # both change how PostgreSQL reads the literal
         is_widened = self._split.kinds[at] != STRING and parent.get("funcformat") == _IMPLICIT_CAST
         if is_widened and len(parent["args"]) == 1 and _TYPES.get(int(parent["funcresulttype"])) in (NUMERIC, DOUBLE):
             node, type = parent, _TYPES[int(parent["funcresulttype"])]  # only a bare parameter can name a key
@@ -172,9 +175,12 @@ class _CandidateFinder:
         return right.get("elements") or []
 
     def _is_free(self, node: Node, query: Node, indexed: dict[str, str]) -> bool:
-        """Returns whether the expression depends on rows, but on no column that the `indexed` SQL mentions."""
-        inputs = [each for each in tree.walk(node) if each[""] in ("VAR", "AGGREF")]
+        """Returns whether the expression depends on rows or the time, but on no column that `indexed` mentions."""
+        inputs = [each for each in tree.walk(node) if each[""] in ("VAR", "AGGREF") or self._is_clock(each)]
         return bool(inputs) and not any(self._is_in(each, query, indexed) for each in inputs if each[""] == "VAR")
+
+    def _is_clock(self, node: Node) -> bool:
+        return node[""] == "FUNCEXPR" and self._database.function(node["funcid"]) in _CLOCKS
 
     def _is_in(self, variable: Node, query: Node, indexed: dict[str, str]) -> bool:
         sources, number = query["rtable"] or [], int(variable["varattno"])
@@ -220,7 +226,11 @@ def _with_parameters(
     expected = {id(each.node): (str(numbers[each.literal]), each.type) for each in candidates}
     if not _is_same_tree(query, _typed_tree(database, key, sql), expected):
         return None
-    plan = analyse(database, (sql, text.NUMBERED, *key[2:]))
+    database.literals = list(numbers.values())
+    try:
+        plan = analyse(database, (sql, text.NUMBERED, *key[2:]))
+    finally:
+        database.literals = []
     casts = [_translated(database, each, numbers[each.literal] - before) for each in candidates]
     plan.template = Template(list(types), shard_sql(", ".join([each.sql for each in casts if each.may_fail])))
     return plan if plan.parameters[before:] == list(types.values()) else None

@@ -16,10 +16,10 @@ import msgspec
 
 from nodes.sql import schema
 from nodes.sql.time_budget import LOOP_BUDGET
-from nodes.sql.values import arrays, types
+from nodes.sql.values import arrays, intervals, types
 
 MAX_LITERALS, MAX_ELEMENTS = 1_000, 200
-STRING, INET = "string", "INET"
+STRING, INET, INTERVAL = "string", "INET", "INTERVAL"
 
 # No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
 _PIECE_AND_LITERAL = re.compile(
@@ -92,9 +92,16 @@ def has_plain_form(type: str, value: str) -> bool:
         return _FORMS[type].fullmatch(value) is not None
     if type.endswith("[]"):
         return _is_plain_array(type[:-2], value)
+    if type == INTERVAL:
+        return intervals.normalized(value) is not None
     if type == INET:
         return _is_address(value)
     return _is_json(value) if type in types.JSONS else type in types.TEXTS
+
+
+def as_parameter(type: str, value: str) -> str:
+    """The engine computes with an interval only in the form that PostgreSQL prints (pushdown/operators.py)."""
+    return (intervals.normalized(value) or value) if type == INTERVAL else value
 
 
 def _is_plain_array(element: str, value: str) -> bool:

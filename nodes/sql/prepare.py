@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_shard, invalid_cursor
 from nodes.sql.gather.planner import uses_index
-from nodes.sql.literals import SplitText
+from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
 from nodes.sql.schema import TableDef
 from nodes.sql.text import style_of
@@ -117,6 +117,7 @@ class PlanCache:
         if not binder.takes_literals(values):
             return None
         shape.misses = 0
+        values = list(map(as_parameter, binder.plan.parameters[-len(values) :], values))
         return replace(statement, params=[*statement.params, *values]), binder
 
     def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:

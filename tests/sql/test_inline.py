@@ -7,7 +7,7 @@ import random
 import psycopg
 import pytest
 
-from nodes.sql.values import jsonb
+from nodes.sql.values import intervals, jsonb
 from tests.sql.differential import difference
 from txstore.errors import ConstraintViolation
 
@@ -38,6 +38,26 @@ def test_a_normalized_document_is_what_postgresql_prints(nodes):
     assert theirs.rows == [[each] for each in found.values()]
 
 
+def test_a_normalized_interval_is_what_postgresql_prints(nodes):
+    days = ("", "0 days ", "1 day ", "+1 days ", "-1 day ", "-0 days ", "99999 days ", "+0 months -2 days ")
+    times = (
+        "",
+        "0:00:00",
+        "+23:59:59.999999",
+        "1:02:03.50",
+        "10:00:00.000",
+        "86399.000010 seconds",
+        "+10 microseconds",
+    )
+    found = {
+        text: ours for day in days for time in times if (ours := intervals.normalized(text := (day + time).strip()))
+    }
+    theirs = nodes("event loop").theirs.query("SELECT unnest($1::text[])::interval::text", [list(found)])
+    assert len(found) > 35
+    assert theirs.rows == [[each] for each in found.values()]
+    assert [intervals.normalized(each) for each in found.values()] == list(found.values())
+
+
 def test_a_value_that_needs_postgresql_gets_its_answer(databases):
     databases.run("CREATE TABLE t (id INT PRIMARY KEY, a TEXT UNIQUE, b VARCHAR(3) NOT NULL, j JSONB, i INTERVAL)")
     databases.run("CREATE INDEX ON t (lower(b))")
@@ -46,6 +66,7 @@ def test_a_value_that_needs_postgresql_gets_its_answer(databases):
         ["a", "x", {"bb": 1, "c": [1.5]}, None],
         ["b", "Y", {"n": 1e-7}, None],
         ["c", "Y", None, "60 min"],
+        ["f", "Y", None, "-1 day 2:03:04.50"],
         ["d", "long", None, None],
         ["e" * 5_000, "Y", None, None],
         [random.Random(1).randbytes(2_000).hex(), "Y", None, None],

@@ -15,7 +15,7 @@ from tests.sql.differential import DatabasePair, gathered
 from tests.sql.expressions import Generator
 from tests.support.waiting import TIMEOUT_MS
 from txstore.errors import StoreError
-from txstore.protocol.requests import Reply, Request, Statement
+from txstore.protocol.requests import Reply, Request, Statement, TimeSettings
 
 SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeric(5, 2), d float8, u uuid, b bytea,
         at timestamptz, day date, j jsonb, "é1" smallint);
@@ -23,14 +23,16 @@ SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeri
     CREATE TABLE history (delta int, at timestamp);
     CREATE TABLE prices (price numeric PRIMARY KEY);
     CREATE TABLE visits (id serial PRIMARY KEY, t_id bigint REFERENCES t, s varchar(5), ip inet, tags text[], j jsonb,
-        ok bool);
+        ok bool, took interval);
     CREATE INDEX ON jobs (t_id);
     CREATE INDEX ON jobs (rank) WHERE state = 'new';
     CREATE INDEX ON jobs ((name || 'y'));
     INSERT INTO t SELECT i, i % 3, 's' || i, i / 2.0, i / 2.0 FROM generate_series(1, 9) AS i;
     INSERT INTO jobs SELECT i, i, 'new', 'job ' || i, i FROM generate_series(1, 9) AS i"""
 ROUNDS = 80
+TYPES = NATIVE | {1186: "INTERVAL", 3802: "JSONB"}
 UUID = "0123456789abcdef0123456789abcde"
+INTERVALS = "'0:00:01'|'1 day 2:03:04.000500'|'-1 day 23:59:59.999999'|'-3 days 0:00:00'|'0:00:00'|'30 days'"
 
 # Each case has a text, the values that share one plan, and other values. `|` separates them.
 CASES = [
@@ -59,6 +61,16 @@ CASES = [
         "'2024-01-02 03:04:05.678901+00:00'|'2024-01-02T03:04:05-08:30'|'2024-01-02'",
         "'2024-01-02 03:04:05+16:00'|'2024-13-01'|'epoch'",
     ),
+    (
+        "SELECT at + @::interval, day - @::interval FROM t WHERE id = 9",
+        f"{INTERVALS}|'2 days 3.000004 seconds'",
+        "'1 month'|'25:00:00'|'-1:00:00'|'1 day -1:00:00'|'0:60:00'|'1 days 86400.000000 seconds'|'x'|''|'1:00'",
+    ),
+    ("SELECT id FROM t WHERE at < now() - @::interval AND id > 8", "'1:00:00'|'99999 days 0:00:00'", ""),
+    ("SELECT t.at - @::interval FROM jobs JOIN t ON t.id = t_id WHERE name = 'job 9'", INTERVALS, ""),
+    ("UPDATE t SET at = at + @::interval WHERE id = 9 RETURNING at", "'1:00:00'|'-1 day 0:00:00.5'", ""),
+    ("INSERT INTO visits (took) VALUES (@::interval) RETURNING took", INTERVALS, "'1 year'|'x'"),
+    ("SELECT at + interval '1 day', at + '1:00:00.6'::interval(0) FROM t WHERE id = @", "8|9", ""),
     (
         "UPDATE t SET j = @::jsonb WHERE id = 9 RETURNING j",
         """'{}'|'{"b":1.0, "a":"\\u00e9"}'""",
@@ -135,7 +147,7 @@ def theirs(pair: DatabasePair, sql: str) -> tuple[Any, ...]:
         return sqlstate.decode(), int(result.error_field(DiagnosticField.STATEMENT_POSITION) or 0)
     fields = range(result.nfields)
     cells = [[result.get_value(row, at) for at in fields] for row in range(result.ntuples)]
-    columns = [(result.fname(at).decode(), NATIVE.get(result.ftype(at), "JSONB")) for at in fields]
+    columns = [(result.fname(at).decode(), TYPES[result.ftype(at)]) for at in fields]
     return columns, [[None if each is None else each.decode() for each in row] for row in cells], result.command_tuples
 
 
@@ -181,6 +193,19 @@ def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: Da
         reply = submit(pair, f"SELECT id FROM t WHERE id > $1 ORDER BY id LIMIT 1 OFFSET {offset}", ["2"])
         assert reply.results[0].rows == [[str(3 + offset)]]
     assert misses(pair) == before + 2
+
+
+@pytest.mark.parametrize("times", [TimeSettings("Europe/Berlin"), TimeSettings(interval_style="sql_standard")])
+def test_an_interval_follows_the_settings_of_the_session(pair: DatabasePair, times: TimeSettings) -> None:
+    pair.run("UPDATE t SET at = '2024-10-27 00:30:00+00' WHERE id = 7")  # Berlin's clocks show this time twice
+    connection, before = pair.theirs.connection, misses(pair)
+    with connection.transaction():
+        connection.execute(f"SET LOCAL TimeZone = '{times.zone or 'UTC'}'")
+        connection.execute(f"SET LOCAL IntervalStyle = {times.interval_style or 'postgres'}")
+        for value in INTERVALS.split("|"):
+            sql = f"SELECT at + {value}::interval, at - {value}::interval FROM t WHERE id = 7"
+            assert submit(pair, sql, times=times).results[0].rows == theirs(pair, sql)[1], sql
+    assert misses(pair) == before + 1 or times.interval_style
 
 
 def test_a_description_shows_no_literal_as_a_parameter(pair: DatabasePair) -> None:

@@ -6,7 +6,7 @@ evaluates the statement instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 import apsw
@@ -21,13 +21,15 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherPlan, GatherStatement, InlineInsert, InlineSelect, InlineUpdate, ShardSql
 from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
-from nodes.sql.values import functions, jsonb, types
+from nodes.sql.values import functions, intervals, jsonb, types
 from txstore.errors import StoreError
 from txstore.protocol.requests import Value
 
 MAX_ROWS, MAX_ENTRIES = 500, 250  # that a statement has gathered, and that it writes together with its rows
 MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
 PROGRESS_STEPS = 500
+
+_NORMALIZERS: dict[str, Callable[[str], str | None]] = {"JSONB": jsonb.normalized, "INTERVAL": intervals.normalized}
 
 
 class NeedsPostgres(StoreError):
@@ -75,10 +77,17 @@ def _parameters(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[V
     values = list(gathered.values)
     for at, type in enumerate(gathered.plan.parameters):
         if values[at] is not None and type not in types.NATIVE.values() and at not in arrays:
-            values[at] = jsonb.normalized(values[at]) if type == "JSONB" else None
-            if values[at] is None:
-                raise NeedsPostgres("the engine cannot read a parameter")
+            values[at] = _normalized(gathered.plan, type, values[at])
     return values
+
+
+def _normalized(plan: GatherPlan, type: str, value: Value) -> str:
+    """Returns the text that PostgreSQL prints for a value whose type the engine only stores."""
+    is_known = type in _NORMALIZERS and not (type == "INTERVAL" and plan.times.interval_style)
+    found = _NORMALIZERS[type](value) if is_known else None
+    if found is None:
+        raise NeedsPostgres("the engine cannot read a parameter")
+    return found
 
 
 # -- SELECT

@@ -40,9 +40,11 @@ class Untranslatable(Exception):
 
 
 class OidResolver(Protocol):
-    """Looks up the names behind the ids in a tree. `times` are the settings of its statement."""
+    """Looks up the names behind the ids in a tree. `times` are the settings of its statement. If that is a template,
+    the parameters with the numbers `literals` stand for its literals."""
 
     times: TimeSettings
+    literals: list[int]
 
     def operator(self, id: str) -> str: ...
     def function(self, id: str) -> str: ...
@@ -244,7 +246,7 @@ class Scope:
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
     def _call(self, name: str, result: str, arguments: list[Node]) -> TypedExpr | None:
-        items = [_fixed_interval(each) or self.translate(each) for each in arguments]
+        items = [_fixed_interval(each) or self._literal_interval(each) or self.translate(each) for each in arguments]
         type = types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
         template = operators.template(name, [item.type for item in items], constants, type, self.times)
@@ -256,6 +258,13 @@ class Scope:
         return derived(
             type, template.format(*[item.sql for item in items]), *items, may_fail="pg_" in template, may_fold=may_fold
         )
+
+    def _literal_interval(self, node: Node) -> TypedExpr | None:
+        """A client's own parameter may have a form that only PostgreSQL reads."""
+        is_interval = node.get("paramtype") == _INTERVAL and node["paramkind"] == "0"
+        if not is_interval or int(node["paramid"]) not in self.names.literals:
+            return None
+        return TypedExpr(operators.LITERAL_INTERVAL, f"?{node['paramid']}")
 
     def _list(self, node: Node) -> list[TypedExpr]:
         """Returns the elements of an array. NULL, which matches nothing, may be left out of a constant."""

@@ -30,6 +30,11 @@ from txstore.protocol.requests import TimeSettings
 
 COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
 FIXED_INTERVAL = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
+LITERAL_INTERVAL = "literal span"  # the type of a template's parameter that holds one as text (values/intervals.py)
+
+# These read a LITERAL_INTERVAL as microseconds. They need no function that a shard of the previous release lacks.
+_DAYS = f"(CASE WHEN instr({{1}}, 'day') THEN CAST({{1}} AS INTEGER) * {DAY} ELSE 0 END)"
+_TIME = "coalesce(pg_text_to_moment('1970-01-01 ' || substr({1}, nullif(instr({1}, ':'), 0) - 2) || 'Z'), 0)"
 
 _ARITHMETIC = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide"}
 _UNITS = {"second": 1_000_000, "minute": 60_000_000, "hour": 3_600_000_000, "day": DAY}
@@ -70,6 +75,8 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
     **{(name, TEXT, BIGINT, BIGINT): "pg_substring({0}, {1}, {2})" for name in ("substr", "substring")},
     **{("+", type, FIXED_INTERVAL): "pg_moment_shifted({0}, {1})" for type in DATETIMES},
     **{("-", type, FIXED_INTERVAL): "pg_moment_shifted({0}, -{1})" for type in DATETIMES},
+    **{(sign, type, LITERAL_INTERVAL): f"pg_moment_shifted({{0}}, {sign}({_DAYS} + {_TIME}))"
+       for sign in "+-" for type in DATETIMES},
     # Casts have the name of their result type.
     ("int8", BIGINT): _SAME,
     ("int4", BOOLEAN): _SAME,
@@ -114,6 +121,9 @@ def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str |
         days, rest = (each if key[0] == "+" else -each for each in constants[1])
         timestamp = f"pg_from_local(pg_moment_shifted({local}, {days * DAY}), {zone})" if days else "{0}"
         return f"pg_moment_shifted({timestamp}, {rest})"
+    if key in (("+", TIMESTAMPTZ, LITERAL_INTERVAL), ("-", TIMESTAMPTZ, LITERAL_INTERVAL)):
+        timestamp = f"pg_from_local(pg_moment_shifted({local}, {key[0]}{_DAYS}), {zone})"
+        return f"pg_moment_shifted(CASE WHEN {_DAYS} THEN {timestamp} ELSE {{0}} END, {key[0]}{_TIME})"
     if key == ("date_trunc", TEXT, TIMESTAMPTZ) and constants[0] == "day":
         return f"pg_from_local({day}, {zone})".replace("{0}", "{1}")
     casts: dict[tuple[str, ...], str] = {
