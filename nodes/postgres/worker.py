@@ -189,8 +189,10 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             statements = [replace(s, in_pages=True) if at in spread else s for at, s in enumerate(self.statements)]
             return replace(replace(self, statements=statements, templates=[]).run(evaluator), plans={})
         prepared.plans = plans
-        for number in [each for each in self.templates if each in plans]:
-            self._add_template(evaluator, prepared, number, firsts[key_of(self.statements[number])][1].plan)
+        for number, binder in firsts.values():
+            is_long = len(self.statements[number].sql) > MAX_CACHED_CHARACTERS  # only its template can be kept
+            if number in self.templates and (number in plans or is_long):
+                self._add_template(evaluator, prepared, number, binder.plan)
         prepared.pack(same_plan_as if prepared.bounds else {})
         return prepared
 

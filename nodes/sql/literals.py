@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from ipaddress import ip_address
+from itertools import islice
 
 import msgspec
 
@@ -51,7 +52,7 @@ class SplitText:
     __slots__ = ("kinds", "literals", "pieces")
 
     def __init__(self, sql: str) -> None:
-        pairs = _PIECE_AND_LITERAL.findall(sql)
+        pairs = [each.groups() for each in islice(_PIECE_AND_LITERAL.finditer(sql), MAX_LITERALS + 1)]
         if len(pairs) > MAX_LITERALS:
             pairs = [(sql, "")]
         self.pieces: list[str] = [piece for piece, _ in pairs]

@@ -26,7 +26,7 @@ RESERVED_PREFIX = "txstore_"
 contents. Everybody may read them."""
 
 LONG_BYTES = 2 << 20
-MAX_TEMPLATE_CHARACTERS = 10_000
+MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
 # A template costs a second analysis. If this many in a row have not helped a shape, only every 32nd text gets one.
 TEMPLATE_ATTEMPTS, TEMPLATE_RETRY = 4, 32
 
@@ -59,7 +59,9 @@ def _split(statement: Statement) -> SplitText | None:
     """Returns None unless it has literals, and comes from the SQL server, whose clients put values into the text."""
     if not (statement.as_text or statement.is_described) or statement.in_pages or statement.page is not None:
         return None
-    if len(statement.sql) > MAX_TEMPLATE_CHARACTERS or "\0" in statement.sql or isinstance(statement.params, dict):
+    if "\0" in statement.sql or isinstance(statement.params, dict):
+        return None
+    if sum(map(len, statement.sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:  # an estimate is enough
         return None
     split = SplitText(statement.sql)
     return split if any(split.kinds) else None

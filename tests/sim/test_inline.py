@@ -114,6 +114,20 @@ def test_a_known_statement_needs_no_worker(client: SqlClient, name: str) -> None
     assert steps.call_count <= max_steps
 
 
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "INSERT INTO customer (email, settings) VALUES ('long{0}', '[\"{1}\"]'::jsonb)",
+        "UPDATE customer SET email = 'c49', settings = '[{0}, \"{1}\"]'::jsonb WHERE id = 49",
+    ],
+)
+def test_a_text_with_another_long_literal_needs_no_worker(client: SqlClient, sql: str) -> None:
+    first, second = (Statement(sql.format(at, f"it''s {at} " * 2_000), as_text=True) for at in range(2))
+    autocommit(client, first)
+    with no_worker():
+        assert autocommit(client, second).results[0].row_count == 1
+
+
 def test_adding_links_that_exist_needs_no_worker(client: SqlClient) -> None:
     def add(*customers: int) -> Statement:
         sales = ",".join([str(UUID(int=9))] * len(customers))

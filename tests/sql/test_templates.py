@@ -208,6 +208,11 @@ def test_an_interval_follows_the_settings_of_the_session(pair: DatabasePair, tim
     assert misses(pair) == before + 1 or times.interval_style
 
 
+def test_long_literals_get_postgresqls_answer(pair: DatabasePair) -> None:
+    values = [f"'\"{each * 6_000}\"'" for each in ("ab", "é''", "\\n", "\\x", "long enough")]
+    compare(pair, "INSERT INTO visits (j) VALUES (@::jsonb) RETURNING j", values)
+
+
 def test_a_description_shows_no_literal_as_a_parameter(pair: DatabasePair) -> None:
     before = misses(pair)
     for id in range(3):

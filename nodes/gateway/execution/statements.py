@@ -200,7 +200,7 @@ class StatementProcessor:
             if binder is None or has_long_values(statement):
                 return None
             binders.append(binder)
-            parameters += len(statement.params) + (_elements(statement) if binder.has_lists else 0)
+            parameters += len(statement.params) + (_elements(statement, binder) if binder.has_lists else 0)
             if parameters > MAX_PARAMETERS:
                 return None
         return prepare(statements, binders.__getitem__, self._host.shards, now_us)
@@ -210,9 +210,12 @@ def _characters(statements: Sequence[Statement]) -> int:
     return sum([len(each.sql) for each in statements])
 
 
-def _elements(statement: Statement) -> int:
-    """Estimates the number of values within arrays and JSON."""
-    return len(_encode(statement.params)) // 4
+def _elements(statement: Statement, binder: Binder) -> int:
+    """Estimates the number of values within arrays and JSON. Binding does not look into JSON that comes as text."""
+    params = statement.params
+    if statement.as_text and not isinstance(params, dict):
+        params = [each for each, type in zip(params, binder.plan.parameters, strict=False) if type.endswith("[]")]
+    return len(_encode(params)) // 4
 
 
 def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
