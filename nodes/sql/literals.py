@@ -10,14 +10,13 @@ which gives PostgreSQL's error and its position.
 from __future__ import annotations
 
 import re
-from ipaddress import ip_address
 from itertools import islice
 
 import msgspec
 
 from nodes.sql import schema
 from nodes.sql.time_budget import LOOP_BUDGET
-from nodes.sql.values import arrays, intervals, types
+from nodes.sql.values import arrays, inet, intervals, types
 
 MAX_LITERALS, MAX_ELEMENTS = 1_000, 200
 STRING, INET, INTERVAL = "string", "INET", "INTERVAL"
@@ -96,7 +95,7 @@ def has_plain_form(type: str, value: str) -> bool:
     if type == INTERVAL:
         return intervals.normalized(value) is not None
     if type == INET:
-        return _is_address(value)
+        return inet.normalized(value) is not None
     return _is_json(value) if type in types.JSONS else type in types.TEXTS
 
 
@@ -114,13 +113,6 @@ def _is_plain_array(element: str, value: str) -> bool:
     if element == schema.BOOLEAN:  # a single one stays a literal, because PostgreSQL simplifies its comparison
         return {"t", "f"}.issuperset(values)
     return all(has_plain_form(element, each) for each in values)
-
-
-def _is_address(value: str) -> bool:
-    try:
-        return "%" not in value and str(ip_address(value)) == value
-    except ValueError:
-        return False
 
 
 def _is_json(value: str) -> bool:

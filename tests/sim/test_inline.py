@@ -34,16 +34,19 @@ SCHEMA = (
     f" customer_id BIGINT NOT NULL REFERENCES customer {LATER}, UNIQUE (sale_id, customer_id))",
     f"CREATE TABLE label ({ID}, name VARCHAR(20) NOT NULL UNIQUE)",
     "CREATE TABLE profile (id BIGINT PRIMARY KEY REFERENCES customer)",
+    f"CREATE TABLE visit ({ID}, ip INET, took INTERVAL, data JSONB, customer_id BIGINT REFERENCES customer {LATER})",
 )
 ROWS = (
     "INSERT INTO customer (email, settings) SELECT 'c' || n, '{}' FROM generate_series(1, 50) AS n",
     "INSERT INTO sale SELECT lpad(to_hex(n), 32, '0')::uuid, nullif(n % 50, 0), 1, to_timestamp(n)"
     " FROM generate_series(1, 200) AS n",
     "INSERT INTO watcher (sale_id, customer_id) SELECT id, 1 FROM sale WHERE customer_id = 1",
+    "INSERT INTO visit (customer_id) VALUES (1)",
 )
 SALE, PLACED = str(UUID(int=1)), "1970-01-01 00:00:01+00:00"
 RELATED = "SELECT * FROM sale LEFT OUTER JOIN customer ON (sale.customer_id = customer.id)"
 SAVE = "UPDATE sale SET customer_id = ($1::int8), price = ($2::numeric), placed = ($3::timestamptz) WHERE id = $4"
+SAVE_VISIT = "UPDATE visit SET ip = $1, took = $2, data = NULL::jsonb, customer_id = 1 WHERE id = $3"
 ADD_ALL = (
     "INSERT INTO watcher (sale_id, customer_id) SELECT * FROM UNNEST(($1::uuid[])::uuid[], ($2::int2[])::bigint[])"
     " ON CONFLICT DO NOTHING"
@@ -62,6 +65,8 @@ SHAPES = {
     "create an orphan": ("INSERT INTO sale VALUES ($1, $2, $3, $4)", ["f{:031}", None, "1.5", PLACED], 0),
     "save": (SAVE, ["1", "{}", PLACED, SALE], 0),
     "save JSON": ("UPDATE customer SET email = $1, settings = ($2::jsonb) WHERE id = $3", ["c1", "[{}]", "1"], 0),
+    "create with an address": ("INSERT INTO visit (ip, took) VALUES ($1, $2)", ["10.0.0.{}", "{} days 1:00:00"], 0),
+    "save an address": (SAVE_VISIT, ["2001:db8::{}", "0:00:01", "1"], 0),
     "save with a new parent": (SAVE, ["{}", "1", PLACED, str(UUID(int=2))], 3),
     "add": ("INSERT INTO watcher (sale_id, customer_id) VALUES ($1, $2) ON CONFLICT DO NOTHING", [SALE, "{}"], 2),
     "add two": (ADD_ALL, [f"{{{{{UUID(int=3)},{UUID(int=4)}}}}}", "{{{0},{0}}}"], 2),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from ipaddress import IPv6Address
+from itertools import product
 
 import psycopg
 import pytest
 
-from nodes.sql.values import intervals, jsonb
+from nodes.sql.values import inet, intervals, jsonb
 from tests.sql.differential import difference
 from txstore.errors import ConstraintViolation
 
@@ -56,6 +58,15 @@ def test_a_normalized_interval_is_what_postgresql_prints(nodes):
     assert len(found) > 35
     assert theirs.rows == [[each] for each in found.values()]
     assert [intervals.normalized(each) for each in found.values()] == list(found.values())
+
+
+def test_a_normalized_address_is_what_postgresql_prints(nodes):
+    texts = [str(IPv6Address(":".join(words))) for words in product(("0", "1", "ffff"), repeat=8)]
+    texts += ["10.0.0.1", "0.0.0.0/32", "10.0.0.1/8", "::1/128", "::1/32", "010.0.0.1", "1.2.3.4/", "fe80::1%1", ""]
+    found = {text: ours for text in texts if (ours := inet.normalized(text))}
+    theirs = nodes("event loop").theirs.query("SELECT format('%s', unnest($1::text[])::inet)", [list(found)])
+    assert len(found) > 6_500
+    assert theirs.rows == [[each] for each in found.values()]
 
 
 def test_a_value_that_needs_postgresql_gets_its_answer(databases):

@@ -30,7 +30,7 @@ SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeri
     INSERT INTO t SELECT i, i % 3, 's' || i, i / 2.0, i / 2.0 FROM generate_series(1, 9) AS i;
     INSERT INTO jobs SELECT i, i, 'new', 'job ' || i, i FROM generate_series(1, 9) AS i"""
 ROUNDS = 80
-TYPES = NATIVE | {1186: "INTERVAL", 3802: "JSONB"}
+TYPES = NATIVE | {869: "INET", 1186: "INTERVAL", 3802: "JSONB"}
 UUID = "0123456789abcdef0123456789abcde"
 INTERVALS = "'0:00:01'|'1 day 2:03:04.000500'|'-1 day 23:59:59.999999'|'-3 days 0:00:00'|'0:00:00'|'30 days'"
 
@@ -95,9 +95,9 @@ CASES = [
     ("INSERT INTO visits (t_id) SELECT * FROM UNNEST(@::bigint[]::int2[]) RETURNING t_id", "'{1}'", "'{32768}'"),
     ("INSERT INTO visits (tags) VALUES (@::text[]) RETURNING tags::text", """'{a}'|'{"b c",NULL}'|'{}'""", "'a'"),
     (
-        "INSERT INTO visits (ip) VALUES (@::inet) RETURNING ip::text",
-        "'10.0.0.1'|'2001:db8::1'|'::1'",
-        "'10.0.0.256'|'10.0.0.0/8'|'fe80::1%eth0'|'010.0.0.1'",
+        "INSERT INTO visits (ip) VALUES (@::inet) RETURNING ip",
+        "'10.0.0.1'|'2001:db8::1'|'::1'|'::ffff:102:304'|'10.0.0.2/32'",
+        "'10.0.0.256'|'10.0.0.0/8'|'fe80::1%eth0'|'010.0.0.1'|'::102:304'",
     ),
     (
         "UPDATE t SET d = @, n = @ WHERE id = 9 RETURNING d, n",

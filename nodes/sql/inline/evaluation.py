@@ -21,7 +21,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherPlan, GatherStatement, InlineInsert, InlineSelect, InlineUpdate, ShardSql
 from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
-from nodes.sql.values import functions, intervals, jsonb, types
+from nodes.sql.values import functions, inet, intervals, jsonb, types
 from txstore.errors import StoreError
 from txstore.protocol.requests import Value
 
@@ -29,7 +29,11 @@ MAX_ROWS, MAX_ENTRIES = 500, 250  # that a statement has gathered, and that it w
 MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
 PROGRESS_STEPS = 500
 
-_NORMALIZERS: dict[str, Callable[[str], str | None]] = {"JSONB": jsonb.normalized, "INTERVAL": intervals.normalized}
+_NORMALIZERS: dict[str, Callable[[str], str | None]] = {
+    "JSONB": jsonb.normalized,
+    "INTERVAL": intervals.normalized,
+    "INET": inet.normalized,
+}
 
 
 class NeedsPostgres(StoreError):

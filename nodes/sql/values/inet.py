@@ -1,0 +1,28 @@
+"""Converts an INET to the text that PostgreSQL prints for it, which is the form that the engine stores.
+
+*Left out*: networks, and addresses that are not written as Python prints them.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, ip_address
+
+_MAX_CHARACTERS = 50
+
+
+def normalized(text: str) -> str | None:
+    """Returns None if PostgreSQL must read the text, which includes every invalid one."""
+    if len(text) > _MAX_CHARACTERS or "%" in text:
+        return None
+    try:
+        address = ip_address(text.partition("/")[0])
+    except ValueError:
+        return None
+    if text not in (str(address), f"{address}/{address.max_prefixlen}"):
+        return None
+    high, low = divmod(int(address), 1 << 32)
+    if address.version == 6 and high == 0xFFFF:
+        return f"::ffff:{IPv4Address(low)}"
+    if address.version == 6 and high == 0 and low > 1:  # PostgreSQL prints some of these with dots too
+        return None
+    return str(address)
