@@ -45,6 +45,7 @@ ROWS = (
 )
 SALE, PLACED = str(UUID(int=1)), "1970-01-01 00:00:01+00:00"
 RELATED = "SELECT * FROM sale LEFT OUTER JOIN customer ON (sale.customer_id = customer.id)"
+WATCHED = "sale JOIN watcher ON (sale.id = sale_id) JOIN customer c ON (c.id = watcher.customer_id)"
 SAVE = "UPDATE sale SET customer_id = ($1::int8), price = ($2::numeric), placed = ($3::timestamptz) WHERE id = $4"
 SAVE_VISIT = "UPDATE visit SET ip = $1, took = $2, data = NULL::jsonb, customer_id = 1 WHERE id = $3"
 ADD_ALL = (
@@ -65,11 +66,12 @@ SHAPES = {
     "create an orphan": ("INSERT INTO sale VALUES ($1, $2, $3, $4)", ["f{:031}", None, "1.5", PLACED], 0),
     "save": (SAVE, ["1", "{}", PLACED, SALE], 0),
     "save JSON": ("UPDATE customer SET email = $1, settings = ($2::jsonb) WHERE id = $3", ["c1", "[{}]", "1"], 0),
-    "create with an address": ("INSERT INTO visit (ip, took) VALUES ($1, $2)", ["10.0.0.{}", "{} days 1:00:00"], 0),
-    "save an address": (SAVE_VISIT, ["2001:db8::{}", "0:00:01", "1"], 0),
     "save with a new parent": (SAVE, ["{}", "1", PLACED, str(UUID(int=2))], 3),
     "add": ("INSERT INTO watcher (sale_id, customer_id) VALUES ($1, $2) ON CONFLICT DO NOTHING", [SALE, "{}"], 2),
     "add two": (ADD_ALL, [f"{{{{{UUID(int=3)},{UUID(int=4)}}}}}", "{{{0},{0}}}"], 2),
+    "distinct": (f"SELECT DISTINCT sale.*, c.* FROM {WATCHED} WHERE sale_id = $1", [SALE], 0),
+    "create with an address": ("INSERT INTO visit (ip, took) VALUES ($1, $2)", ["10.0.0.{}", "{} days 1:00:00"], 0),
+    "save an address": (SAVE_VISIT, ["2001:db8::{}", "0:00:01", "1"], 0),
     "bulk_create": ("INSERT INTO label (name) SELECT * FROM UNNEST($1::varchar[]) RETURNING id", ["{{a{0},b{0}}}"], 0),
 }
 numbers = count(3)

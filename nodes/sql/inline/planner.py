@@ -94,6 +94,7 @@ class InlinePlanner:
                 TypedExpr(tables[at].columns[each].type, f"r{number}.c{each}", uses_row=True)
                 for each in tables[at].visible
             ]
+            scope.joined_keys[str(number)] = [f"r{number}.c{each}" for each in tables[at].primary_key]
         if not 0 < len(found) <= MAX_TABLES:
             raise Untranslatable
         return found

@@ -144,6 +144,7 @@ class Scope:
         self._source = source
         self.visible = [] if table is None else table.visible
         self.joined: dict[str, list[TypedExpr]] = {}  # the columns of further range table entries, by their numbers
+        self.joined_keys: dict[str, list[str]] = {}  # the SQL of their primary keys
         self.takes_any_parameter = False  # the caller converts those whose types the engine can only store
         self._subjects: list[TypedExpr] = []  # the operands of the enclosing `CASE x WHEN`
         self._depth = 0

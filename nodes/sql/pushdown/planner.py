@@ -153,8 +153,17 @@ class Select:
         by_reference = {each["ressortgroupref"]: each["expr"] for each in targets}
         self.order = [self._sort(each, by_reference[each["tleSortGroupRef"]]) for each in query["sortClause"] or ()]
         self.head = "SELECT DISTINCT " if query["distinctClause"] else "SELECT "
-        if query["distinctClause"] and any(item.compared != item.sql for item in self.outputs):
+        if query["distinctClause"] and any(item.compared != item.sql for item in self._distinguishing()):
             raise Untranslatable
+
+    def _distinguishing(self) -> list[TypedExpr]:
+        """Leaves out the columns of a joined table whose key is in the result. With the same key they have the same
+        text, so the engine need not understand their types."""
+        shown, determined = {item.sql for item in self.outputs}, set[str]()
+        for number, key in self.scope.joined_keys.items():
+            if shown.issuperset(key):
+                determined.update([column.sql for column in self.scope.joined[number]])
+        return [item for item in self.outputs if item.sql not in determined]
 
     def _sort(self, clause: Node, node: Node) -> tuple[str, str]:
         if self.scope.names.operator(clause["sortop"]) not in "<>":

@@ -61,3 +61,13 @@ INSERT INTO link (p, tag, f) VALUES (1, 'a', 8), (99, 'a', 9) ON CONFLICT DO NOT
 INSERT INTO link (tag, f) VALUES ('', 0) ON CONFLICT DO NOTHING -- fails
 SELECT * FROM link WHERE tag IN ('a', 'b', 'c')
 SELECT * FROM link
+CREATE TABLE post (id INT PRIMARY KEY, n NUMERIC, j JSONB)
+CREATE TABLE loose (n NUMERIC, j JSONB)
+INSERT INTO post VALUES (1, 1.0, '[1.0]'), (2, 1.00, '[1.00]'), (4, NULL, NULL)
+INSERT INTO loose SELECT n, j FROM post
+SELECT DISTINCT post.* FROM post JOIN link ON link.p = post.id
+SELECT DISTINCT post.* FROM link LEFT JOIN post ON link.p = post.id ORDER BY post.n, post.id DESC LIMIT 2
+SELECT DISTINCT post.n - post.n > 0, post.id, post.j FROM post JOIN link ON link.p = post.id
+SELECT DISTINCT a.id, b.n FROM post AS a JOIN post AS b ON b.id < 3 WHERE a.id = 4 LIMIT 5 OFFSET 1
+SELECT DISTINCT post.j FROM post JOIN link ON link.p = post.id OFFSET 1
+SELECT DISTINCT loose.* FROM loose JOIN post ON post.n = loose.n OFFSET 1
