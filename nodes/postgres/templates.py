@@ -33,11 +33,11 @@ from nodes.sql.pushdown.operators import COMPARISONS
 from nodes.sql.pushdown.planner import RELATION
 from nodes.sql.schema import DOUBLE, NUMERIC, TABLE
 from nodes.sql.tree import Node
-from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS
+from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS
 from txstore.protocol.requests import DEFAULT_TIMES
 
-_TYPES = NATIVE | {id: f"{type}[]" for id, type in NATIVE_ARRAYS.items()}
-_TYPES |= {114: "JSON", 3802: "JSONB", 3807: "JSONB[]", 869: INET, 1186: INTERVAL}
+_TYPES = NATIVE | {id: f"{type}[]" for id, type in (NATIVE_ARRAYS | NORMALIZED_ARRAYS).items()}
+_TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
 _IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list

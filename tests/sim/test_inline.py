@@ -73,6 +73,11 @@ SHAPES = {
     "create with an address": ("INSERT INTO visit (ip, took) VALUES ($1, $2)", ["10.0.0.{}", "{} days 1:00:00"], 0),
     "save an address": (SAVE_VISIT, ["2001:db8::{}", "0:00:01", "1"], 0),
     "bulk_create": ("INSERT INTO label (name) SELECT * FROM UNNEST($1::varchar[]) RETURNING id", ["{{a{0},b{0}}}"], 0),
+    "bulk_create with JSON": (
+        "INSERT INTO visit (data, ip, took) SELECT * FROM UNNEST($1::jsonb[], $2::inet[], $3::interval[]) RETURNING id",
+        ['{{"[{0}, 1]",NULL}}', "{{10.0.0.{0},::1}}", '{{"{0} days 0:00:01",NULL}}'],
+        0,
+    ),
 }
 numbers = count(3)
 

@@ -130,6 +130,14 @@ def test_an_insert_of_unnested_arrays_gets_postgresqls_answer(databases):
     assert not difference(*databases.query("SELECT * FROM t"), is_ordered=False)
 
 
+def test_unnested_documents_are_stored_as_postgresql_prints_them(databases):
+    databases.run("CREATE TABLE t (id SERIAL PRIMARY KEY, j JSONB)")
+    sql, documents = "INSERT INTO t (j) SELECT * FROM unnest($1::jsonb[])", [{"bb": 1, "c": [2]}, None, "a", [1, [2]]]
+    databases.ours.execute(sql, [documents])
+    rows = databases.ours.query("SELECT j::text FROM t ORDER BY id").rows
+    assert rows == [['{"c": [2], "bb": 1}'], [None], ['"a"'], ["[1, [2]]"]]
+
+
 def test_an_insert_of_unnested_arrays_draws_no_value_that_it_does_not_need(databases):
     databases.run("CREATE SEQUENCE s")
     databases.run("CREATE TABLE t (a INT UNIQUE, b INT8 DEFAULT CASE WHEN now() < '2000-01-01' THEN nextval('s') END)")

@@ -92,6 +92,17 @@ CASES = [
         """'{a b, c}'|'{a,"b}'|'{a\\,b,c}'""",
     ),
     ("INSERT INTO visits (j) SELECT * FROM UNNEST(@::jsonb[]) RETURNING j", """'{1,"[1, 2]"}'|'{NULL}'""", "'{x}'"),
+    (
+        "INSERT INTO visits (j, s) SELECT * FROM UNNEST((@::jsonb[])::jsonb[], '{a,b}'::text[]) RETURNING j",
+        r"""'{"{\"bb\":1,\"c\":[]}",NULL}'|'{"null","\"NULL\""}'|'{1e2,1.50}'|'{1}'""",
+        """'{null,1}'|'{{1},{2}}'|'{1,""}'""",
+    ),
+    ("INSERT INTO visits (ip) SELECT * FROM UNNEST(@::inet[]) RETURNING ip", "'{::ffff:1:2,NULL}'|'{::1}'", "'{x}'"),
+    (
+        "INSERT INTO visits (took) SELECT * FROM UNNEST(@::interval[]) RETURNING took",
+        """'{0:00:01,NULL}'|'{"-1 day 1:00:00"}'""",
+        """'{"1 month"}'|'{x}'""",
+    ),
     ("INSERT INTO visits (t_id) SELECT * FROM UNNEST(@::bigint[]::int2[]) RETURNING t_id", "'{1}'", "'{32768}'"),
     ("INSERT INTO visits (tags) VALUES (@::text[]) RETURNING tags::text", """'{a}'|'{"b c",NULL}'|'{}'""", "'a'"),
     (

@@ -27,6 +27,7 @@ from txstore.protocol.requests import Value
 
 MAX_ROWS, MAX_ENTRIES = 500, 250  # that a statement has gathered, and that it writes together with its rows
 MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
+MAX_NORMALIZED_BYTES = 32 << 10  # of one array
 PROGRESS_STEPS = 500
 
 _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
@@ -80,13 +81,20 @@ def _parameters(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[V
     """Returns the values as the engine stores them. Those at the positions `arrays` are lists of such values."""
     values = list(gathered.values)
     for at, type in enumerate(gathered.plan.parameters):
-        if values[at] is not None and type not in types.NATIVE.values() and at not in arrays:
-            values[at] = _normalized(gathered.plan, type, values[at])
+        if at not in arrays:
+            values[at] = _stored(gathered.plan, type, values[at])
+        elif type[:-2] not in types.NATIVE.values():
+            if length_of(values[at]) > MAX_NORMALIZED_BYTES:
+                raise BudgetExceeded
+            values[at] = [_stored(gathered.plan, type[:-2], each) for each in values[at]]
     return values
 
 
-def _normalized(plan: GatherPlan, type: str, value: Value) -> str:
-    """Returns the text that PostgreSQL prints for a value whose type the engine only stores."""
+def _stored(plan: GatherPlan, type: str, value: Value) -> Value:
+    """A value whose type the engine only stores becomes the text that PostgreSQL prints for it."""
+    if value is None or type in types.NATIVE.values():
+        return value
+    LOOP_BUDGET.check(())
     is_known = type in _NORMALIZERS and not (type == "INTERVAL" and plan.times.interval_style)
     found = _NORMALIZERS[type](value) if is_known else None
     if found is None:
@@ -203,9 +211,10 @@ def without_conflicts(context: ReadContext, plan: GatherPlan, insertion: Writes,
 def _valid_rows(gathered: GatherStatement, inline: InlineInsert) -> list[Row]:
     values, runs, width = _parameters(gathered, inline.arrays), inline.count if inline.arrays else 1, len(inline.draws)
     drawn, found = _drawn_values(gathered, inline.draws * runs), []
+    parameters = list(values)
     for run in range(runs):
         for at in inline.arrays:
-            values[at] = gathered.values[at][run]
+            values[at] = parameters[at][run]
         found += _query(inline.query, values + drawn[run * width : (run + 1) * width])
     if runs > 1 and sum(map(length_of, found)) > MAX_RESULT_BYTES:
         raise BudgetExceeded

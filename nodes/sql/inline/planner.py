@@ -29,6 +29,7 @@ _SUBQUERY, _JOIN, _FUNCTION = "1", "2", "3"  # PostgreSQL's RTEKind
 _JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}
 _ROW_CHANGING_CLAUSES = ("groupClause", "havingQual", "distinctClause", "sortClause", "limitCount", "limitOffset")
 _DO_NOTHING = "1"  # PostgreSQL's OnConflictAction
+_ELEMENT_TYPES = types.NATIVE_ARRAYS | types.NORMALIZED_ARRAYS
 
 
 class IndexedColumns(NamedTuple):
@@ -162,7 +163,7 @@ class InlinePlanner:
 
     def _element(self, array: Node) -> TypedExpr:
         """An element takes the place of its parameter, so the statement must not use that elsewhere."""
-        type = types.NATIVE_ARRAYS.get(int(array["paramtype"])) if array[""] == "PARAM" else None
+        type = _ELEMENT_TYPES.get(int(array["paramtype"])) if array[""] == "PARAM" else None
         if type is None or sum(each.get("paramid") == array["paramid"] for each in tree.walk(self._query)) > 1:
             raise Untranslatable
         self._arrays.append(int(array["paramid"]) - 1)

@@ -49,7 +49,8 @@ def _read_time(text: str) -> Value:
 
 def _read_array(element: str, zone: str, text: str) -> Value:
     """Returns a list if that is simple, so that a search can use its elements. PostgreSQL reads all others."""
-    if element in types.NATIVE.values() and arrays.is_plain(text):
+    is_known = element in types.NATIVE.values() or element in types.NORMALIZED_ARRAYS.values()
+    if is_known and arrays.is_plain(text):
         with suppress(BadRequest):
             return arrays.parse(text, reader(element, zone))
     return text
