@@ -61,7 +61,7 @@ class TimeBudget:
     def is_exhausted(self) -> bool:
         return self._deadline != 0.0 and self.clock() >= self._deadline
 
-    def check(self, values: tuple[Any, ...]) -> None:
+    def check(self, values: tuple[Any, ...], max_bytes: int = MAX_ARGUMENT_BYTES) -> None:
         """Raises BudgetExceeded if the budget is spent or the arguments of the next call (`values`) are too long."""
         if self._deadline == 0.0:
             return
@@ -69,7 +69,7 @@ class TimeBudget:
         for value in values:
             if value.__class__ is str or value.__class__ is bytes:
                 size += len(value)
-        if size > MAX_ARGUMENT_BYTES or self.clock() >= self._deadline:
+        if size > max_bytes or self.clock() >= self._deadline:
             raise BudgetExceeded
 
 

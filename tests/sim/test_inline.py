@@ -34,7 +34,8 @@ SCHEMA = (
     f" customer_id BIGINT NOT NULL REFERENCES customer {LATER}, UNIQUE (sale_id, customer_id))",
     f"CREATE TABLE label ({ID}, name VARCHAR(20) NOT NULL UNIQUE)",
     "CREATE TABLE profile (id BIGINT PRIMARY KEY REFERENCES customer)",
-    f"CREATE TABLE visit ({ID}, ip INET, took INTERVAL, data JSONB, customer_id BIGINT REFERENCES customer {LATER})",
+    f"CREATE TABLE visit ({ID}, url VARCHAR(20000), ip INET, took INTERVAL, data JSONB,"
+    f" customer_id BIGINT REFERENCES customer {LATER})",
 )
 ROWS = (
     "INSERT INTO customer (email, settings) SELECT 'c' || n, '{}' FROM generate_series(1, 50) AS n",
@@ -47,7 +48,7 @@ SALE, PLACED = str(UUID(int=1)), "1970-01-01 00:00:01+00:00"
 RELATED = "SELECT * FROM sale LEFT OUTER JOIN customer ON (sale.customer_id = customer.id)"
 WATCHED = "sale JOIN watcher ON (sale.id = sale_id) JOIN customer c ON (c.id = watcher.customer_id)"
 SAVE = "UPDATE sale SET customer_id = ($1::int8), price = ($2::numeric), placed = ($3::timestamptz) WHERE id = $4"
-SAVE_VISIT = "UPDATE visit SET ip = $1, took = $2, data = NULL::jsonb, customer_id = 1 WHERE id = $3"
+SAVE_VISIT = "UPDATE visit SET url = '', ip = $1, took = $2, data = NULL::jsonb, customer_id = 1 WHERE id = $3"
 ADD_ALL = (
     "INSERT INTO watcher (sale_id, customer_id) SELECT * FROM UNNEST(($1::uuid[])::uuid[], ($2::int2[])::bigint[])"
     " ON CONFLICT DO NOTHING"
@@ -131,6 +132,7 @@ def test_a_known_statement_needs_no_worker(client: SqlClient, name: str) -> None
     [
         "INSERT INTO customer (email, settings) VALUES ('long{0}', '[\"{1}\"]'::jsonb)",
         "UPDATE customer SET email = 'c49', settings = '[{0}, \"{1}\"]'::jsonb WHERE id = 49",
+        "INSERT INTO visit (url) VALUES ('{1}')",
     ],
 )
 def test_a_text_with_another_long_literal_needs_no_worker(client: SqlClient, sql: str) -> None:

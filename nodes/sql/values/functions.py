@@ -12,7 +12,7 @@ from typing import Any
 
 import apsw
 
-from nodes.sql.time_budget import LOOP_BUDGET, TimeBudget
+from nodes.sql.time_budget import LOOP_BUDGET, MAX_ARGUMENT_BYTES, TimeBudget
 from nodes.sql.values import binaries, datetimes, doubles, foreign_keys, numerics, patterns, semantics
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
@@ -27,6 +27,7 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
 
 # These take the same time for all arguments, and most transfers call them.
 CONSTANT_TIME = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_modulo", "pg_absolute"))
+_MAX_BYTES = {"pg_varchar": 64 << 10}  # it only copies its argument, and every write of a VARCHAR(n) calls it
 TRUSTED = "pg_trusted()"
 
 _local = threading.local()
@@ -39,7 +40,8 @@ def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Call
     constraint that may be slow tests TRUSTED first (nodes/storage/sqlite/layout.py).
     """
     for name, (arguments, function) in SCALARS.items():
-        called = function if name in CONSTANT_TIME else _with_budget(function, budget)
+        max_bytes = _MAX_BYTES.get(name, MAX_ARGUMENT_BYTES)
+        called = function if name in CONSTANT_TIME else _with_budget(function, budget, max_bytes)
         connection.create_scalar_function(name, called, arguments, deterministic=True)
     connection.create_scalar_function(TRUSTED.removesuffix("()"), skips_checks, 0, deterministic=True)
     for state, aggregates in (
@@ -51,9 +53,9 @@ def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Call
     connection.create_collation(numerics.COLLATION, numerics.compare)
 
 
-def _with_budget(function: Callable[..., Any], budget: TimeBudget) -> Callable[..., Any]:
+def _with_budget(function: Callable[..., Any], budget: TimeBudget, max_bytes: int) -> Callable[..., Any]:
     def call(*values: Any) -> Any:
-        budget.check(values)
+        budget.check(values, max_bytes)
         return function(*values)
 
     return call
