@@ -107,7 +107,7 @@ class InteractiveTxn:
 
     @property
     def snapshot_ts(self) -> int:
-        """Returns the timestamp of the READ COMMITTED query that is running, or 0."""
+        """Returns the timestamp of the READ COMMITTED statement that is running, or 0."""
         return 0 if self._access.snapshot is None else self._access.snapshot.ts
 
     # -- calls of the client

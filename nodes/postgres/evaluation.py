@@ -43,6 +43,7 @@ from txstore.protocol.requests import Result as StatementResult
 
 MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through spilled.py
 SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
+_UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -68,6 +69,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     change_files: list[str] = []  # each has a GatherResult with further `steps` and `checks`
     needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
     locked_files: list[str] = []  # each has ChosenRows, in place of `locked`
+    touched: dict[int, bytes] = {}  # the packed rows that it has changed or locked; all, for a table that is missing
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
@@ -97,6 +99,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     user: int = 0
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
     spool: SpoolCursor | None = None  # where the rest of a large result may go
+    lists_touched: bool = False  # asks for `GatherResult.touched`
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
@@ -194,9 +197,13 @@ class Evaluation:
     def _execute(self, before: list[Result]) -> GatherResult:
         work, connection = self._work, self._database.connection
         free = self._unlocked()
+        tracked = self._tracked_tables() if work.lists_touched else []
+        filled = self._select_all(tracked, "")
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
         found = self._result(sql)
         self._add_locked(found, free)
+        if tracked:
+            found.touched = self._touched(tracked, filled)
         if self._written:
             loader.reset_times(connection, self._plan.times)
             self._add_changes(found, before)
@@ -210,15 +217,32 @@ class Evaluation:
 
     def _unlocked(self) -> list[Result]:
         """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
-        plan = self._plan
-        if not plan.skip_locked_scans:
+        return self._select_all([each.table for each in self._plan.skip_locked_scans], _UNTOUCHED)
+
+    def _select_all(self, tables: list[int], where: str) -> list[Result]:
+        if not tables:
             return []
         script = [loader.time_settings_sql(loader.STORED_TIMES)]
-        script += [
-            f"{loader.select_all_sql(plan.tables[each.table].table, [])} WHERE xmax = '0'"
-            for each in plan.skip_locked_scans
-        ]
-        return self._database.connection.run("; ".join([*script, loader.time_settings_sql(plan.times)]))
+        script += [loader.select_all_sql(self._plan.tables[at].table, []) + where for at in tables]
+        return self._database.connection.run("; ".join([*script, loader.time_settings_sql(self._plan.times)]))
+
+    def _tracked_tables(self) -> list[int]:
+        """Equal rows without a key cannot be told apart, and ON CONFLICT DO NOTHING leaves no mark on its row."""
+        plan = self._plan
+        untracked = plan.written if plan.resolves_conflicts else []
+        return [at for at in plan.scanned_tables if at not in untracked and not plan.tables[at].table.has_hidden_key]
+
+    def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
+        found = {}
+        for at, before, after in zip(tables, filled, self._select_all(tables, _UNTOUCHED), strict=True):
+            table = self._plan.tables[at].table
+            keys = {
+                rows.key_of(table, each.row) for each in loader.parse_rows(before, table, [], loader.ctids_in(after))
+            }
+            touched = [row for row in self._rows[at] if rows.key_of(table, row) in keys]
+            if len(touched) == len(keys):  # a key that PostgreSQL spells differently must not spare its row the lock
+                found[at] = rows.pack(touched)
+        return found
 
     def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
         for scan, before, after in zip(self._plan.skip_locked_scans, free, self._unlocked(), strict=True):

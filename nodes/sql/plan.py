@@ -235,6 +235,10 @@ class GatherPlan(msgspec.Struct, array_like=True):
     inline: InlineSelect | InlineInsert | InlineUpdate | None = None
 
     @property
+    def scanned_tables(self) -> list[int]:
+        return sorted({scan.table for scan in self.scans})
+
+    @property
     def skip_locked_scans(self) -> list[Scan]:
         return [scan for scan in self.scans if scan.wait == SKIP_LOCKED]
 

@@ -45,6 +45,7 @@ def tables(server: SqlServer) -> None:
         ("SERIALIZABLE", ["SELECT id FROM product WHERE id IN ({}, 3, 4, 5, 6) ORDER BY id FOR UPDATE", TAKE], 1),
         ("READ COMMITTED", [READ, TAKE], 1),
         ("READ COMMITTED", ["SELECT count(*) FROM line WHERE product = {}", ADD_LINE, TAKE, SOLD], 1),
+        ("READ COMMITTED", [ADD_LINE, "DELETE FROM line WHERE product = {}", TAKE], 1),
     ],
 )
 def test_what_never_fails_on_postgresql_never_fails(server, connection, level: str, statements, sold: int) -> None:

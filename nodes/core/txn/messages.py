@@ -57,6 +57,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     A transaction `is_interactive` if a client holds it open. The server cannot retry it, so it is never wounded.
 
     A step that `prepares` waits for no lock or worker. It is answered when its tentative PrepareTxn is applied.
+    A step that `probes` waits for its planned locks only if they name stored rows. Otherwise it fails with WOULD_WAIT.
     """
 
     txn: bytes
@@ -74,6 +75,7 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     restart: int = 0
     is_interactive: bool = False
     prepares: bool = False
+    probes: bool = False
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):
@@ -289,7 +291,7 @@ class GiveWay(msgspec.Struct, array_like=True, tag=234):
 
 
 RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")  # only the gateway sees this error
-WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares would have to wait")  # likewise
+WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares or probes would have to wait")  # likewise
 
 
 class UpdatePriority(msgspec.Struct, array_like=True, tag=27):

@@ -10,7 +10,7 @@ from typing import Protocol, TypeVar
 from msgspec.structs import replace
 
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
-from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, StepResponse
+from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
@@ -35,6 +35,10 @@ T = TypeVar("T")
 
 class _Restart(Exception):
     """A step has given way in a deadlock, so its statement must release its locks and run again."""
+
+
+class SearchAbandoned(Exception):
+    """Under READ COMMITTED, a statement must release its locks and search for its rows in the next way."""
 
 
 class ShardAccess(Protocol):
@@ -114,9 +118,14 @@ class LockingAccess:
                         await self._step(awaited, deadline, AWAIT)
                     return await work()
                 awaited = {self.session.blocked_at: [NO_OP]}
-                await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RELEASE)
+                await self.release_statement(deadline)
         finally:
             self._is_in_statement = False
+
+    async def release_statement(self, deadline: int) -> None:
+        """Releases the locks of the running statement, whose steps must be undone."""
+        if self.session.statement_shards:
+            await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RELEASE)
 
     async def run_and_prepare(self, reads: FragmentsByShard, deadline: int) -> Rows:
         """Runs a step that waits for no lock, and tentatively prepares all shards. Unless the commit follows,
@@ -143,6 +152,8 @@ class LockingAccess:
             return rows
         if refusal.error == RESTART:
             raise _Restart
+        if refusal.error == WOULD_WAIT and self.session.probes:
+            raise SearchAbandoned
         if refusal.version < 0 and refusal.error is not None:
             raise StoreError.of(refusal.error)
         raise StalePlan(refusal.version)
@@ -172,7 +183,7 @@ class LockingAccess:
         self.savepoint(name)
         try:
             yield
-        except (StalePlan, StoreError, _Restart):
+        except (StalePlan, StoreError, _Restart, SearchAbandoned):
             self.rollback_to(name)
             raise
         finally:

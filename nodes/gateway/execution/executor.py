@@ -18,10 +18,11 @@ from nodes.gateway.execution.access import (
     LockingAccess,
     PreparingAccess,
     ReadCommittedAccess,
+    SearchAbandoned,
     ShardAccess,
     SnapshotAccess,
 )
-from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor
+from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
@@ -31,6 +32,10 @@ from txstore.errors import LockLost, StoreError, TooLarge
 from txstore.protocol.requests import Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+# Under READ COMMITTED, a write or a locking read tries these ways to find its rows, in this order. Every other one
+# uses the last way (docs/architecture/5-shard-transactions.md).
+_PROBE, _SEARCH_SNAPSHOT, _LOCK_RANGES = range(3)
 
 
 class Executor:
@@ -44,6 +49,7 @@ class Executor:
             deadline,
             catalog_ts,
         )
+        self._search = _LOCK_RANGES
 
     async def run(self, bounds: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -91,6 +97,7 @@ class Executor:
         if gathered is not None:
             with suppress(IndexUnusable):
                 kind = GatherExecutor if gathered.page is None else PageExecutor
+                kind = SnapshotSearchExecutor if self._search == _SEARCH_SNAPSHOT else kind
                 result = await kind(self._gateway, reads, number, bound, gathered, self._catalog_ts).run()
                 self._gateway.statistics.record_access(
                     [(int(shard[1:]), each) for (_, shard), each in reads.touched.items()]
@@ -125,16 +132,18 @@ class Executor:
         bounds: list[BoundStatement] | None,
     ) -> Results:
         planner = self._gateway.statements
+        search = _PROBE if len(statements) == 1 and statements[0].is_read_committed else _LOCK_RANGES
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
             on_planned(bounds)
             try:
                 if len(bounds) == 1 and statements[0].is_read_committed and _is_plain_query(bounds[0]):
                     return await self._read_committed(access, bounds)
-                if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
-                    return await self._direct(bounds)
-                with access.atomic():
-                    return await access.with_verified_errors(self.run(bounds), self._deadline)
+                return await self._locking(access, bounds, search)
+            except SearchAbandoned:
+                await access.release_statement(self._deadline)
+                statements = statements if bounds[0].gathered else in_pages(statements)  # that plan gathers its rows
+                version, search = -1, search + 1
             except StalePlan as stale:
                 version = stale.version
             except TooLarge as error:
@@ -144,6 +153,17 @@ class Executor:
             if version >= 0:
                 await planner.catch_up(version, self._deadline)
             bounds = None
+
+    async def _locking(self, access: LockingAccess, bounds: list[BoundStatement], search: int) -> Results:
+        self._search = search if search != _LOCK_RANGES and _may_search_snapshot(bounds[0]) else _LOCK_RANGES
+        access.session.probes = self._search == _PROBE
+        try:
+            if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
+                return await self._direct(bounds)
+            with access.atomic():
+                return await access.with_verified_errors(self.run(bounds), self._deadline)
+        finally:
+            access.session.probes = False
 
     async def _read_committed(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
         """A transaction that has neither writes nor locks may also use the node's cached tables."""
@@ -190,6 +210,15 @@ def _is_plain_query(bound: BoundStatement) -> bool:
     gathered = bound.gathered
     is_plain = gathered is None or (gathered.page is None and not gathered.plan.sequences)
     return is_plain and bound.kind == "select" and bound.reads_only and not bound.is_explained
+
+
+def _may_search_snapshot(bound: BoundStatement) -> bool:
+    """The pages of a result need range locks to fit together, and SKIP LOCKED waits for no row anyway."""
+    gathered = bound.gathered
+    if gathered is None:
+        return bound.is_direct and bound.kind != "insert"
+    plan = gathered.plan
+    return bool(plan.scans) and not plan.skip_locked_scans and gathered.page is None and not bound.is_explained
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:

@@ -13,6 +13,7 @@ else through temporary files (`SpillingExecutor`).
 
 SKIP LOCKED is the exception. Its scans only peek at the rows that are free, and PostgreSQL chooses among them. Those
 that it has locked are then locked on their shards, before any write. If one is taken or changed, all begins again.
+READ COMMITTED has a second exception, which searches a snapshot (`SnapshotSearchExecutor`).
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from typing import Any
 import msgspec
 
 from nodes.core.limits import is_overflow
+from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.access import LockingAccess, ReadCommittedAccess, SearchAbandoned, SnapshotAccess
 from nodes.gateway.execution.inline import InlineExecutor
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
@@ -40,10 +42,11 @@ from nodes.gateway.execution.shard_reads import (
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
 from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
+from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan
-from nodes.sql.gather.rows import PackedRows
+from nodes.sql.gather.rows import PackedRows, max_count
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
@@ -57,6 +60,7 @@ MAX_UNSPILLED_BYTES = 8 << 20  # a spilling statement keeps small tables in memo
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
 OUT_OF_SPACE = ("53100", "53400")
 GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
+MAX_SNAPSHOTS = 8  # after this many outdated ones a search locks its ranges, so that it cannot starve
 
 
 class _RetrySkipLocked(Exception):
@@ -64,6 +68,10 @@ class _RetrySkipLocked(Exception):
 
     def __init__(self, growth: int) -> None:
         self.growth = growth
+
+
+class _SnapshotOutdated(Exception):
+    """A locked row may differ from the snapshot in which the statement has searched. Nothing was written."""
 
 
 class GatherExecutor:
@@ -272,10 +280,13 @@ class GatherExecutor:
                 elif at == limited and plan.top_n is not None:
                     locate.limit, locate.order, locate.is_full_order = limit, plan.top_n.order, plan.top_n.is_full_order
                 plans.append(await self._reads.compute(locate))
-            found.update(zip(scans, await self._reads.fetch(plans, may_scan=not self._bound.fragments), strict=True))
+            found.update(zip(scans, await self._fetch_scans(plans), strict=True))
             if sum([each.size for each in found.values()]) > 2 * MAX_GATHERED_BYTES:  # scans may share their rows
                 raise too_many_rows([each.table for each in plans])
         return found
+
+    async def _fetch_scans(self, plans: list[ReadPlan]) -> list[Fetched]:
+        return await self._reads.fetch(plans, may_scan=not self._bound.fragments)
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
         plan, scan = self._plan, self._plan.scans[at]
@@ -520,6 +531,92 @@ class SpillingExecutor(GatherExecutor):
                 raise
             return False
         return sum([len(packed) for each in rows for packed in each]) <= MAX_UNSPILLED_BYTES
+
+
+class SnapshotSearchExecutor(GatherExecutor):
+    """Runs a write or a locking read under READ COMMITTED, without locks on what it searches.
+
+    All scans read one fresh snapshot together with the transaction's own writes. The rows that PostgreSQL changes or
+    locks are then locked by their keys. If one has changed, the statement keeps these locks and begins again with a new
+    snapshot. Conflicts, cascades and constraints read with their usual locks.
+
+    *Invariants*: the scans see only the snapshot. Before the first write, each row that the statement changes or locks
+    is locked and the same as in the snapshot.
+    It raises SearchAbandoned if the rows are too many, or keep changing."""
+
+    def __init__(
+        self,
+        gateway: Services,
+        reads: ShardReads,
+        number: int,
+        bound: BoundStatement,
+        gathered: GatherStatement,
+        catalog_ts: int,
+    ) -> None:
+        plan = msgspec.structs.replace(gathered.plan, inline=None)  # only PostgreSQL tells which rows it has locked
+        super().__init__(gateway, reads, number, bound, msgspec.structs.replace(gathered, plan=plan), catalog_ts)
+        assert isinstance(reads.access, LockingAccess), "only a transaction has an isolation level"
+        self._locking = reads.access
+        self._snapshot_reads = reads  # each `_gather` replaces it
+        self._dependent: set[tuple[int, bytes]] = set()  # packed rows that were locked before the snapshot, by table
+
+    async def _run_at_any_size(self) -> GatherResult:
+        try:
+            for _ in range(MAX_SNAPSHOTS):
+                with suppress(_SnapshotOutdated):
+                    return await self._run_unpaged()
+        except TooLarge:
+            if self._locking.session.state == DONE:
+                raise
+        raise SearchAbandoned
+
+    async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
+        self._locking.snapshot = snapshot = SnapshotAccess(self._gateway.reads, self._reads.user)
+        access = ReadCommittedAccess(snapshot, self._locking)
+        self._snapshot_reads = ShardReads(self._gateway.statements, access, self._reads.user, self._reads.deadline)
+        return await super()._gather(limited, limit, pages)
+
+    def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
+        return msgspec.structs.replace(super()._locate(at, found), context=self._context)
+
+    async def _fetch_scans(self, plans: list[ReadPlan]) -> list[Fetched]:
+        return await self._snapshot_reads.fetch(plans)
+
+    def _work(self, is_last: bool, explains: bool, prior_result: bytes) -> EvaluateGathered:
+        return msgspec.structs.replace(super()._work(is_last, explains, prior_result), lists_touched=True)
+
+    async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
+        """The scans would also see these rows, which may be newer than the snapshot. So they need a snapshot that is
+        taken under their locks."""
+        tables = self._plan.scanned_tables
+        await self._lock_unchanged({at: [found.touched[at]] if at in found.touched else [*rows[at]] for at in tables})
+        counts = [len(each) for each in rows]
+        has_more = await super()._add_dependent_rows(found, rows)
+        added = {(at, packed) for at in tables for packed in [*rows[at]][counts[at] :]}
+        if not added <= self._dependent:
+            self._dependent |= added
+            raise _SnapshotOutdated
+        return has_more
+
+    async def _lock_unchanged(self, rows: dict[int, PackedRows]) -> None:
+        """Locks these rows of each table, and raises _SnapshotOutdated if one has changed."""
+        plans = []
+        for at, packed in rows.items():
+            table, context = self._plan.tables[at].table, self._locking_context(at)
+            if max_count(packed) > MAX_LOCKED_KEYS:  # their keys would lock the whole table
+                raise SearchAbandoned
+            parts = await self._reads.compute(RereadRows(context, table, packed))
+            plans.append(ReadPlan(context, table, parts, "by key"))
+        for packed, plan, locked in zip(rows.values(), plans, await self._reads.fetch(plans), strict=True):
+            if not await self._reads.compute(SameRows(plan.table, packed, locked.packed)):
+                raise _SnapshotOutdated
+
+    def _locking_context(self, table: int) -> ReadContext:
+        """Returns the strongest way to lock among the scans of a table."""
+        scans = [each for each in self._plan.scans if each.table == table]
+        strongest = max(scans, key=lambda scan: (scan.writes, not scan.row_mode))
+        wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
+        return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
 
 class PageExecutor(GatherExecutor):

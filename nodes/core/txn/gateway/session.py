@@ -68,6 +68,7 @@ class TxnSession:
         self.state = OPEN
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.is_interactive = False  # see Execute
+        self.probes = False  # applies to the next steps; see Execute
         self.statement = 0
         self.statement_shards: dict[str, None] = {}  # those that the current statement has asked
         self.blocked_at = ""  # the shard whose wait has last made a step give way
@@ -226,6 +227,7 @@ class TxnSession:
             self._restart,
             self.is_interactive,
             self._prepares,
+            self.probes,
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now

@@ -160,6 +160,7 @@ class Participant:
 
     def _lock(self, active: ActiveTxn) -> None:
         if (error := self.row_locker.lock_nowait(active)) is not None:
+            error = WOULD_WAIT if self._must_not_wait(active) else error
             self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
         elif lock_planning.is_superseded(self.state.engine, active.fragments):
             version = self.state.engine.catalog_version
@@ -200,10 +201,16 @@ class Participant:
     def acquire(self, active: ActiveTxn, required: LockList) -> None:
         if self.locks.request(active.txn, active.priority, required):
             self._granted.append(active.txn)
+        elif self._must_not_wait(active):
+            self._fail_wait(active, WOULD_WAIT)
         else:
             self.wait(active)
         if required and self.locks.reservations:
             self._granted.extend(self.locks.unreserve(active.priority))
+
+    def _must_not_wait(self, active: ActiveTxn) -> bool:
+        """Under READ COMMITTED, a search waits neither for a range nor for a row that is not committed."""
+        return active.probes and not lock_planning.names_stored_rows(self.state, active)
 
     def wait(self, active: ActiveTxn) -> None:
         if active.prepares:  # other shards may have prepared, which holds up their snapshots

@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import reduce
 
-from nodes.core.engine import Engine
+from nodes.core.engine import Engine, StoreBlocked
+from nodes.core.limits import INLINE_BUDGET_MS
 from nodes.core.locks import COARSE, IS, IX, JOIN, MODES, NX, Resource, X
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
+from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image
+from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image, IndexDef, Lock, TableDef
+from nodes.sql.time_budget import BudgetExceeded
 
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
+MAX_PROBED_ROWS = 16  # the event loop looks up this many for a step that probes
 
 
 def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -> dict[Resource, int]:
@@ -28,6 +32,38 @@ def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -
             mode = MODES[lock.mode]
             required[resource] = mode if resource not in required else JOIN[required[resource]][mode]
     return required
+
+
+def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
+    """Returns whether each planned lock, other than an intention lock, is for a single committed row. The answer only
+    decides who waits, so it may be outdated."""
+    if stale_version(state.engine, active) is not None:
+        return False  # its keys may not fit the table
+    locks = {(lock.table, lock.key): lock for each in active.fragments for lock in each.locks if lock.mode[0] != "I"}
+    if len(locks) > MAX_PROBED_ROWS:
+        return False
+    lookups = []
+    for lock in locks.values():
+        table = state.engine.table(lock.table)
+        if table is None or (lookup := _lookup(table, lock)) is None:
+            return False
+        lookups.append(lookup)
+    try:
+        found = state.evaluate(lookups, [], INLINE_BUDGET_MS)
+    except (BudgetExceeded, StoreBlocked):
+        return False
+    return found.error is None and all(each.rows for each in found.rows)
+
+
+def _lookup(table: TableDef, lock: Lock) -> Fragment | None:
+    """Returns the read of the row or the unique index entry that the lock names, or None if it names a range."""
+    columns, index = [table.columns[at] for at in table.primary_key], table.detail
+    values = keys.decode([each.type for each in columns], lock.key)
+    if len(values) < (len(index.keys) if isinstance(index, IndexDef) and index.is_unique else len(columns)):
+        return None
+    condition = " AND ".join([f"{columns[at].sql} = ?{at + 1}" for at in range(len(values))])
+    sql = f"SELECT 1 FROM {table.physical} WHERE {condition} LIMIT 1"
+    return Fragment(0, sql, values, [(table.id, table.version)], [lock], writes=False, is_narrow=True)
 
 
 def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:

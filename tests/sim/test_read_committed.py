@@ -1,0 +1,154 @@
+"""Under READ COMMITTED, a write or a locking read does not wait for rows that it would not find in a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from nodes.gateway.execution import gathering
+from tests.sim.scripting import SqlClient, SqlTransaction
+from tests.sim.simulation import Simulation
+from tests.sim.workloads.read_committed import ReadCommittedWorkload
+from tests.support.tiers import long
+from txstore.errors import StoreError
+from txstore.protocol.messages import ROLLBACK
+
+ADD, SUM = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT sum(a) FROM t"
+
+
+class Family(SqlClient):
+    """The rows 1 and 2 of t have one child each, with the same id."""
+
+    def __init__(self) -> None:
+        super().__init__(Simulation(7, "calm"))
+        self.rows("CREATE TABLE t (id INT PRIMARY KEY, code INT UNIQUE, a INT)")
+        self.rows("INSERT INTO t SELECT n, n, 0 FROM generate_series(1, 9) n")
+        self.rows("CREATE TABLE child (id INT PRIMARY KEY, parent INT REFERENCES t ON DELETE CASCADE, n INT)")
+        self.rows("CREATE INDEX ON child (parent)")
+        self.rows("INSERT INTO child VALUES (1, 1, 0), (2, 2, 0)")
+
+    def transactions(self, count: int) -> list[SqlTransaction]:
+        drivers = self.simulation.cluster.drivers()
+        return [SqlTransaction(self.simulation, each, is_read_committed=True) for each in drivers[:count]]
+
+    def rows(self, sql: str) -> Any:
+        return self.query(sql).results[0].rows
+
+
+@pytest.fixture
+def stage() -> Iterator[Family]:
+    stage = Family()
+    with closing(stage.simulation.cluster):
+        yield stage
+
+
+def test_a_search_does_not_wait_for_rows_that_are_not_committed(stage: Family) -> None:
+    other, searcher = stage.transactions(2)
+    other.rows("INSERT INTO child VALUES (3, 1, 0)")
+    other.rows("UPDATE child SET parent = 1 WHERE id = 2")
+    other.rows("INSERT INTO t VALUES (10, 10, 0)")
+    searcher.rows("INSERT INTO child VALUES (4, 1, 0)")
+    for sql, ids in {
+        "UPDATE child SET n = n + 1 WHERE parent = 1 RETURNING id": [1, 4],
+        "UPDATE child SET n = n + 1 WHERE parent + 0 = 1 RETURNING id": [1, 4],
+        "SELECT id FROM child WHERE parent = 1 FOR UPDATE NOWAIT": [1, 4],
+        "SELECT id FROM child WHERE parent = 1 ORDER BY id DESC LIMIT 1 FOR SHARE": [4],
+        "SELECT id FROM child WHERE id IN (1, 3) FOR UPDATE": [1],
+        "UPDATE child SET n = 9 WHERE id = 3 RETURNING id": [],
+        "DELETE FROM child WHERE parent = 2 AND n = 7 RETURNING id": [],
+        "DELETE FROM t WHERE code = 10 RETURNING id": [],
+    }.items():
+        assert sorted(id for (id,) in searcher.rows(sql)) == ids, sql
+    other.rows("INSERT INTO child VALUES (5, 1, 0)")
+    for each in searcher, other:
+        each.commit()
+    assert stage.rows("SELECT n FROM child ORDER BY id") == [[2], [0], [0], [2], [0]]
+
+
+def test_a_search_locks_only_the_rows_that_it_changes_or_returns(stage: Family) -> None:
+    other, searcher = stage.transactions(2)
+    other.rows("INSERT INTO t VALUES (10, 10, 0)")
+    searcher.rows("SELECT id FROM t WHERE code > 0 ORDER BY code LIMIT 1 FOR UPDATE")
+    searcher.rows("SELECT id FROM t WHERE id + 0 = 2 FOR SHARE")
+    searcher.rows("UPDATE t SET a = (SELECT max(code) FROM t) WHERE id + 0 = 3")
+    locked = [id for id in range(1, 10) if isinstance(stage.query(ADD(id), 1), StoreError)]
+    assert locked == [1, 2, 3]
+
+
+def test_a_search_that_has_waited_for_a_row_sees_all_that_its_holder_wrote(stage: Family) -> None:
+    first, second = both = stage.transactions(2)
+    for id, each in enumerate(both, 3):
+        each.rows(f"INSERT INTO child VALUES ({id}, 1, 0)")
+    first.rows("UPDATE child SET n = n + 1 WHERE parent = 1")
+    second.blocked("UPDATE child SET n = n + 1 WHERE parent = 1")
+    first.commit()
+    second.result()
+    second.commit()
+    assert stage.rows("SELECT n FROM child ORDER BY id") == [[2], [0], [2], [1]]
+
+
+def test_cascades_and_unique_checks_wait_for_rows_that_are_not_committed(stage: Family) -> None:
+    other, deleter, updater = stage.transactions(3)
+    other.rows("INSERT INTO t VALUES (10, 10, 0)")
+    other.rows("UPDATE child SET parent = 1 WHERE id = 2")
+    deleter.blocked("DELETE FROM t WHERE id + 0 = 1")
+    updater.blocked("UPDATE t SET code = 10 WHERE id + 0 = 5")
+    other.commit()
+    assert updater.response().info.sqlstate == "23505"
+    updater.call(ROLLBACK)
+    deleter.result()
+    deleter.commit()
+    assert stage.rows("SELECT id FROM child") == []
+
+
+@pytest.mark.parametrize("on_conflict", ["", "ON CONFLICT DO NOTHING"])
+def test_a_duplicate_in_the_snapshot_does_not_count_while_it_is_deleted(stage: Family, on_conflict: str) -> None:
+    other, inserter = stage.transactions(2)
+    other.rows("DELETE FROM t WHERE id = 5")
+    inserter.blocked(f"INSERT INTO t SELECT 5, count(*) + 10 FROM t {on_conflict} RETURNING code")
+    other.commit()
+    assert inserter.result() == [[18]]
+
+
+def test_a_conflict_does_not_show_a_search_half_of_a_transaction(stage: Family) -> None:
+    other, upsert = stage.transactions(2)
+    other.rows("INSERT INTO t VALUES (10, 10, 1), (11, 11, 1)")
+    count = "SELECT count(*) FROM t WHERE a = 1"
+    assert upsert.rows(count) == [[0]]  # this also updates the catalog of its node
+    upsert.blocked(f"INSERT INTO t VALUES (10) ON CONFLICT (id) DO UPDATE SET code = -({count}) RETURNING code")
+    other.commit()
+    assert upsert.result() == [[-2]]
+
+
+def test_a_search_of_too_many_rows_locks_its_range(stage: Family, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gathering, "MAX_LOCKED_KEYS", 4)
+    other, searcher = stage.transactions(2)
+    other.rows("INSERT INTO t VALUES (10, 10, 0)")
+    searcher.blocked("UPDATE t SET a = a + 1")
+    other.commit()
+    searcher.result()
+    searcher.commit()
+    assert stage.rows(SUM) == [[10]]
+
+
+def test_a_search_for_one_committed_row_waits_without_a_snapshot(
+    stage: Family, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gathering.SnapshotSearchExecutor, "_gather", None)
+    holder, *waiters = stage.transactions(3)
+    holder.rows("UPDATE t SET a = 1 WHERE code = 1")
+    waiters[0].blocked(ADD(1))
+    waiters[1].blocked("UPDATE t SET a = a + 1 WHERE code = 1")
+    holder.commit()
+    for each in waiters:
+        each.result()
+        each.commit()
+    assert stage.rows(SUM) == [[3]]
+
+
+@pytest.mark.parametrize("seed", [0, *map(long, range(1, 40))])
+def test_random_searches_beside_new_children_keep_their_promises(seed: int) -> None:
+    ReadCommittedWorkload(seed, rounds=10 if seed else 3, pauses=seed % 2 == 1).run()
