@@ -90,6 +90,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                     return plan_change(self.request, database.entries, dry_run, database)
             finally:
                 database.roll_back()
+                if identifiers & {"type", "domain"} and database.connection.is_open:
+                    # In the cached plans of setup.sql, a call may have become a cast to a type that is gone now.
+                    database.connection.send("DISCARD PLANS")
             identifiers |= taken
 
     def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from nodes.postgres.worker import with_database
 from tests.sql.differential import difference, gathered
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ConstraintViolation, NotSupported, StoreError
@@ -156,6 +157,14 @@ def test_nothing_reaches_the_state_of_the_embedded_database(bank, sql, sqlstate)
     bank.execute("CREATE SEQUENCE numbers")
     assert refusal(bank, sql)[0] == sqlstate
     assert bank.execute("SELECT nextval('numbers'), count(*) > 0 FROM information_schema.tables").rows == [[1, True]]
+
+
+def test_a_refused_type_does_not_stay_in_the_plans_of_the_embedded_database():
+    schema = Schema()
+    with_database(schema.engine, 0, lambda database: database.connection.run("DISCARD PLANS"))
+    with pytest.raises(NotSupported):
+        schema.change("CREATE TYPE quote_ident AS ENUM ('a')")
+    schema.change("CREATE TABLE t (a INT)")
 
 
 def test_no_function_with_the_rights_of_the_superuser_looks_into_the_users_schema(store):
