@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from nodes.gateway.execution import gathering
+from nodes.sql.gather import reads
 from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
@@ -68,6 +69,13 @@ def test_a_search_does_not_wait_for_rows_that_are_not_committed(stage: Family) -
     assert stage.rows("SELECT n FROM child ORDER BY id") == [[2], [0], [0], [2], [0]]
 
 
+def test_a_text_that_looks_like_many_rows_counts_as_one(stage: Family) -> None:
+    stage.rows("ALTER TABLE child ADD note TEXT DEFAULT repeat('[1],', 1100)")
+    other, searcher = stage.transactions(2)
+    other.rows("INSERT INTO child VALUES (3, 1, 0)")
+    assert searcher.rows("UPDATE child SET n = 1 WHERE parent = 1 RETURNING id") == [[1]]
+
+
 def test_a_search_locks_only_the_rows_that_it_changes_or_returns(stage: Family) -> None:
     other, searcher = stage.transactions(2)
     other.rows("INSERT INTO t VALUES (10, 10, 0)")
@@ -124,7 +132,7 @@ def test_a_conflict_does_not_show_a_search_half_of_a_transaction(stage: Family) 
 
 
 def test_a_search_of_too_many_rows_locks_its_range(stage: Family, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gathering, "MAX_LOCKED_KEYS", 4)
+    monkeypatch.setattr(reads, "MAX_LOCKED_KEYS", 1)
     other, searcher = stage.transactions(2)
     other.rows("INSERT INTO t VALUES (10, 10, 0)")
     searcher.blocked("UPDATE t SET a = a + 1")

@@ -42,11 +42,10 @@ from nodes.gateway.execution.shard_reads import (
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
 from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
-from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan
-from nodes.sql.gather.rows import PackedRows, max_count
+from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
@@ -603,9 +602,10 @@ class SnapshotSearchExecutor(GatherExecutor):
         plans = []
         for at, packed in rows.items():
             table, context = self._plan.tables[at].table, self._locking_context(at)
-            if max_count(packed) > MAX_LOCKED_KEYS:  # their keys would lock the whole table
-                raise SearchAbandoned
             parts = await self._reads.compute(RereadRows(context, table, packed))
+            locks = [lock for fragments in parts.values() for each in fragments for lock in each.locks]
+            if any(not lock.key and lock.mode[0] != "I" for lock in locks):  # so many keys lock the whole table
+                raise SearchAbandoned
             plans.append(ReadPlan(context, table, parts, "by key"))
         for packed, plan, locked in zip(rows.values(), plans, await self._reads.fetch(plans), strict=True):
             if not await self._reads.compute(SameRows(plan.table, packed, locked.packed)):
