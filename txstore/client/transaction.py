@@ -223,8 +223,11 @@ class AsyncTransaction:
                 with suppress(StoreError):
                     await self._roll_back(ROLLBACK_TIMEOUT_S)
 
-    async def begin(self, only_waits: bool = False) -> OpenTxnInfo:
-        """Opens the transaction on some node. Nothing is locked yet. `only_waits` is for callers of `report_wait`."""
+    async def begin(self) -> OpenTxnInfo:
+        """Opens the transaction on some node. Nothing is locked yet."""
+        return await self._begin(only_waits=False)
+
+    async def _begin(self, only_waits: bool) -> OpenTxnInfo:
         if self.id:
             raise BadRequest(f"the transaction {self.id} has already begun")
         seconds = self._deadline().left()
@@ -264,7 +267,10 @@ class AsyncTransaction:
 
     async def report_wait(self, wait: NamedLockWait | None) -> bool:
         """Tells the deadlock detector that the caller waits for a named lock, or no longer does. Returns whether it
-        must skip that lock's queue. Raises Conflict (40P01) if an earlier report has ended in a deadlock."""
+        must skip that lock's queue. Raises Conflict (40P01) if an earlier report has ended in a deadlock. If the
+        transaction has not begun, it begins as one that `only_waits` (see BeginRequest)."""
+        if not self.id:
+            await self._begin(only_waits=True)
         return (await self._run(WAIT, wait=wait))[0].row_count > 0
 
     async def commit(self) -> Reply:

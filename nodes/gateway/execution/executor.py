@@ -136,20 +136,22 @@ class Executor:
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
             on_planned(bounds)
+            is_abandoned = False
             try:
                 if len(bounds) == 1 and statements[0].is_read_committed and _is_plain_query(bounds[0]):
                     return await self._read_committed(access, bounds)
                 return await self._locking(access, bounds, search)
             except SearchAbandoned:
-                await access.release_statement(self._deadline)
                 statements = statements if bounds[0].gathered else in_pages(statements)  # that plan gathers its rows
-                version, search = -1, search + 1
+                version, search, is_abandoned = -1, search + 1, True
             except StalePlan as stale:
                 version = stale.version
             except TooLarge as error:
                 if not needs_pages(error, statements, bounds) or access.session.state == DONE:
                     raise
                 version, statements = -1, in_pages(statements)
+            if is_abandoned:
+                await access.release_statement(self._deadline)
             if version >= 0:
                 await planner.catch_up(version, self._deadline)
             bounds = None

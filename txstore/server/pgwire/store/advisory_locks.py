@@ -205,8 +205,6 @@ class _ReportedWait:
         return NamedLockWait(self._name, [each.id for each in holders], is_queued)
 
     async def _report(self, wait: NamedLockWait | None) -> bool:
-        if self._txn is None:
-            self._txn = self._client.transaction(REPORT_TIMEOUT_S)
-            await self._txn.begin(only_waits=True)
+        self._txn = self._txn or self._client.transaction(REPORT_TIMEOUT_S)
         self._txn.held_locks, self._has_reported = self._claims, True
         return await self._txn.report_wait(wait)
