@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import re
 import signal
 import subprocess
 import sys
@@ -110,8 +111,9 @@ def test_up_restarts_nodes_and_runs_again(data_dir, start):
     killed = node_pid(data_dir, 2)
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: node_pid(data_dir, 2) not in (0, killed))
-    wait_for_line(data_dir.log_file("worker"), "node_answers n2: ok -> warn: n2 restarted (boot 2)")
-    wait_for_line(data_dir.log_file("worker"), "node_answers n2: warn -> ok: n2 answers")
+    # The check fails if it runs while the node is down. Otherwise it notices the new boot.
+    log, noticed = data_dir.log_file("worker"), r"node_answers n2: ok -> (fail|warn(?=: n2 restarted \(boot 2\)))"
+    eventually(lambda: re.search(noticed + r".*node_answers n2: \1 -> ok: n2 answers", log.read_text(), re.DOTALL))
     assert first.end(signal.SIGINT) == 0
     assert first.pids() == []
     assert not any(node_pid(data_dir, node) for node in (1, 2, 3))
