@@ -10,13 +10,14 @@ import pytest
 
 from nodes.core.txn import trace_events
 from nodes.core.txn.participant import spilling
+from nodes.gateway import interactive
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
-from txstore.protocol.requests import NamedLockWait, Reply
+from txstore.protocol.requests import NamedLockWait, OpenTxnInfo, Reply
 
 ADD, READ = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT a FROM t WHERE id = {}".format
 SUM = "SELECT sum(a) FROM t"
@@ -365,6 +366,15 @@ def test_a_commit_is_no_wait_for_a_named_lock(stage: Stage) -> None:
     txn.send(COMMIT, wait=NamedLockWait("advisory:7", ["claim"], False))
     assert stage.driver.gateway.interactive.open[ids.from_text(txn.id)].lock_wait is None
     assert isinstance(txn.response(), Reply)
+
+
+def test_transactions_that_only_wait_are_outside_of_the_users_limit(stage: Stage, monkeypatch) -> None:
+    monkeypatch.setattr(interactive, "MAX_OPEN_PER_USER", 1)
+    begun = []
+    for only_waits in True, False, True, False:
+        stage.driver.gateway.interactive.begin(1, b"", (replies := list[Any]()).append, only_waits)
+        begun.append(isinstance(stage.wait_for(replies), OpenTxnInfo))
+    assert begun == [True, True, True, False]
 
 
 def test_a_wait_for_a_named_lock_ends_with_the_next_call(stage: Stage) -> None:
