@@ -6,7 +6,7 @@ import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from random import Random
 from threading import Barrier
 
@@ -18,7 +18,8 @@ from monitoring.pages.transactions import detail_context
 from tests.sql.suites.sessions import SuiteSession
 from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
+from txstore.server.pgwire.users import MAX_REQUESTS
 
 CLIENTS, ROUNDS = 6, 3
 TAKE, READ = "UPDATE product SET sold = sold + 1 WHERE id = {}", "SELECT sold FROM product WHERE id = {}"
@@ -100,6 +101,22 @@ def test_rows_and_advisory_locks_deadlock_only_out_of_order(server, connection, 
         sold, deadlocks = map(sum, zip(*pool.map(client, range(CLIENTS)), strict=True))
     assert connection.execute(SOLD).fetchone() == (before + sold,)
     assert (deadlocks == 0) is is_ordered
+
+
+@pytest.mark.long
+def test_the_holder_of_an_advisory_lock_does_not_queue_behind_requests_that_wait_for_it(server: SqlServer) -> None:
+    with ThreadPoolExecutor(MAX_REQUESTS + 1) as pool, ExitStack() as stack, server.cluster.client() as client:
+        holder, waiter, *others = [stack.enter_context(server.connect()) for _ in range(MAX_REQUESTS + 2)]
+        holder.execute("SELECT pg_advisory_lock(4)")
+        waiter.execute(f"BEGIN; {TAKE.format(7)}")
+        waiting = [pool.submit(waiter.execute, "SELECT pg_advisory_xact_lock(4); COMMIT")]
+        eventually(lambda: len(client.locks("advisory:4")) == 2)
+        waiting += [pool.submit(each.execute, TAKE.format(7)) for each in others]
+        eventually(lambda: len(from_all_nodes(client.running).running) > MAX_REQUESTS)
+        holder.execute(READ.format(8))
+        holder.execute("SELECT pg_advisory_unlock(4)")
+        for each in waiting:
+            each.result(TIMEOUT_S)
 
 
 def test_a_deadlock_has_its_sqlstate_and_the_admin_has_its_statements(server: SqlServer) -> None:

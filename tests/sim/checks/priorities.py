@@ -33,7 +33,9 @@ class PriorityMonitor:
         interactive = driver.gateway.interactive
         begin = interactive.begin
 
-        def watched(user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None]) -> None:
+        def watched(
+            user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None], *options: bool
+        ) -> None:
             sent_at = cluster.timeline.now
 
             def answered(end: OpenTxnInfo | StoreError) -> None:
@@ -42,7 +44,7 @@ class PriorityMonitor:
                     self.begun[txn], self._answered[txn] = sent_at, cluster.timeline.now
                 callback(end)
 
-            begin(user, priority, answered)
+            begin(user, priority, answered, *options)
 
         interactive.begin = watched  # type: ignore[method-assign]
 
