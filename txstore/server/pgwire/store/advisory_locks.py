@@ -188,12 +188,19 @@ class _ReportedWait:
             except StoreError as error:
                 if error.info.sqlstate == DEADLOCK_DETECTED or not self._is_own_txn:
                     raise
-                self._txn = None
+                await self._drop_txn()
         if self._txn is not None and self._is_own_txn:
             with suppress(StoreError):
                 await self._txn.commit()
         elif self._has_reported and not self._is_own_txn:
             await self._report(None)
+
+    async def _drop_txn(self) -> None:
+        """Its last report would otherwise count until the node's idle timeout."""
+        txn, self._txn = self._txn, None
+        if txn is not None:
+            with suppress(StoreError):
+                await txn.rollback()
 
     async def _wait(self) -> NamedLockWait | None:
         try:
