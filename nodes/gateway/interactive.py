@@ -336,8 +336,7 @@ class InteractiveTxns:
         node, constants = ids.node_name(self.host.node), self.host.constants
         if len(self.open) >= MAX_OPEN:
             raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
-        count = sum(each.user == user and not each.only_waits for each in self.open.values())
-        if user and not only_waits and count >= MAX_OPEN_PER_USER:
+        if user and not only_waits and self._open_count(user) >= MAX_OPEN_PER_USER:
             reason = (
                 f"this user has {MAX_OPEN_PER_USER} transactions open at {node}, which is the limit: end one of them"
             )
@@ -346,6 +345,9 @@ class InteractiveTxns:
         self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
         self.open[txn].only_waits = only_waits
         return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)
+
+    def _open_count(self, user: int) -> int:
+        return sum(each.user == user and not each.only_waits for each in self.open.values())
 
     def handle(self, message: TxnRequest, callback: Respond) -> None:
         host = self.host

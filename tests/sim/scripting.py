@@ -11,7 +11,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, Steps, as_received, statement
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, WAIT, TxnRequest
+from txstore.protocol.messages import COMMIT, RUN, WAIT, TxnRequest
 from txstore.protocol.requests import NamedLockWait, OpenTxnInfo, Statement
 
 
@@ -107,12 +107,6 @@ class SqlTransaction:
 
     def start(self, sql: str, **options: Any) -> None:
         self.send(RUN, Statement(sql, is_read_committed=self._is_read_committed, **options))
-
-    def start_commit(self) -> None:
-        self.send(COMMIT)
-
-    def start_rollback(self) -> None:
-        self.send(ROLLBACK)
 
     def blocked(self, sql: str) -> None:
         self.start(sql)

@@ -20,6 +20,7 @@ from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
 from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.protocol.messages import COMMIT, ROLLBACK
 
 INVARIANT = "read committed"
 CLIENTS = 4
@@ -73,7 +74,7 @@ class ReadCommittedWorkload(SqlClient):
             try:
                 yield from script(txn, self._rng.randrange(2))
             except _Failed:
-                txn.start_rollback()
+                txn.send(ROLLBACK)
 
     def _add_and_count(self, txn: SqlTransaction, parent: int) -> Script:
         self._pairs += 1
@@ -84,7 +85,7 @@ class ReadCommittedWorkload(SqlClient):
         found = {id for (id,) in (yield from self._rows(txn, self._rng.choice(SEARCHES).format(parent)))}
         require(expected <= found, INVARIANT, f"a search has missed {expected - found}")
         require(found == {id ^ 1 for id in found}, INVARIANT, f"a search has found half a pair: {found}")
-        txn.start_commit()
+        txn.send(COMMIT)
         try:
             yield from self._response(txn)
         except _Failed as failure:
@@ -95,13 +96,13 @@ class ReadCommittedWorkload(SqlClient):
 
     def _move(self, txn: SqlTransaction, parent: int) -> Script:
         yield from self._rows(txn, f"UPDATE child SET parent = {parent} WHERE id IN (0, 1)")
-        txn.start_commit()
+        txn.send(COMMIT)
         yield from self._response(txn)
 
     def _read_twice(self, txn: SqlTransaction, parent: int) -> Script:
         sql = f"SELECT id, n FROM child WHERE parent = {parent} ORDER BY id"
         first, second = (yield from self._rows(txn, sql)), (yield from self._rows(txn, sql))
-        txn.start_commit()
+        txn.send(COMMIT)
         yield from self._response(txn)
         require(first == second, INVARIANT, f"a serializable transaction has read {first} and then {second}")
 

@@ -133,10 +133,10 @@ class AdvisoryLocks:
         user.advisory_locks += 1
         try:
             if seconds and (txn or self._held):  # nobody can wait for a session that holds nothing
-                await _ReportedWait(self._client(), name, is_shared, self.claims, txn).acquire(lock, seconds)
+                acquiring = _ReportedWait(self._client(), name, is_shared, self.claims, txn).acquire(lock, seconds)
             else:
-                await lock.acquire(timeout=seconds)
-            if lock.is_held or lock.is_lost:
+                acquiring = lock.acquire(timeout=seconds)
+            if await acquiring:
                 self._held[name] = _HeldLock(lock, is_shared)
         finally:
             user.advisory_locks -= name not in self._held
@@ -167,13 +167,13 @@ class _ReportedWait:
         self._txn, self._is_own_txn = txn, txn is None
         self._has_reported = False
 
-    async def acquire(self, lock: AsyncLock, seconds: float) -> None:
-        """After an error, the lock is not held."""
+    async def acquire(self, lock: AsyncLock, seconds: float) -> bool:
+        """Returns False if the lock is not free in time. After an error, it is not held either."""
         acquiring = asyncio.create_task(lock.acquire(timeout=seconds))
         reporting = asyncio.create_task(self._report_during(acquiring, lock))
         try:
             await asyncio.shield(reporting)  # a call that is cancelled would ruin the session's transaction
-            acquiring.result()
+            return acquiring.result()
         except BaseException:
             acquiring.cancel()
             await asyncio.gather(acquiring, reporting, return_exceptions=True)
