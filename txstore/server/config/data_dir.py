@@ -11,6 +11,7 @@ only a rotation replaces it. Every file is written atomically.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import secrets
 import tomllib
@@ -49,6 +50,32 @@ class Topology:
         return f'format = {FORMAT}\n{counts}engine = "{self.engine}"\n'
 
 
+@dataclass(frozen=True)
+class Host:
+    """Describes one host of a cluster on several. `address` is the name or IP address at which the other hosts reach
+    it. Its certificates are also valid for `names`, such as that of a load balancer."""
+
+    node: int
+    address: str
+    names: Sequence[str] = ()
+    agent_port: int = 7100
+    node_port: int = 7101
+    web_port: int = 8000
+    sql_port: int = 5433
+
+    def at(self, port: int) -> str:
+        """Returns `host:port`."""
+        return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
+
+    @property
+    def web_url(self) -> str:
+        return f"https://{self.at(self.web_port)}"
+
+    @property
+    def sql_url(self) -> str:
+        return f"postgresql://{self.at(self.sql_port)}"
+
+
 class DataDir:
     """Knows the paths of one data directory, and reads and writes its small files. The constructor touches nothing.
 
@@ -62,6 +89,8 @@ class DataDir:
         folder = Path(secrets_dir or path).absolute()
         self.topology_file = self.path / "home.toml"
         self.constants_file = self.path / "constants.toml"
+        self.host_file = self.path / "host.json"
+        self.hosts_file = self.path / "hosts.json"
         self.pid_file = self.path / "up.pid"
         self.removed_file = self.path / "removed-nodes"
         self.api_token_file = folder / "api-token"
@@ -116,6 +145,14 @@ class DataDir:
             return Topology(**stored)
         except (tomllib.TOMLDecodeError, KeyError, TypeError) as error:
             raise DataDirError(f"{self.topology_file} is damaged: {error!r}") from error
+
+    def host(self) -> Host | None:
+        """Returns this host, or None unless `init` or `join` created the data directory."""
+        return Host(**json.loads(self.host_file.read_text())) if self.host_file.exists() else None
+
+    def hosts(self) -> list[Host]:
+        """Returns all hosts, as this one last read them from the store, or [] if `host` returns None."""
+        return [Host(**each) for each in json.loads(self.hosts_file.read_text())] if self.hosts_file.exists() else []
 
     def node_addresses(self) -> list[str]:
         """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
