@@ -143,7 +143,7 @@ def next_step(
 ) -> Members | None:
     """Returns the members that a group's leader should propose next, or None if there is nothing to do now.
 
-    The steps remove all `leaving` nodes and fill the group up to `max_voters`, its size at the bootstrap. `choose`
+    The steps remove all `leaving` nodes and fill the group up to `max_voters`. `choose`
     returns a node that could take a new replica, or 0. `is_caught_up` says whether a learner has caught up. If all
     voters are leaving, a new one is added first, so that the leader can hand over to it.
     """

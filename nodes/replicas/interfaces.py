@@ -64,6 +64,7 @@ class Replica(Host, Protocol):
 class LocalNode(Protocol):
     node: int
     now: int
+    shards: int
     replicas: int
     constants: Constants
     log: Logger

@@ -34,6 +34,7 @@ from nodes.core.membership import (
 from nodes.core.replicated_log import NotLeader
 from nodes.messages import AdminRequest, AdminResponse, MembersAnnouncement, encode_record
 from nodes.replicas.interfaces import LocalNode, Replica
+from nodes.replicas.router import initial_placement
 from txstore.errors import StoreError
 from txstore.protocol import ids
 
@@ -204,14 +205,21 @@ class Placement:
         members, membership_slot = group.configuration.members, self.membership_slot
         if members.membership_slot > membership_slot:
             return  # an earlier leader knew a newer membership
+        max_voters = max(len(self.initial_members[group.group]), self.driver.replicas)
         if group.group == SYSTEM_SHARD:
-            voter_count = len(self.initial_members[SYSTEM_SHARD])
-            step = next_membership_step(members, voter_count, group.log.is_caught_up, self._is_drained)
+            step = next_membership_step(members, max_voters, group.log.is_caught_up, self._is_drained)
         else:
-            max_voters = len(self.initial_members[group.group])
             step = next_step(members, leaving, max_voters, lambda: self._choose(members), group.log.is_caught_up)
         if step is not None and self.driver.node in step.voters and self._reaches_majority(group, step):
-            self._change_if_stable(group, replace(step, membership_slot=membership_slot))
+            voters = step.voters
+            if len(members.voters) < len(voters) == self._preferred_place(group.group) and not leaving:
+                voters = (voters[-1], *voters[:-1])
+            self._change_if_stable(group, replace(step, voters=voters, membership_slot=membership_slot))
+
+    def _preferred_place(self, group: str) -> int:
+        """Returns which voter of a growing group, counted from 1, becomes its preferred leader. Otherwise the first
+        node would lead all groups."""
+        return initial_placement(self.driver.replicas, self.driver.shards, self.driver.replicas).get(group, (1,))[0]
 
     def _reaches_majority(self, group: Replica, members: Members) -> bool:
         """Without a reachable majority of the new members, a change could be neither finished nor undone."""

@@ -65,12 +65,15 @@ def _names(nodes: Iterable[int]) -> str:
 
 def initial_placement(nodes: int, shards: int, replicas: int) -> dict[str, tuple[int, ...]]:
     """Maps each group to its initial nodes, with the preferred leader first. `s0` is on up to five nodes. The shards
-    and the coordinator groups (three, or one per node if there are fewer) are placed round-robin."""
+    and the coordinator groups (three, or one per node if there are fewer) are placed round-robin. A cluster
+    with fewer nodes than replicas has the groups of a full one, and the nodes that join fill their vacancies."""
+    planned = max(nodes, replicas)
 
     def ring(start: int, count: int) -> tuple[int, ...]:
-        return tuple((start + i) % nodes + 1 for i in range(count))
+        places = [(start + i) % planned + 1 for i in range(count)]
+        return tuple(node for node in places if node <= nodes)
 
-    groups = {f"c{i + 1}": ring(i, replicas) for i in range(min(3, nodes))}
+    groups = {f"c{i + 1}": ring(i, replicas) for i in range(min(3, planned))}
     groups["s0"] = ring(0, min(nodes, 5))
     groups.update({f"s{i}": ring(i, replicas) for i in range(1, shards + 1)})
     return groups

@@ -124,7 +124,7 @@ def _validate(path: str, raw: dict[str, Any]) -> Config:
         data=Path(_text(path, raw, "data")),
         secrets=_secrets(Path(_text(path, raw, "secrets"))),
         shards=_number(path, raw, "shards", MAX_SHARDS),
-        replicas=_number(path, raw, "replicas", len(nodes)),
+        replicas=_number(path, raw, "replicas", MAX_NODES),
         engine=_engine(path, raw["engine"]),
         nodes=nodes,
         joined=joined,

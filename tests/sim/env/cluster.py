@@ -241,6 +241,7 @@ class SimCluster:
         on_start: Callable[[SimProcess], None],
         profile: str = "",
         constants: Constants | None = None,
+        initial: tuple[int, ...] = NODES,
     ) -> None:
         embedded_postgres.empty()
         self.seed = seed
@@ -254,11 +255,11 @@ class SimCluster:
         )
         self.constants = constants or drawn
         self.timing = draw_timing(self.rng, often_small=profile == "turnover")
-        self.cluster_identity = ClusterIdentity(CLUSTER_ID, {n: b"i%d" % n for n in NODES}, shards, len(NODES))
+        self.cluster_identity = ClusterIdentity(CLUSTER_ID, {n: b"i%d" % n for n in initial}, shards, len(NODES))
         self.trace = hashlib.blake2b(digest_size=16)
         self.recorder: Recorder | None = None
         self.decommissioned: set[int] = set()
-        self.nodes = {number: SimNode(self, number) for number in NODES}
+        self.nodes = {number: SimNode(self, number) for number in initial}
         for node in self.nodes.values():
             node.start()
 
@@ -289,7 +290,7 @@ class SimCluster:
 
     def _has_joined(self, node: SimNode) -> bool:
         driver = node.process.driver if node.process is not None else None
-        return node.number in NODES or (driver is not None and driver.is_ready)
+        return node.number in self.cluster_identity.incarnations or (driver is not None and driver.is_ready)
 
     def initial_groups(self) -> list[str]:
         return list(initial_placement(len(NODES), self.cluster_identity.shards, len(NODES)))

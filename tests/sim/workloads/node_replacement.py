@@ -33,15 +33,22 @@ class NodeReplacement:
         rng, schedule = self.simulation.schedule.rng, self.simulation.schedule
         schedule.at(int(rng.uniform(0, 4) * SECOND), "replace a node", self._begin)
 
+    def grow(self, *newcomers: int) -> None:
+        """Adds nodes, and removes none."""
+        self._commands += map(self._start, newcomers)
+        self._send_command()
+
+    def _start(self, newcomer: int) -> MembershipCommand:
+        self.simulation.cluster.add(newcomer)
+        return MembershipCommand(ADD, newcomer, descriptor=NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer))
+
     def _begin(self) -> None:
         cluster, rng = self.simulation.cluster, self.simulation.schedule.rng
         leaving, newcomer = rng.choice(cluster.members()), max(cluster.nodes) + 1
         self.leaving.append(leaving)
         if rng.random() < 0.5:
             cluster.decommission(leaving)
-        cluster.add(newcomer)
-        descriptor = NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer)
-        join = MembershipCommand(ADD, newcomer, descriptor=descriptor)
+        join = self._start(newcomer)
         self._commands += rng.choices(
             (
                 [join, MembershipCommand(REPLACE, leaving, newcomer)],
@@ -86,6 +93,6 @@ class NodeReplacement:
                 for node in self.leaving:
                     if node in members.all:
                         return f"n{driver.node} still lists n{node} as a member of {name}"
-                if len(members.voters) != len(driver.placement.initial_members[name]):
+                if len(members.voters) != driver.replicas:
                     return f"n{driver.node} lists {members.voters} as the voters of {name}"
         return ""

@@ -1,0 +1,44 @@
+"""A cluster that begins with one node gets its other replicas, and spreads its leaders, as nodes join."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from nodes.constants import Constants
+from tests.sim import coverage
+from tests.sim import simulation as simulation_module
+from tests.sim.checks import quiescence
+from tests.sim.env.cluster import SimCluster
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.scripting import until
+from tests.sim.simulation import Simulation
+from tests.support.tiers import sampled
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", sampled(range(12), 12))
+def test_one_node_grows_into_three_under_crashes_and_can_then_be_lost(monkeypatch, seed: int, offset: int) -> None:
+    monkeypatch.setattr(simulation_module, "SimCluster", partial(SimCluster, initial=(1,)))
+    simulation = Simulation(seed + offset, "members", constants=Constants(rebalance_after_ms=200))
+    cluster, rng = simulation.cluster, simulation.rng
+    simulation.set_up()
+    simulation._plan_traffic(30, 6 * SECOND)
+    simulation.schedule.at(0, "add two nodes", lambda: simulation.replacement.grow(2, 3))
+    for _ in range(4):
+        simulation._run(rng.randint(100, 1_500) * MS)
+        cluster.crash(victim := rng.choice((1, 2, 3)))
+        simulation._run(rng.randint(0, 500) * MS)
+        cluster.nodes[victim].start()
+    until(simulation, lambda: not simulation.replacement.pending_reason())
+    until(simulation, lambda: not quiescence.misplaced_leader(cluster.drivers()))
+    leaders = Counter(members.voters[0] for members in cluster.drivers()[0].placement.all_members().values())
+    assert min(leaders[node] for node in (1, 2, 3)) == 2
+    cluster.decommission(1)
+    simulation._run(5 * SECOND)
+    with coverage.counting():
+        simulation.check_progress()
+    simulation.wait_for_quiescence()
+    simulation.check_history()
