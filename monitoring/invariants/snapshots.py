@@ -7,6 +7,7 @@ from typing import NamedTuple
 from monitoring.invariants import expectation
 from txstore.client import Cluster
 from txstore.errors import BadRequest, SnapshotTooOld, TooLarge
+from txstore.protocol.ids import MAX_USER
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import CommitsPage, Request, Statement
 
@@ -33,7 +34,8 @@ class SnapshotReader:
 
     def read(self, as_of: str = "", timeout_ms: int = QUERY_TIMEOUT_MS) -> QueryResult:
         """Runs the query on one snapshot, by default the current one. The cluster refuses a query that writes."""
-        reply = self._cluster.submit(Request([Statement(self._query)], timeout_ms, read_only=True, as_of=as_of))
+        reader = self._cluster.on_behalf_of(MAX_USER)  # a user wrote the query, so it must not see system tables
+        reply = reader.submit(Request([Statement(self._query)], timeout_ms, read_only=True, as_of=as_of))
         rows = result_to_json(reply.results[0])["rows"]
         return QueryResult(reply.ts, expectation.matches(self._expected, rows), expectation.describe(rows))
 

@@ -19,10 +19,12 @@ from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.execution.services import Services
 from nodes.sql import feed
 from nodes.sql.feed import FeedPosition, MergeChanges, ShardChanges
+from nodes.sql.prepare import check_reserved_table
 from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, TableDef
 from txstore.errors import BadRequest, NotFound, TooManyRequests, Unavailable
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
 from txstore.protocol.messages import ChangesRequest
+from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_OPEN_PER_USER, MAX_OPEN = 64, 1_024  # requests at once; a program with the cluster secret has no limit
 MAX_STREAMS = 12  # of one page; each takes a round
@@ -84,6 +86,8 @@ class FeedServer:
             await self._gateway.statements.catch_up(version, deadline)
 
     def _admit(self, request: ChangesRequest) -> None:
+        if request.table.startswith(SYSTEM_PREFIX):
+            check_reserved_table(request.table, request.user)
         if not 1 <= request.limit <= MAX_PAGE_CHANGES:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {request.limit}")
         of_users = self._open.total() - self._open[0]

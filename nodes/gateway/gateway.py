@@ -157,7 +157,8 @@ class Gateway(Services):
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
-        self.host.counts.finished(one_shot.kind, outcome, seconds)
+        if one_shot.kind != "read" or not one_shot.is_on_system_table():
+            self.host.counts.finished(one_shot.kind, outcome, seconds)
         self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, is_failed=isinstance(result, StoreError))
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1

@@ -83,7 +83,7 @@ from txstore.protocol.requests import (
     Result,
     Results,
 )
-from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
+from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
 
 IDEMPOTENT_TIME_SHARE = (
     0.8  # an attempt with a key gets this share of the time left, so that the key's commit group can still be asked
@@ -292,7 +292,8 @@ class OneShotRequest:
             self._refuse_older_schema(snapshot.ts)
             raise
         self._refuse_older_schema(snapshot.ts)
-        self._host.counts.add(activity.READ)
+        if not self.is_on_system_table():
+            self._host.counts.add(activity.READ)
         if self._as_of is not None:
             rows = sum([each.row_count for each in self.bounds])
             gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0].sql, rows, snapshot.bytes_read)
@@ -429,6 +430,10 @@ class OneShotRequest:
         self._record_outcome(record, outcome)
         return outcome
 
+    def is_on_system_table(self) -> bool:
+        """The servers poll these tables, which must not look like the work of clients."""
+        return bool(self.bounds) and self.bounds[0].reserved_table.startswith(SYSTEM_PREFIX)
+
     def _begin(self, commit_group: str, shards: list[str]) -> AttemptRecord:
         """Generates the id of an attempt, and tells it to the client."""
         if self._cancelled is not None:
@@ -442,7 +447,9 @@ class OneShotRequest:
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.request.statements[0]
         is_routine = (
-            self.bounds[0].reserved_table == CANARY_TABLE or first.sql == CREATE_CANARY or first.appends_timestamp
+            self.bounds[0].reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))
+            or first.sql == CREATE_CANARY
+            or first.appends_timestamp
         )
         self._record = self._host.trace.begin(
             txn, number, shards, self.request.statements, self._record, is_routine=is_routine

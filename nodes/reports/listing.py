@@ -16,6 +16,7 @@ from nodes.sql.schema import TABLE, ColumnDef, IndexDef, TableDef
 from nodes.sql.values.types import to_client
 from txstore.protocol.messages import TablesRequest
 from txstore.protocol.requests import SchemaObject, ShardInfo, TableColumn, TableInfo
+from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_TABLES = 500
 PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
@@ -26,7 +27,7 @@ def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
     if request.name:
         found = catalog.user_tables.get(request.name)
         return [] if found is None else [_table(found)]
-    names = list(catalog.user_tables)
+    names = [name for name in catalog.user_tables if not name.startswith(SYSTEM_PREFIX)]
     first = bisect.bisect_right(names, request.after)
     page = names[first : first + max(0, min(request.limit, MAX_TABLES))]
     return [_table(catalog.user_tables[name]) for name in page]

@@ -19,11 +19,11 @@ from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement, TimeSettings
-from txstore.protocol.workload import COORDINATION_TABLES
+from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
 RESERVED_PREFIX = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
-contents. Everybody may read them."""
+contents. Everybody may read them, except those with SYSTEM_PREFIX."""
 
 LONG_BYTES = 2 << 20
 MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
@@ -217,6 +217,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     for name, _, _ in binder.plan.entries:
         if name in COORDINATION_TABLES and not statement.is_internal:
             bound.unlockable_table = name
+        if name.startswith(SYSTEM_PREFIX):
+            bound.reserved_table = name
     return bound
 
 
@@ -249,7 +251,7 @@ def may_be_stale(error: StoreError) -> bool:
 
 
 def check_reserved_table(reserved_table: str, user: int) -> None:
-    """Refuses a change of a reserved table by a web server's `user`. User 0 is a program with the cluster secret."""
+    """Refuses this use of a reserved table by a web server's `user`. User 0 is a program with the cluster secret."""
     if reserved_table and user:
         raise BadRequest(f"permission denied for table {reserved_table}", sqlstate="42501")
 

@@ -14,6 +14,9 @@ _responses: dict[str, Any] = {}
 class FakeCluster:
     """Returns or raises the entry in `_responses`."""
 
+    def on_behalf_of(self, user: int) -> FakeCluster:
+        return self
+
     def status(self, wide: bool, timeout: float) -> Any:
         return self._answer("status")
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+
 import pytest
 
 from tests.sql.differential import StoreClient
@@ -71,3 +73,38 @@ def test_a_program_may_add_its_own_statement_to_the_request_of_a_user(alice: Clu
 def test_a_user_cannot_skip_constraints_as_a_restore_does(alice: Cluster) -> None:
     assert is_denied(alice, Statement("INSERT INTO mine SELECT 1, 1", is_restore=True))
     assert is_denied(alice, Statement("CREATE SEQUENCE wheel", is_restore=True))
+
+
+def test_only_a_program_may_use_system_tables(store: StoreClient, alice: Cluster) -> None:
+    store.execute("CREATE TABLE txstore_system_kept (id INT PRIMARY KEY, v INT UNIQUE)")
+    ts = store.client.execute_many([("INSERT INTO txstore_system_kept VALUES (1, 1)", [])]).ts
+    store.execute("CREATE VIEW window_on AS TABLE txstore_system_kept")
+    for sql in (
+        "TABLE txstore_system_kept",
+        "TABLE window_on",
+        "SELECT v FROM public.txstore_system_kept WHERE id = 1",
+        "SELECT max(v) FROM txstore_system_kept",
+        "SELECT (SELECT v FROM txstore_system_kept) FROM pg_class",
+        "EXPLAIN ANALYZE TABLE txstore_system_kept",
+        "INSERT INTO mine TABLE txstore_system_kept",
+        "INSERT INTO txstore_system_kept VALUES (2, 2)",
+        "ALTER TABLE mine ADD FOREIGN KEY (v) REFERENCES txstore_system_kept",
+        "ALTER TABLE txstore_system_kept RENAME TO taken",
+        "CREATE INDEX probe ON txstore_system_kept ((1 / (v - 1)))",
+        "TRUNCATE txstore_system_kept",
+        "CREATE VIEW peek AS TABLE txstore_system_kept",
+        "CREATE TABLE txstore_system_new (id INT PRIMARY KEY)",
+    ):
+        assert is_denied(alice, Statement(sql)), sql
+        assert is_denied(alice, Statement(sql, is_internal=True)), sql
+    for read in (
+        lambda client: client.submit(Request([Statement("TABLE txstore_system_kept")], as_of=str(ts))),
+        lambda client: client.submit(Request([Statement("TABLE txstore_system_kept")], max_staleness_ms=1)),
+        lambda client: client.run(lambda txn: txn.query("TABLE txstore_system_kept")),
+        lambda client: client.changes("txstore_system_kept"),
+        lambda client: client.unload("txstore_system_kept", io.BytesIO(), "csv"),
+    ):
+        read(store.client)
+        with pytest.raises(BadRequest, match="permission denied"):
+            read(alice)
+    assert "txstore_system_kept" not in [each.name for each in alice.tables()]

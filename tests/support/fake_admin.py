@@ -25,6 +25,9 @@ class FakeCluster:
             "trace": Trace(TXN, TxnStatus(TXN, "undecided", "unknown"), None, [], {1: 1_700_000_000_000_000}),
         }
 
+    def on_behalf_of(self, user: int) -> FakeCluster:
+        return self
+
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
         return self._respond("status", wide)
 

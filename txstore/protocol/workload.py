@@ -8,6 +8,8 @@ from txstore.protocol import ids
 
 COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
 """Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
+SYSTEM_PREFIX = "txstore_system_"
+"""Only the cluster's own programs may read or change tables with this prefix, and listings leave them out."""
 CANARY_TABLE = "txstore_canary"
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"

@@ -23,6 +23,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.requests import Value
+from txstore.protocol.workload import SYSTEM_PREFIX
 
 TableOf = Callable[[int], TableDef | None]
 
@@ -116,7 +117,9 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
 
 
 def key_values(table: TableDef, key: bytes) -> list[Value]:
-    """Decodes a key or key prefix into the client's values."""
+    """Decodes a key or key prefix into the client's values. Those of system tables are not shown."""
+    if table.name.startswith(SYSTEM_PREFIX):
+        return []
     types = [table.columns[i].type for i in table.primary_key]
     values = keys.decode(types, key)
     if isinstance(table.detail, IndexDef):

@@ -17,9 +17,16 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement
-from nodes.sql.schema import Fragment
+from nodes.sql.schema import Fragment, TableDef
 from txstore.protocol import ids
-from txstore.protocol.workload import OTHER_STATEMENTS, KeyCounts, ShardCounts, StatementCounts, StatisticsPeriod
+from txstore.protocol.workload import (
+    OTHER_STATEMENTS,
+    SYSTEM_PREFIX,
+    KeyCounts,
+    ShardCounts,
+    StatementCounts,
+    StatisticsPeriod,
+)
 
 PERIOD_TICKS, MAX_PERIODS, PERIODS_PER_RESPONSE = 200, 30, 6
 MAX_TEXTS, MAX_TEXTS_PER_USER = 300, 100
@@ -40,8 +47,10 @@ class StatementStatistics:
         self._keys: dict[Resource, int] = {}
 
     def record_run(self, bounds: list[BoundStatement], user: int, seconds: float, is_failed: bool) -> None:
-        """Counts the statements of a finished request."""
+        """Counts the statements of a finished request, except those on system tables."""
         for bound in bounds:
+            if bound.reserved_table.startswith(SYSTEM_PREFIX):
+                continue
             counts = self._counts(bound.text, user)
             counts.calls += 1
             counts.rows += 0 if is_failed else bound.row_count
@@ -102,14 +111,18 @@ class StatementStatistics:
         if len(self._keys) > MAX_TRACKED_KEYS:
             self._keys = {each: count - 1 for each, count in self._keys.items() if count > 1}
 
+    def _listed_table(self, id: int) -> TableDef | None:
+        table = self._table_of(id)
+        return None if table is None or table.name.startswith(SYSTEM_PREFIX) else table
+
     def _loads(self) -> list[ShardCounts]:
-        tables = [(self._table_of(table), shard, counts) for (table, shard), counts in self._shards.items()]
+        tables = [(self._listed_table(table), shard, counts) for (table, shard), counts in self._shards.items()]
         return [ShardCounts(table.name, f"s{shard}", *counts) for table, shard, counts in tables if table is not None]
 
     def _hot_keys(self) -> list[KeyCounts]:
         found = []
         for (table_id, key), calls in Counter(self._keys).most_common(KEYS_REPORTED):
-            table = self._table_of(table_id)
+            table = self._listed_table(table_id)
             if table is not None and calls > 1:
                 found.append(KeyCounts(table.name, ", ".join(map(str, key_values(table, key))), calls))
         return found

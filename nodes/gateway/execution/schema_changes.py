@@ -36,6 +36,7 @@ from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
 from nodes.sql.sequences import initial
 from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Statement
+from txstore.protocol.workload import SYSTEM_PREFIX
 
 UNIQUE_VIOLATION = "23505"
 PAGE_ROWS = 400  # on each shard; it locks each of them
@@ -48,7 +49,7 @@ class SchemaChanger:
     def __init__(self, gateway: Services, statements: list[Statement], user: int, deadline: int, now_us: int) -> None:
         host = gateway.host
         self._gateway, self._statements, self._user, self._deadline = gateway, gateway.statements, user, deadline
-        self._is_trusted = all(each.is_internal for each in statements)
+        self._reserved_prefix = SYSTEM_PREFIX if all(each.is_internal for each in statements) else RESERVED_PREFIX
         self._context = ReadContext(0, host.shards)
         until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
         self.job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
@@ -79,7 +80,7 @@ class SchemaChanger:
             await self._read_last_values(change.unread_sequences)
             return await self.plan(is_current)
         for name in change.changed:
-            if self._request.is_restore or (name.startswith(RESERVED_PREFIX) and not self._is_trusted):
+            if self._request.is_restore or name.startswith(self._reserved_prefix):
                 check_reserved_table(name, self._user)
         return change
 

@@ -38,6 +38,7 @@ from nodes.sql.sequences import definition_of
 from nodes.sql.text import has_not_valid
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
+from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_DEFINITION_BYTES = 256 << 10
 """Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""
@@ -143,6 +144,7 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
     diff = SchemaDiff(dry_run, entries, names, request.seq_states)
     put, dropped = diff.changed(), diff.dropped()
     changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
+    changed += [name for each in put.values() for name in each.depends_on if name.startswith(SYSTEM_PREFIX)]
     if SYSTEM_TABLE.name in changed:
         raise BadRequest(f"permission denied for table {SYSTEM_TABLE.name}", sqlstate="42501")
     filled = [id for id in put if _needs_staging(diff, id)]
