@@ -12,21 +12,23 @@ from __future__ import annotations
 import argparse
 import asyncio
 import multiprocessing
-import os
 import threading
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection as Pipe
 from typing import Any
 
+from tests.support.certificates import SECRET, SECRETS
 from txstore.client import Cluster
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo
+from txstore.protocol.credentials import NODE, Bundle
+from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
+from txstore.protocol.handshake import (
+    Introduction,
+)
 from txstore.protocol.messages import AttemptStarted, ExecuteResponse, FromClient, StatusRequest, StatusResponse
 from txstore.protocol.requests import COMMITTED, Reply, Request, Result, Statement
 
-SECRET = b"the secret of this benchmark"
 TXN = "t" + "a" * 40
 REQUEST = Request([Statement("UPDATE a SET b = b - $1 WHERE id = $2", [1, 2], 1) for _ in range(2)], 10_000)
 
@@ -38,15 +40,11 @@ class FakeNode(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
-        hello = PeerInfo(WIRE_VERSION, NODE, 1, b"", b"i", os.urandom(NONCE_BYTES))
-        self.handshake, self.decoder = Handshake({CLIENT: SECRET}, hello, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
+        self.decoder = FrameDecoder(MAX_CLIENT_BYTES)
+        self._send(Introduction(WIRE_VERSION, 1))
 
     def data_received(self, data: bytes) -> None:
         for body in self.decoder.feed(data):
-            if not self.handshake.is_done:
-                self.transport.writelines(encode_frame(answer) for answer in self.handshake.receive(body))
-                self.decoder.limit = MAX_CLIENT_BYTES
-                continue
             message = self.codec.decode(body)
             if isinstance(message, StatusRequest):
                 self._send(StatusResponse(message.request_id, {}))
@@ -63,12 +61,12 @@ class FakeNode(asyncio.Protocol):
         self.transport.write(encode_frame(self.codec.encode(message)))
 
 
-def serve(pipe: Pipe) -> None:
+def serve(pipe: Pipe, secret: bytes) -> None:
     """Runs the fake node, which sends its port through the pipe and serves until it is terminated."""
     import uvloop
 
     async def run() -> None:
-        server = await asyncio.get_running_loop().create_server(FakeNode, "127.0.0.1", 0)
+        server = await asyncio.get_running_loop().create_server(FakeNode, "127.0.0.1", 0, ssl=Bundle(secret).accepting)
         pipe.send(server.sockets[0].getsockname()[1])
         await asyncio.Event().wait()
 
@@ -133,7 +131,7 @@ def main() -> None:
     options = parser.parse_args()
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
-    node = context.Process(target=serve, args=(theirs,), daemon=True)
+    node = context.Process(target=serve, args=(theirs, SECRETS[NODE]), daemon=True)
     node.start()
     addresses = f"127.0.0.1:{ours.recv()}"
     runners: dict[str, Callable[[str, int, float], tuple[int, float]]] = {

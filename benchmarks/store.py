@@ -24,6 +24,7 @@ from txstore.client import Cluster
 from txstore.client.blocking import Transaction
 from txstore.client.connection import Connection
 from txstore.client.threads import BlockingEnvironment, run
+from txstore.protocol.credentials import load_credential
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ToClient
 from txstore.protocol.requests import Request, Statement
 
@@ -189,7 +190,9 @@ class MultiplexedClient:
 
     def __init__(self, endpoint: str, secret: bytes, clients: int, rows: int, rng: Random) -> None:
         host, _, port = endpoint.rpartition(":")
-        self.connection = run(Connection.open(BlockingEnvironment(), (host, int(port)), secret, self.TIMEOUT_S))
+        self.connection = run(
+            Connection.open(BlockingEnvironment(), (host, int(port)), load_credential(secret)(), self.TIMEOUT_S)
+        )
         self.clients, self.rows, self.rng = clients, rows, rng
         self.encoder, self.decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(ToClient)
         self.numbers, self.started = count(1), dict[int, float]()

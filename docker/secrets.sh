@@ -2,8 +2,7 @@
 # Creates the secrets of compose.yaml. Existing files are kept.
 #
 #   secrets.sh [FOLDER]                 default: `secrets` beside this script
-#   secrets.sh rotate NAME [FOLDER]     adds a new node-secret, cluster-secret or operator-secret; the old one stays valid
-#   secrets.sh end NAME [FOLDER]        removes the old one
+#   secrets.sh renew [FOLDER]           gives node-secret, cluster-secret and operator-secret new keys and certificates
 #
 # Only the owner can open the folder. The files in it are world-readable, because Docker mounts them into containers
 # that run with other user ids.
@@ -11,20 +10,8 @@ set -eu
 cd "$(dirname "$0")"
 random() { od -An -N32 -tx1 /dev/urandom | tr -d ' \n'; }
 
-case ${1:-} in
-rotate | end)
-    file=${3:-secrets}/$2
-    present=$(head -n 1 "$file")
-    [ "$1" = end ] || present="$(random)
-$present"
-    # Write in place, because containers would not see a file that replaces the mounted one.
-    chmod u+w "$file"
-    printf '%s\n' "$present" >"$file"
-    chmod u-w "$file"
-    exit
-    ;;
-esac
-
+renew=
+[ "${1:-}" != renew ] || { renew=yes; shift; }
 folder=${1:-secrets}
 mkdir -p "$folder"
 chmod 0700 "$folder"
@@ -38,8 +25,34 @@ make() {
     }
 }
 
-for name in api-token admin-password node-secret cluster-secret operator-secret django-secret-key postgres-password \
-    redis-password alertmanager-password grafana-password; do
+certificate() {
+    # Prints a new key and its certificate. This needs OpenSSL 3.
+    key=$(openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256) || return
+    printf '%s\n' "$key"
+    printf '%s\n' "$key" | openssl req -config /dev/null -new -x509 -key /dev/stdin "$@"
+}
+
+issue() {
+    # `issue NAME ROLE USAGE` creates a credential, also in place of a plain secret of txstore 0.3.
+    if [ -z "$renew" ] && grep -qs CERTIFICATE "$folder/$1"; then return; fi
+    bundle=$(certificate -CA "$folder/authority.pem" -days 365 -subj "/OU=$2/CN=docker" -addext "extendedKeyUsage=$3" &&
+        openssl x509 -in "$folder/authority.pem")
+    make "$1" "$bundle"
+    # Write in place, because containers would not see a file that replaces the mounted one.
+    chmod u+w "$folder/$1"
+    printf '%s\n' "$bundle" >"$folder/$1"
+    chmod u-w "$folder/$1"
+}
+
+authority=$(certificate -days 3650 -subj "/CN=txstore authority $(random | cut -c 1-12)" \
+    -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign)
+make authority.pem "$authority"
+issue node-secret node serverAuth,clientAuth
+issue cluster-secret client clientAuth
+issue operator-secret operator clientAuth
+
+for name in api-token admin-password django-secret-key postgres-password redis-password \
+    alertmanager-password grafana-password; do
     make "$name" "$(random)"
 done
 make database-url "postgres://txstore:$(cat "$folder/postgres-password")@postgres:5432/txstore"

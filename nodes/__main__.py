@@ -84,14 +84,14 @@ def check(config: Config) -> int:
     """Asks the node for its status. This runs every few seconds, so it avoids importing the node's own modules."""
     from txstore.client import Cluster
     from txstore.errors import StoreError
-    from txstore.protocol.credentials import CLIENT
+    from txstore.protocol.credentials import CLIENT, FILES
 
     host, port = config.nodes.get(config.node, config.advertise)
-    secret = config.secrets()[CLIENT]
+    secret = config.secrets / FILES[CLIENT]
     try:
         with Cluster.connect(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", secret=secret) as cluster:
             status = cluster.status(wide=False, timeout=CHECK_S)
-    except StoreError as error:
+    except (StoreError, OSError, ValueError) as error:
         print(f"n{config.node} does not serve: {error}")
         return 1
     led = sum(group["leader"] == config.node for group in status["groups"])

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
+from tests.support.certificates import SECRET
 from tests.support.foreign_project import run_in_project
 from tests.support.lint import ROOT
 from txstore.apps import check_settings
@@ -32,7 +33,7 @@ def test_each_pin_of_the_product_fits_its_range_and_no_range_lacks_a_pin() -> No
 def app_settings(settings: Any) -> Any:
     """Returns the settings of another Django project."""
     del settings.STORE_CLIENT
-    settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET = "127.0.0.1:1,127.0.0.1:2", "secret"
+    settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET = "127.0.0.1:1,127.0.0.1:2", SECRET
     return settings
 
 

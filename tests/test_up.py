@@ -94,14 +94,22 @@ def test_a_new_data_dir_has_private_and_stable_secrets(data_dir):
     assert [file.read_text() for file in files] == before
 
 
-def test_an_old_data_dir_with_a_single_secret_gets_the_other_secrets(data_dir):
+def test_the_plain_secrets_of_an_old_data_dir_become_certificates(data_dir):
     create(data_dir)
-    stored = data_dir.cluster_secret()
-    for role in ("node", "operator"):
-        data_dir.credential_file(role).unlink()
+    data_dir.authority_file.unlink()
+    files = [data_dir.credential_file(role) for role in ("node", "client", "operator")]
+    for file in files:
+        file.write_text("a secret of txstore 0.3")
     create(data_dir)
-    assert data_dir.cluster_secret() == stored
-    assert len({data_dir.credential_file(role).read_text() for role in ("node", "client", "operator")}) == 3
+    assert all(file.read_text().endswith(data_dir.ca_file.read_text()) for file in files)
+
+
+def test_certificates_without_their_authority_are_left_alone(data_dir):
+    create(data_dir)
+    data_dir.authority_file.unlink()
+    issued = data_dir.cluster_secret()
+    create(data_dir)
+    assert (data_dir.cluster_secret(), data_dir.authority_file.exists()) == (issued, False)
 
 
 def test_a_node_finds_itself_and_the_initial_nodes_in_its_configuration(data_dir):

@@ -33,5 +33,5 @@ def _connect(addresses: str, secret: str) -> Cluster:
     """Returns the one client of this process. Threads share it, and it survives a fork."""
     try:
         return Cluster.connect(addresses, secret=secret)
-    except ValueError as error:
+    except (OSError, ValueError) as error:
         raise ImproperlyConfigured(f"TXSTORE_NODES_AT or TXSTORE_SECRET cannot be used: {error}") from error

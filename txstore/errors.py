@@ -223,7 +223,7 @@ class ResultsLost(StoreError):
 
 
 class AuthenticationFailed(StoreError):
-    """One side of a connection could not prove that it has the secret."""
+    """A certificate is wrong, expired or revoked."""
 
     status, code, sqlstate = 401, "unauthenticated", "28000"
 

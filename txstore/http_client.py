@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import socket
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from threading import Timer
 from typing import Any
 from urllib.parse import urlsplit
-from urllib.request import HTTPHandler, HTTPRedirectHandler, HTTPSHandler, ProxyHandler, Request, build_opener
+from urllib.request import (
+    HTTPHandler,
+    HTTPRedirectHandler,
+    HTTPSHandler,
+    OpenerDirector,
+    ProxyHandler,
+    Request,
+    build_opener,
+)
 
 
 class DeadlineConnection(HTTPConnection):
@@ -59,15 +68,34 @@ class _HttpsHandler(HTTPSHandler):
 
 
 _opener = build_opener(_NoRedirect, _HttpHandler, _HttpsHandler)
-_direct_opener = build_opener(ProxyHandler({}), _NoRedirect, _HttpHandler, _HttpsHandler)
 
 
-def post_json(url: str, body: bytes, seconds: float, headers: dict[str, str], is_direct: bool = False) -> None:
+def direct_opener(context: ssl.SSLContext | None) -> OpenerDirector:
+    """Returns an opener that uses no proxy. Without a `context`, it trusts the system's authorities."""
+    return _new_direct_opener(context) if context else _direct_opener
+
+
+def _new_direct_opener(context: ssl.SSLContext | None) -> OpenerDirector:
+    return build_opener(ProxyHandler({}), _NoRedirect, _HttpHandler, _HttpsHandler(context=context))
+
+
+_direct_opener = _new_direct_opener(None)
+
+
+def post_json(
+    url: str,
+    body: bytes,
+    seconds: float,
+    headers: dict[str, str],
+    is_direct: bool = False,
+    context: ssl.SSLContext | None = None,
+) -> None:
     """Raises OSError unless the receiver answers 2xx in time. The message omits the URL's path and query, which may
-    contain a secret. If it `is_direct`, it ignores a proxy that the environment names."""
+    contain a secret. If it `is_direct`, it ignores a proxy that the environment names, and may verify the receiver
+    with a `context`."""
     request = Request(url, body, {"Content-Type": "application/json", "User-Agent": "txstore", **headers})
     try:
-        with (_direct_opener if is_direct else _opener).open(request, timeout=seconds):
+        with (direct_opener(context) if is_direct else _opener).open(request, timeout=seconds):
             return
     except (OSError, HTTPException) as error:  # a status of 300 or more is an OSError, too
         parts = urlsplit(url)

@@ -1,4 +1,4 @@
-"""Runs one TCP connection of a node, dialled or accepted: the handshake, then messages in and batches of frames out.
+"""Runs one TCP connection of a node, dialled or accepted: TLS, introductions, then messages in and batches out.
 
 Its `ConnectionOwner` decides who may connect and receives the messages. Bad input from the other end never crashes the
 node: the connection is closed, with one line in the log.
@@ -14,14 +14,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
 from txstore.errors import AuthenticationFailed
+from txstore.protocol.credentials import NODE, Bundle, Certificate
 from txstore.protocol.frames import (
     LENGTH_BYTES,
     MAX_HANDSHAKE_BYTES,
@@ -30,10 +33,20 @@ from txstore.protocol.frames import (
     FrameError,
     encode_frame,
 )
-from txstore.protocol.handshake import NODE, Handshake, PeerInfo, TooManyConnections, encode_refusal
+from txstore.protocol.handshake import (
+    Introduction,
+    TemporaryRefusal,
+    encode_introduction,
+    encode_refusal,
+    explain,
+    peer_certificate,
+    read_introduction,
+)
 from txstore.protocol.ids import node_name
+from txstore.protocol.tls import TlsSession
 
 MAX_LOG_LINES, LOG_PERIOD_S = 20, 10.0
+_NO_CERTIFICATE = Certificate("")
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 
 
@@ -84,15 +97,22 @@ class ConnectionOwner(ABC):
     received_bytes: int
 
     @abstractmethod
-    def begin_handshake(self, is_dialler: bool) -> Handshake: ...
+    def current_bundle(self) -> Bundle: ...
+
+    @abstractmethod
+    def introduction(self, connection: Connection) -> Introduction: ...
 
     @abstractmethod
     def on_connected(self, connection: Connection) -> None:
         """Reports a new connection. `on_closed` will follow."""
 
     @abstractmethod
-    def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
-        """Returns why an authenticated peer is refused, or "". Raises TooManyConnections if it should retry later."""
+    def check_certificate(self, connection: Connection) -> None:
+        """Raises AuthenticationFailed or TemporaryRefusal unless the holder of a verified certificate may connect."""
+
+    @abstractmethod
+    def check_node(self, connection: Connection, peer: Introduction) -> None:
+        """Raises AuthenticationFailed unless this node may connect."""
 
     @abstractmethod
     def on_established(self, connection: Connection) -> None:
@@ -107,13 +127,14 @@ class ConnectionOwner(ABC):
 
 
 class Connection(asyncio.Protocol):
-    """`dialled_node` is the dialled node, or 0 for an accepted connection. `peer` identifies the other end, and is None
-    until the handshake is done. Use a connection only on the loop's thread."""
+    """`dialled_node` is the dialled node, or 0 for an accepted connection. `role` is that of the other end, and
+    is "" until the handshake is done. `peer` describes it if it is a node. Use a connection only on the loop's
+    thread."""
 
     __slots__ = (
         "_decode",
         "_deliver",
-        "_handshake",
+        "_tls",
         "_is_closed",
         "_output",
         "_owner",
@@ -123,14 +144,20 @@ class Connection(asyncio.Protocol):
         "ended",
         "dialled_node",
         "peer",
+        "role",
+        "bundle",
+        "certificate",
     )
 
     def __init__(self, owner: ConnectionOwner, dialled_node: int = 0) -> None:
         self.dialled_node = dialled_node
-        self.peer: PeerInfo | None = None
+        self.role = ""
+        self.peer: Introduction | None = None
+        self.certificate = _NO_CERTIFICATE  # of the other end
+        self.bundle = owner.current_bundle()
         self.ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True: it had been established
         self._owner = owner
-        self._handshake = owner.begin_handshake(is_dialler=dialled_node > 0)
+        self._tls = TlsSession(self.bundle.dialling if dialled_node else self.bundle.accepting)
         self._frame_decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._decode: Callable[[bytes], object] | None = None
         self._deliver: Callable[[Any], None] | None = None
@@ -167,7 +194,7 @@ class Connection(asyncio.Protocol):
         """Sends all queued messages in one write."""
         if self._is_closed or self._transport is None or not self._output:
             return
-        data = b"".join(self._output)
+        data = self._tls.encrypt(b"".join(self._output))
         self._output.clear()
         self._transport.write(data)
         self._owner.sent_bytes += len(data)
@@ -186,36 +213,29 @@ class Connection(asyncio.Protocol):
         assert self._transport is not None, "the connection has a socket"
         return int(self._transport.get_extra_info("socket").fileno())
 
-    def refuse(self, reason: str, is_full: bool = False) -> None:
+    def refuse(self, reason: str, is_temporary: bool = False) -> None:
         """Closes the connection and logs why. A dialler that is refused during the handshake gets the reason."""
         if self._is_closed:
             return
         warn = self._owner.log.warning if self.role == NODE else self._owner.throttled_log.warn
         warn(f"connection with {self.name} closed: {reason}")
-        if self.peer is None and not self.dialled_node and self._transport is not None:
-            self._transport.write(encode_frame(encode_refusal(reason, is_full)))
+        if self.role:
+            self.drop()
+            return
+        if self._tls.is_established and not self.dialled_node:
+            with suppress(ssl.SSLError):  # TLS itself has failed, and sends an alert
+                self._write_frame(encode_refusal(reason, is_temporary))
+        self._write(self._tls.output())
         self._close()
-        if self.peer is not None and self._transport is not None:
-            self._transport.abort()
-
-    @property
-    def role(self) -> str:
-        """Returns the authenticated role of the other end, or "" during the handshake."""
-        return self.peer.role if self.peer is not None else ""
-
-    @property
-    def secret(self) -> bytes:
-        """Returns the secret that the other end authenticated with."""
-        return self._handshake.secret
 
     @property
     def name(self) -> str:
         """Describes the other end for the log."""
         address = self._transport.get_extra_info("peername") if self._transport else None
         endpoint = "{}:{}".format(*address[:2]) if address else "nobody"
-        if self.peer is None:
-            return endpoint
-        return f"{node_name(self.peer.node)} ({endpoint})" if self.peer.role == NODE else f"{self.peer.role} {endpoint}"
+        if self.peer is not None:
+            return f"{node_name(self.peer.node)} ({endpoint})"
+        return f"{self.role} {endpoint}".lstrip()
 
     # -- for the loop
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -223,66 +243,83 @@ class Connection(asyncio.Protocol):
         self._set_socket_options(transport.get_extra_info("socket"))
         self._close_after(self._owner.limits.handshake_s, partial(self.refuse, "the handshake was not done in time"))
         self._owner.on_connected(self)
-        for body in self._handshake.begin() if not self._is_closed else ():
-            self._transport.write(encode_frame(body))
+        if self.dialled_node and not self._is_closed:
+            self._decrypt(b"")  # begins the handshake
 
     def data_received(self, data: bytes) -> None:
         self._owner.received_bytes += len(data)
-        bodies = self._frame_decoder.feed(data)
-        while not self._is_closed:
+        if self._is_closed:
+            return
+        try:
+            bodies = self._frame_decoder.feed(self._decrypt(data))
+        except (AuthenticationFailed, ConnectionError) as error:
+            self.refuse(str(error), isinstance(error, TemporaryRefusal))
+            return
+        while self.is_open:
             try:
                 body = next(bodies, None)
                 if body is None:
                     return
                 message = self._read(body)
             except Exception as error:  # any error while decoding is the sender's fault
-                self.refuse(str(error) or type(error).__name__, isinstance(error, TooManyConnections))
+                self.refuse(str(error) or type(error).__name__)
                 return
             if self._deliver is not None:
                 self._deliver(message)
-            elif self._handshake.is_done:
+            else:
                 self._establish()
 
     def connection_lost(self, error: Exception | None) -> None:
-        if not self._is_closed and self.peer is not None and (error or self.peer.role == NODE):
+        if not self._is_closed and self.role and (error or self.role == NODE):
             self._owner.log.info("connection with %s lost: %s", self.name, error or "closed by the other end")
         self._is_closed = True
         self._output.clear()
         self._stop_timer()
-        was_established = self.peer is not None
+        was_established = bool(self.role)
         if not self.ended.done():
             self.ended.set_result(was_established)
         self._owner.on_closed(self, was_established)
 
+    def _decrypt(self, data: bytes) -> bytes:
+        try:
+            plain = self._tls.decrypt(data)
+        except ssl.SSLError as error:
+            raise explain(error, self.dialled_node > 0) from error
+        if self.certificate is _NO_CERTIFICATE:
+            self._write(self._tls.output())
+            if self._tls.is_established:
+                self._on_authenticated()
+        return plain
+
+    def _on_authenticated(self) -> None:
+        self.certificate = peer_certificate(self._tls, self.dialled_node > 0)
+        self._owner.check_certificate(self)
+        if not self.dialled_node:
+            self._write_frame(encode_introduction(self._owner.introduction(self)))
+        if self.certificate.role != NODE:
+            self._establish()
+
     def _read(self, body: bytes) -> object | None:
-        """Decodes a frame, or feeds it to the handshake and returns None. It never calls the driver."""
-        if self._decode is None:
-            self._continue_handshake(body)
-            return None
-        return self._decode(body)
+        """Decodes a frame, or takes it as a node's introduction and returns None. It never calls the driver."""
+        if self._decode is not None:
+            return self._decode(body)
+        peer = read_introduction(body)
+        self._owner.check_node(self, peer)
+        self.peer = peer
+        if self.dialled_node:
+            self._write_frame(encode_introduction(self._owner.introduction(self)))
+        return None
 
-    def _continue_handshake(self, body: bytes) -> None:
-        assert self._transport is not None, "data comes after the connection was made"
-        answers = self._handshake.receive(body)
-        peer = self._handshake.peer if self._handshake.is_done else None
-        if peer is not None and (reason := self._owner.refusal_reason(self, peer)):
-            raise AuthenticationFailed(reason)
-        if self._handshake.wrong_role:
-            self._owner.throttled_log.warn(f"connection with {self.name} refused: {self._handshake.wrong_role}")
-        for answer in answers:
-            self._transport.write(encode_frame(answer))
-        if self._handshake.wrong_role:
-            self._reject(self._transport)
+    def _write_frame(self, body: bytes) -> None:
+        self._write(self._tls.encrypt(encode_frame(body)))
 
-    def _reject(self, transport: asyncio.Transport) -> None:
-        """Half-closes after a refusal. After a full close, more data would cause a reset that may lose the reason."""
-        self._is_closed = True
-        transport.write_eof()
-        self._close_after(self._owner.limits.closing_s, transport.abort)
+    def _write(self, data: bytes) -> None:
+        if data and self._transport is not None:
+            self._transport.write(data)
 
     def _establish(self) -> None:
         self._stop_timer()
-        self.peer = self._handshake.peer
+        self.role = self.certificate.role
         self._owner.on_established(self)
 
     def _close(self) -> None:

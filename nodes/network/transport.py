@@ -4,7 +4,7 @@ Every node dials every other. It sends on the connections that it dialled and re
 nodes never have to agree on one connection. Peers and clients share a port and differ by their credentials.
 
 *Invariants*:
-- A peer's messages come only from its newest connection, in order and at most once. During a credential rotation, the
+- A peer's messages come only from its newest connection, in order and at most once. During a certificate renewal, the
   last messages of the previous connection may be interleaved with them.
 - Each connection gets one write per turn of the loop, clients before peers. So an attempt's id (`AttemptStarted`)
   leaves for the client before any peer can act on the attempt.
@@ -19,24 +19,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import random
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
+from txstore.errors import AuthenticationFailed
 from txstore.protocol.capabilities import Capabilities, FieldCounts
-from txstore.protocol.credentials import NODE, Secrets, parse_secrets
+from txstore.protocol.credentials import NODE, Bundle, Credential
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
 from txstore.protocol.handshake import (
-    NONCE_BYTES,
-    Handshake,
     HandshakeRefused,
+    Introduction,
     MemberRemoved,
-    PeerInfo,
-    TooManyConnections,
+    TemporaryRefusal,
     decode_close_reason,
     encode_removed,
 )
@@ -66,7 +65,7 @@ class Transport(ConnectionOwner):
         node: int,
         addresses: dict[int, Address],
         listen: Address,
-        secrets: Callable[[], Secrets],
+        credential: Credential,
         cluster_id: Callable[[], bytes],
         incarnation: bytes,
         decode: Callable[[bytes], Any],
@@ -80,7 +79,6 @@ class Transport(ConnectionOwner):
         capabilities: Capabilities | None = None,
         limits: ConnectionLimits | None = None,
         rng: random.Random | None = None,
-        entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self.limits = limits or ConnectionLimits()
         self.log, self.throttled_log = log, ThrottledLog(log)
@@ -91,14 +89,14 @@ class Transport(ConnectionOwner):
         self._node, self._listen = node, listen
         self.other_versions: dict[int, FieldCounts] = {}  # the capabilities of each peer where it differs from ours
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
-        self._secrets, self._capabilities = secrets, capabilities
+        self._credential, self._capabilities = credential, capabilities
         self._cluster_id, self._incarnation = cluster_id, incarnation
         self._decode, self._decode_client = decode, decode_client or decode
         self._on_peer_message = on_peer_message
         self._on_peer_up, self._on_peer_lost = on_peer_up, on_peer_lost
         self._on_client_message = on_client_message
         self._on_client_lost = on_client_lost
-        self._rng, self._entropy = rng or random.Random(), entropy
+        self._rng = rng or random.Random()
         self._connections: dict[Connection, None] = {}  # all connections, oldest first
         self._outgoing: dict[int, Connection] = {}
         self._outdated: set[Connection] = set()  # outgoing connections whose replacement is being dialled
@@ -191,13 +189,13 @@ class Transport(ConnectionOwner):
         return peer in self._incoming
 
     # -- callbacks of connections
-    def begin_handshake(self, is_dialler: bool) -> Handshake:
-        nonce = self._entropy(NONCE_BYTES)
-        local_info = PeerInfo(
-            WIRE_VERSION, NODE, self._node, self._cluster_id(), self._incarnation, nonce, self._capabilities
-        )
-        secrets = self._secrets()
-        return Handshake(secrets[NODE] if is_dialler else secrets, local_info, is_dialler)
+    def current_bundle(self) -> Bundle:
+        return self._credential()
+
+    def introduction(self, connection: Connection) -> Introduction:
+        incarnation = self._incarnation if connection.certificate.role == NODE else b""
+        is_renewal = connection.dialled_node in self._outgoing
+        return Introduction(WIRE_VERSION, self._node, self._cluster_id(), incarnation, self._capabilities, is_renewal)
 
     def on_connected(self, connection: Connection) -> None:
         self._connections[connection] = None
@@ -206,31 +204,32 @@ class Transport(ConnectionOwner):
         elif not connection.dialled_node:
             self._listener.add_unauthenticated(connection)
 
-    def refusal_reason(self, connection: Connection, peer: PeerInfo) -> str:
-        if peer.role != NODE:
+    def check_certificate(self, connection: Connection) -> None:
+        if connection.certificate.role != NODE:
             self._refuse_if_full(connection)
-            return ""
-        name = node_name(peer.node)
+
+    def check_node(self, connection: Connection, peer: Introduction) -> None:
+        name, cluster = node_name(peer.node), self._cluster_id()
+        if peer.cluster and cluster and peer.cluster != cluster:
+            raise AuthenticationFailed("the other end belongs to another cluster")
         if connection.dialled_node and peer.node != connection.dialled_node:
-            return f"{name} answers where {node_name(connection.dialled_node)} was dialled"
+            raise AuthenticationFailed(f"{name} answers where {node_name(connection.dialled_node)} was dialled")
         if peer.node == self._node:
-            return f"{name} is this node"
+            raise AuthenticationFailed(f"{name} is this node")
         self.incarnations[peer.node] = peer.incarnation
-        return ""
 
     def _refuse_if_full(self, connection: Connection) -> None:
         if self.clients >= self.limits.clients:
             message = f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
-            raise TooManyConnections(message)
+            raise TemporaryRefusal(message)
         if descriptors_left(connection.descriptor) <= RESERVED_FOR_FILES + RESERVED_FOR_NODES:
             message = f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes"
-            raise TooManyConnections(message)
+            raise TemporaryRefusal(message)
 
     def on_established(self, connection: Connection) -> None:
         self._listener.remove_unauthenticated(connection)
         peer = connection.peer
-        assert peer is not None, "an established connection has a peer"
-        if peer.role != NODE:
+        if peer is None:
             self.clients += 1
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
         elif connection.dialled_node:
@@ -239,45 +238,57 @@ class Transport(ConnectionOwner):
                 self.other_versions[peer.node] = peer.capabilities.from_nodes
             self._on_dialled(connection, peer.node)
         else:
-            self._on_accepted(connection, peer.node)
+            self._on_accepted(connection, peer.node, peer.is_renewal)
 
     def on_closed(self, connection: Connection, was_established: bool) -> None:
         del self._connections[connection]
         self._outdated.discard(connection)
         self._listener.remove_unauthenticated(connection)
-        if was_established and connection.peer is not None and connection.peer.role != NODE:
+        if was_established and connection.peer is None:
             self.clients -= 1
-        if self._is_stopped or not was_established or connection.peer is None:
+        if self._is_stopped or not was_established:
             return
-        peer = connection.peer.node
-        if connection.peer.role != NODE:
+        if connection.peer is None:
             self._on_client_lost(connection)
             return
+        peer = connection.peer.node
         current = self._outgoing if connection.dialled_node else self._incoming
         if current.get(peer) is connection:
             del current[peer]
             self._report_lost(peer)
 
     def on_output(self, connection: Connection) -> None:
-        is_peer = connection.peer is not None and connection.peer.role == NODE
+        is_peer = connection.peer is not None
         (self._peers_to_flush if is_peer else self._clients_to_flush).append(connection)
         if not self._is_flush_due:
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self.flush)
 
-    # -- credential rotation
+    # -- certificates
     def _check_credentials(self) -> None:
-        """Closes connections whose secret was revoked, and redials those that still use the previous secret."""
+        """Closes connections whose certificate is no longer valid, and redials where one end has a new one."""
         self._credential_timer = asyncio.get_running_loop().call_later(CREDENTIAL_CHECK_S, self._check_credentials)
-        accepted = {role: parse_secrets(text) for role, text in self._secrets().items()}
+        bundle = self._credential()
         for connection in list(self._connections):
-            if connection.role and connection.secret not in accepted[connection.role]:
-                connection.refuse("its credential has ended")
+            if connection.role and (reason := self._why_invalid(connection, bundle)):
+                connection.refuse(reason)
         for peer, connection in self._outgoing.items():
-            if connection.secret != accepted[NODE][0] and connection not in self._outdated and peer in self._diallers:
+            is_current = (
+                connection.bundle is bundle
+                and connection.certificate == self._incoming.get(peer, connection).certificate
+            )
+            if not is_current and connection not in self._outdated and peer in self._diallers:
                 self._outdated.add(connection)
                 self._diallers[peer].cancel()
                 self._diallers[peer] = asyncio.get_running_loop().create_task(self._keep_dialling(peer))
+
+    def _why_invalid(self, connection: Connection, bundle: Bundle) -> str:
+        certificate = connection.certificate
+        if certificate.expires_at < time.time():
+            return "its certificate has expired"
+        if connection.bundle is not bundle and certificate.issuer not in bundle.authorities:
+            return "the authority of its certificate is no longer trusted"
+        return ""
 
     # -- peers
     def _on_dialled(self, connection: Connection, peer: int) -> None:
@@ -303,16 +314,16 @@ class Transport(ConnectionOwner):
         else:
             self.on_removed()
 
-    def _on_accepted(self, connection: Connection, peer: int) -> None:
+    def _on_accepted(self, connection: Connection, peer: int, is_renewal: bool) -> None:
         if peer in self.removed:
             self._notify_removed(connection)
             return
         connection.deliver_to(self._decode, partial(self._deliver, peer), MAX_NODE_BYTES)
         older = self._incoming.get(peer)
         self._incoming[peer] = connection
-        if older is not None and older.secret == connection.secret:
+        if older is not None and not is_renewal:
             older.refuse("the peer has opened a newer one")
-            self._report_lost(peer)  # with a new secret, the peer instead closes the older connection itself
+            self._report_lost(peer)
         self._is_lost[peer] = False
         if peer in self._retry_now:
             self._retry_now[peer].set()  # a peer that dials us is up, so we dial it at once

@@ -18,9 +18,10 @@ from nodes.network.connection import Connection
 from nodes.reports import listing, trace_annotations
 from nodes.reports.fan_out import FanOut, not_bootstrapped
 from nodes.resources import LoopLoad
+from nodes.runtime.priority import PrioritySigner
 from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, internal_error
 from txstore.protocol import ids, messages
-from txstore.protocol.credentials import CLIENT, OPERATOR, Secrets
+from txstore.protocol.credentials import OPERATOR
 from txstore.protocol.messages import (
     COMMIT,
     AttemptStarted,
@@ -34,8 +35,7 @@ from txstore.protocol.messages import (
     TxnRequest,
     TxnResponse,
 )
-from txstore.protocol.priority import PrioritySigner
-from txstore.protocol.requests import Reply, Statement, are_values
+from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
 
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
 _ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest)  # only operators may send these
@@ -46,7 +46,7 @@ class ClientHandler:
 
     def __init__(
         self,
-        secrets: Callable[[], Secrets],
+        priority_secret: Callable[[], bytes],
         gateway: Callable[[], Gateway | None],
         fan_out: FanOut,
         load: LoopLoad | None = None,
@@ -54,7 +54,7 @@ class ClientHandler:
         self._gateway = gateway
         self._fan_out = fan_out
         self._load = load or LoopLoad()
-        self._secrets = secrets
+        self._priority_secret = priority_secret
         self._running: dict[Connection, dict[int, Canceller]] = {}  # by the number of the call
 
     def receive(self, connection: Connection, message: Any) -> None:
@@ -155,8 +155,11 @@ class ClientHandler:
         horizon = gateway.attempts.newest_ts - at_ms(gateway.host.constants.txn_timeout_ms)
         priority = self._priority(connection, message, horizon)
         if priority is not None:
-            callback = self._responder(connection, message.request_id, BeginResponse)
+            callback = self._responder(connection, message.request_id, self._begin_response)
             gateway.interactive.begin(message.user, priority, callback, message.only_waits)
+
+    def _begin_response(self, request_id: int, info: OpenTxnInfo) -> BeginResponse:
+        return BeginResponse(request_id, info, self._signer().to_text(ids.priority_of(ids.from_text(info.id))))
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
         if _validate_params(connection, message.request_id, message.statements):
@@ -267,8 +270,7 @@ class ClientHandler:
         return callback
 
     def _signer(self) -> PrioritySigner:
-        secrets = self._secrets()
-        return PrioritySigner(secrets[OPERATOR] + b"\n" + secrets[CLIENT])
+        return PrioritySigner(self._priority_secret())
 
     def _signed(self, info: ErrorInfo) -> ErrorInfo:
         """Signs the priority in an error, so that the client can send it back but cannot forge one."""

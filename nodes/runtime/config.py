@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from typing import Any
 import msgspec
 
 from nodes.constants import Constants
-from txstore.protocol.credentials import NodeCredentials, Secrets
+from txstore.protocol.credentials import FILES, NODE, Credential, load_credential
 from txstore.protocol.ids import MAX_NODE
 
 MAX_NODES = 5  # initial nodes
@@ -63,7 +63,8 @@ class Config:
     node: int
     listen: tuple[str, int]
     data: Path
-    secrets: Callable[[], Secrets] = field(repr=False, compare=False)  # returns the current secrets
+    secrets: Path
+    credential: Credential = field(repr=False, compare=False)
     shards: int
     replicas: int
     engine: str
@@ -122,7 +123,8 @@ def _validate(path: str, raw: dict[str, Any]) -> Config:
         listen=_address(path, raw["listen"]),
         advertise=_address(path, raw["advertise"] or raw["listen"]),
         data=Path(_text(path, raw, "data")),
-        secrets=_secrets(Path(_text(path, raw, "secrets"))),
+        secrets=Path(_text(path, raw, "secrets")),
+        credential=_credential(Path(_text(path, raw, "secrets"))),
         shards=_number(path, raw, "shards", MAX_SHARDS),
         replicas=_number(path, raw, "replicas", MAX_NODES),
         engine=_engine(path, raw["engine"]),
@@ -172,8 +174,8 @@ def _constants(path: str, raw: Any) -> Constants:
         raise ConfigError(f"{path}: [constants]: {error}") from error
 
 
-def _secrets(folder: Path) -> Callable[[], Secrets]:
+def _credential(folder: Path) -> Credential:
     try:
-        return NodeCredentials(folder).read
+        return load_credential(folder / FILES[NODE])
     except (OSError, ValueError) as error:
         raise ConfigError(f"the credentials cannot be used: {error}") from error

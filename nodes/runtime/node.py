@@ -112,7 +112,7 @@ class Node:
         self._stores = SqliteStores(config.data / "engines", open_store)
         self._fan_out = FanOut(self, lambda: self.driver, self._loop.time)
         self._clients = ClientHandler(
-            config.secrets, lambda: self.driver.gateway if self.driver else None, self._fan_out
+            self._priority_secret, lambda: self.driver.gateway if self.driver else None, self._fan_out
         )
 
     # -- start
@@ -193,12 +193,18 @@ class Node:
     def _new_identity(self, incarnations: dict[int, bytes]) -> ClusterIdentity:
         return ClusterIdentity(secrets.token_bytes(16), incarnations, self.config.shards, self.config.replicas)
 
+    def _priority_secret(self) -> bytes:
+        """Returns the incarnations of the initial nodes: random bytes that every node knows, and no client."""
+        identity = self._bootstrapper.cluster_identity
+        assert identity is not None, "transactions begin only in a bootstrapped cluster"
+        return b"".join(sorted(identity.incarnations.values()))
+
     def _make_transport(self) -> Transport:
         return Transport(
             node=self.config.node,
             addresses=self.config.nodes | self.config.joined,
             listen=self.config.listen,
-            secrets=self.config.secrets,
+            credential=self.config.credential,
             cluster_id=lambda: (
                 self._bootstrapper.cluster_identity.cluster_id if self._bootstrapper.cluster_identity else b""
             ),

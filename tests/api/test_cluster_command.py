@@ -60,23 +60,9 @@ def test_there_is_no_token_to_rotate_before_the_first_start(data_dir: Path) -> N
     assert not (data_dir / "api-token").exists()
 
 
-@pytest.mark.parametrize(
-    ("role", "name"), [("node", "node-secret"), ("client", "cluster-secret"), ("operator", "operator-secret")]
-)
-def test_a_credential_is_replaced_while_the_former_one_is_accepted(data_dir: Path, role: str, name: str) -> None:
+def test_there_is_no_certificate_to_renew_before_the_first_start(data_dir: Path) -> None:
     with pytest.raises(CommandError, match="make up"):
-        run("rotate-secret", role)
-    file = data_dir / name
-    file.write_text("the first secret\n")
-    assert str(file) in run("rotate-secret", role, "--keep-former").replace("\n", "")
-    second, former = file.read_text().split("\n")
-    assert former == "the first secret"
-    assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    run("rotate-secret", role, "--end-former")
-    assert file.read_text() == second
-    assert second not in run("rotate-secret", role, "--overlap", "0")
-    assert second not in file.read_text()
-    assert len(file.read_text()) >= 43
+        run("renew-certificates")
 
 
 @pytest.mark.parametrize("subcommand", [[], ["bad"]])

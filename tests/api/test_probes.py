@@ -14,11 +14,6 @@ from txstore.server.worker import probes
 pytestmark = pytest.mark.django_db
 
 
-@pytest.fixture(autouse=True)
-def secret(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(type(settings.DATA_DIR), "cluster_secret", lambda _: "secret")
-
-
 def test_the_token_does_not_go_to_an_outgoing_proxy(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     with webhook_server() as proxy, webhook_server() as server:
         monkeypatch.setenv("http_proxy", proxy.url)

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from tests.client.fake_node import SECRET, FakeNode, closes_before_id
+from tests.client.fake_node import FakeNode, closes_before_id
+from tests.support.certificates import SECRET
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster, aio
 from txstore.client.environment import ClientEnvironment

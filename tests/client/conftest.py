@@ -9,7 +9,8 @@ import pytest
 
 from tests.client.adapters import run_with_client
 from tests.client.environments import BlockingAdapter, NoSleepAsyncio, NoSleepEnvironment, UntimedSocket
-from tests.client.fake_node import SECRET, FakeNode
+from tests.client.fake_node import FakeNode
+from tests.support.certificates import SECRET
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.client.environment import Address

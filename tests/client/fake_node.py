@@ -8,13 +8,13 @@ way. `txn_status` answers `TxnLookupRequest`, and `StatusRequest` is always answ
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import struct
 import threading
 from collections.abc import Callable
 from typing import Any
 
+from tests.support.certificates import SECRETS, bundle
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import (
@@ -22,8 +22,12 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo, encode_refusal
+from txstore.protocol.credentials import NODE
+from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
+from txstore.protocol.handshake import (
+    Introduction,
+    encode_introduction,
+)
 from txstore.protocol.messages import (
     COMMIT,
     RUN,
@@ -60,8 +64,7 @@ from txstore.protocol.requests import (
     TxnStatus,
     TxnSummaryPage,
 )
-
-SECRET = b"the secret of this test"
+from txstore.protocol.tls import TlsSession
 
 
 def txn_id(counter: int, node: int = 1) -> str:
@@ -75,16 +78,19 @@ class FakeConnection:
     def __init__(self, node: FakeNode, connection: socket.socket) -> None:
         self.node = node
         self._socket = connection
+        self._tls = TlsSession(bundle(SECRETS[NODE]).accepting)
+        self._lock = threading.Lock()  # tests also send from their own threads
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def send(self, message: Any) -> None:
-        self._socket.sendall(encode_frame(self.node.codec.encode(message)))
+        self.send_raw(encode_frame(self.node.codec.encode(message)))
 
     def send_bytes(self, body: bytes) -> None:
-        self._socket.sendall(encode_frame(body))
+        self.send_raw(encode_frame(body))
 
     def send_raw(self, data: bytes) -> None:
-        self._socket.sendall(data)
+        with self._lock:
+            self._socket.sendall(self._tls.encrypt(data) if self._tls.is_established else data)
 
     def close(self) -> None:
         """Closes like a killed process: bytes that were already written are still delivered."""
@@ -98,7 +104,7 @@ class FakeConnection:
     def send_half(self, message: Any) -> None:
         """Sends the first half of a frame."""
         frame = encode_frame(self.node.codec.encode(message))
-        self._socket.sendall(frame[: len(frame) // 2])
+        self.send_raw(frame[: len(frame) // 2])
 
     def serve(self) -> None:
         try:
@@ -112,23 +118,19 @@ class FakeConnection:
             self.node.ended.append(self)
 
     def _run_handshake(self) -> FrameDecoder:
-        local_info = PeerInfo(WIRE_VERSION, NODE, self.node.number, b"", b"i", os.urandom(NONCE_BYTES))
-        handshake, decoder = Handshake({CLIENT: self.node.secret}, local_info, False), FrameDecoder(MAX_HANDSHAKE_BYTES)
-        while not handshake.is_done:
-            for body in decoder.feed(self.read()):
-                try:
-                    answers = handshake.receive(body)
-                except StoreError as error:
-                    self.send_bytes(encode_refusal(str(error)))
-                    raise ConnectionError from error
-                for answer in answers:
-                    self.send_bytes(answer)
-        decoder.limit = MAX_CLIENT_BYTES
-        return decoder
+        while not self._tls.is_established:
+            self._decrypt(self.read())
+            self._socket.sendall(self._tls.output())
+        self.send_bytes(encode_introduction(Introduction(WIRE_VERSION, self.node.number)))
+        return FrameDecoder(MAX_CLIENT_BYTES)
+
+    def _decrypt(self, data: bytes) -> bytes:
+        with self._lock:
+            return self._tls.decrypt(data)
 
     def _listen(self, decoder: FrameDecoder) -> None:
         while True:
-            for body in decoder.feed(self.read()):
+            for body in decoder.feed(self._decrypt(self.read())):
                 self.node.on_message(self, self.node.codec.decode(body))
 
     def read(self) -> bytes:
@@ -150,11 +152,9 @@ class FakeNode:
         number: int,
         *script: Handler,
         txn_status: Any = None,
-        secret: bytes = SECRET,
         greet: Callable[[FakeConnection], None] | None = None,
     ) -> None:
         self.number = number
-        self.secret = secret
         self.script = list(script) or [responds]
         self.begin: list[Handler] = [accepts_begin]
         self.txn_script: list[Handler] = [runs_statements]
@@ -273,7 +273,7 @@ def hangs(peer: FakeConnection) -> None:
 
 
 def half_a_hello(peer: FakeConnection) -> None:
-    peer.send_raw(b"\0\0\0\x40\x97\x01")
+    peer.send_raw(b"\x16\x03\x03\0\x40\x02")
     hangs(peer)
 
 
@@ -283,7 +283,7 @@ def closes(peer: FakeConnection) -> None:
 
 def trickles(peer: FakeConnection) -> None:
     """Sends a Hello byte by byte, more slowly than any client waits."""
-    peer.send_raw(b"\0\0\x03\xff")
+    peer.send_raw(b"\x16\x03\x03\x03\xff")
     for _ in range(1_000):
         peer.send_raw(b"\x97")
         threading.Event().wait(0.05)
@@ -308,7 +308,8 @@ def responds(peer: FakeConnection, call: ExecuteRequest) -> None:
 
 
 def accepts_begin(peer: FakeConnection, begin: BeginRequest) -> None:
-    peer.send(BeginResponse(begin.request_id, OpenTxnInfo(txn_id(begin.request_id, peer.node.number), 30_000, 300_000)))
+    txn = txn_id(begin.request_id, peer.node.number)
+    peer.send(BeginResponse(begin.request_id, OpenTxnInfo(txn, 30_000, 300_000), f"the priority of {txn}"))
 
 
 def runs_statements(peer: FakeConnection, request: TxnRequest) -> None:

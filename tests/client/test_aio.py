@@ -11,7 +11,6 @@ import pytest
 import uvloop
 
 from tests.client.fake_node import (
-    SECRET,
     FakeNode,
     closes_after_id,
     failed,
@@ -20,6 +19,7 @@ from tests.client.fake_node import (
     silent,
     silent_after_id,
 )
+from tests.support.certificates import SECRET
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import aio
 from txstore.errors import Unavailable

@@ -8,7 +8,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from tests.client.fake_node import SECRET, FakeNode, hangs, responds, send_attempt_id
+from tests.client.fake_node import FakeNode, hangs, responds, send_attempt_id
+from tests.support.certificates import SECRET
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.client.cancellation import Cancelled, CancelScope

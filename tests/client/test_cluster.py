@@ -26,6 +26,7 @@ from tests.client.fake_node import (
     stopped,
     txn_id,
 )
+from tests.support.certificates import FOREIGN_SECRET, SECRET
 from txstore.client import Cluster, exchange, pool, submission
 from txstore.errors import (
     AuthenticationFailed,
@@ -298,7 +299,7 @@ def test_a_call_fails_as_unavailable_when_all_nodes_are_dead(node: MakeNode, cli
 
 def test_a_wrong_secret_fails_at_once(node: MakeNode, client: MakeClient, env: NoSleepEnvironment) -> None:
     with pytest.raises(AuthenticationFailed):
-        client(node(1), secret=b"another").execute("SELECT 1")
+        client(node(1), secret=FOREIGN_SECRET).execute("SELECT 1")
     assert env.sleeps == []
 
 
@@ -362,7 +363,7 @@ def test_a_closed_client_opens_nothing(node: MakeNode, client: MakeClient) -> No
 @pytest.mark.parametrize("addresses", ["", "n1", "n1:", ":7101", "n1:0", "n1:70000", "n1:7101,", "n1:x"])
 def test_malformed_addresses_are_refused(addresses: str) -> None:
     with pytest.raises(ValueError, match="host:port"):
-        Cluster.connect(addresses, secret="s")
+        Cluster.connect(addresses, secret=SECRET)
 
 
 def test_a_response_is_accepted_without_a_preceding_attempt_id(node: MakeNode, client: MakeClient) -> None:

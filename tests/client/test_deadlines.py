@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import fields
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.client.fake_node import SECRET, txn_id
-from tests.client.virtual import CALLS, DIALS, HANDSHAKES, LOOKUPS, ClusterModel, FaultPlan, VirtualEnvironment
+from tests.client.fake_node import txn_id
+from tests.client.virtual import (
+    CALLS,
+    DIALS,
+    HANDSHAKES,
+    LOOKUPS,
+    ClusterModel,
+    FaultPlan,
+    PlainSession,
+    VirtualEnvironment,
+)
+from tests.support.certificates import SECRET, bundle
 from tests.support.tiers import examples
 from txstore.client.base import BaseCluster
 from txstore.client.pool import ConnectionPool, PoolLimits
 from txstore.client.threads import run
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
-from txstore.protocol.credentials import CLIENT, Credential
 from txstore.protocol.requests import Request, Statement
 
 WRITE = [Statement("UPDATE a SET b = 1", [], 1)]
@@ -36,6 +47,12 @@ cluster_plans = st.lists(st.lists(plans, min_size=1, max_size=3), min_size=1, ma
 timeouts = st.sampled_from((0.001, 0.05, 0.4, 1.0, 5.0, 10.0))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def without_tls() -> Iterator[None]:
+    with mock.patch.multiple("txstore.client.connection", TlsSession=PlainSession, RECORD_OVERHEAD_BYTES=0):
+        yield
+
+
 class Scenario:
     """A client of virtual nodes."""
 
@@ -44,9 +61,7 @@ class Scenario:
         self.timeout = timeout
         self.env = VirtualEnvironment(self.model, dict(enumerate([list(plans) for plans in node_plans], 1)))
         addresses = [("n", node) for node in self.env.plans]
-        self.calls = BaseCluster(
-            ConnectionPool(addresses, Credential.load(CLIENT, SECRET), self.env, PoolLimits()), timeout
-        )
+        self.calls = BaseCluster(ConnectionPool(addresses, lambda: bundle(SECRET), self.env, PoolLimits()), timeout)
 
     def timed_call(self, call: Any) -> Any:
         """Returns the call's result or its StoreError, and asserts that it ended within the timeout."""

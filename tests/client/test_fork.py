@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.fake_node import SECRET, FakeNode, responds, silent
+from tests.client.fake_node import FakeNode, responds, silent
+from tests.support.certificates import SECRET
 
 ROOT = Path(__file__).resolve().parents[2]
 

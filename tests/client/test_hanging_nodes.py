@@ -13,7 +13,6 @@ import pytest
 
 from tests.client.environments import BlockingAdapter
 from tests.client.fake_node import (
-    SECRET,
     FakeNode,
     closes,
     closes_within_id,
@@ -27,6 +26,7 @@ from tests.client.fake_node import (
     txn_id,
     unrelated_responses,
 )
+from tests.support.certificates import SECRET
 from txstore.client import Cluster, aio
 from txstore.errors import StoreError
 from txstore.protocol.requests import Request, Statement

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from tests.client.environments import NoSleepEnvironment
-from tests.client.fake_node import SECRET, FakeConnection, FakeNode, hangs, responds, silent, stopped
+from tests.client.fake_node import FakeConnection, FakeNode, hangs, responds, silent, stopped
+from tests.support.certificates import SECRET
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 
@@ -147,7 +148,7 @@ def test_connections_are_replaced_when_the_credential_changes(
     file.write_bytes(SECRET)
     n1 = node(1, responds)
     cluster = client(n1, secret=file)
-    for text, connections in ((SECRET, 1), (b"the secret that comes next\n" + SECRET, 2), (SECRET, 3)):
+    for text, connections in ((SECRET, 1), (SECRET + b"\n", 2), (SECRET, 3)):
         file.write_bytes(text)
         for number in range(2):
             assert cluster.execute("SELECT $1", [number]).row_count == 1

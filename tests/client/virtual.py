@@ -14,13 +14,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.client.fake_node import SECRET, txn_id
+from tests.client.fake_node import txn_id
 from txstore.client.environment import Address, ClientEnvironment
 from txstore.client.threads import BlockingWakeup
 from txstore.errors import Conflict, TransactionAborted, Unavailable
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_HANDSHAKE_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, NONCE_BYTES, Handshake, PeerInfo
+from txstore.protocol.credentials import NODE
+from txstore.protocol.frames import MAX_CLIENT_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
+from txstore.protocol.handshake import (
+    Introduction,
+)
 from txstore.protocol.messages import (
     AttemptStarted,
     ErrorResponse,
@@ -197,32 +200,39 @@ class VirtualSocket:
         self.is_open = False
 
 
+class PlainSession:
+    """Replaces the client's TlsSession, whose handshakes would take most of the time of thousands of examples.
+    test_hanging_nodes.py has the same faults with real TLS."""
+
+    is_established, has_partial_record = True, False
+    encrypt = decrypt = output = bytes
+
+    def __init__(self, context: object) -> None:
+        pass
+
+    def peer_certificate(self) -> dict[str, Any]:
+        subject = [[("organizationalUnitName", NODE)]]
+        return {"subject": subject, "serialNumber": "1", "notAfter": "Jan  1 00:00:00 2100 GMT", "issuer": ()}
+
+
 class VirtualNode:
     """Follows its plan on one socket."""
 
     def __init__(self, socket: VirtualSocket, model: ClusterModel, plan: FaultPlan) -> None:
         self.is_stalled = False
         self._socket, self._model, self._plan = socket, model, plan
-        self._handshake = Handshake(
-            {CLIENT: SECRET}, PeerInfo(WIRE_VERSION, NODE, 1, b"", b"i", b"n" * NONCE_BYTES), False
-        )
-        self._decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
-        self._is_dead = False
+        self._decoder = FrameDecoder(MAX_CLIENT_BYTES)
+        self._is_introduced = self._is_dead = False
 
     def receive(self, data: bytes) -> None:
+        if not self._is_introduced:
+            self._is_introduced = True
+            self._write_with_fault(self._plan.handshake, self._frame(Introduction(WIRE_VERSION, 1)))
+            self.is_stalled = self._plan.call == "takes nothing"
+            return
         for body in self._decoder.feed(data):
-            if self._is_dead:
-                continue
-            if self._handshake.is_done:
+            if not self._is_dead:
                 self._on_message(request_codec.decode(body))
-            else:
-                self._on_handshake(body)
-
-    def _on_handshake(self, body: bytes) -> None:
-        for answer in self._handshake.receive(body):
-            self._write_with_fault(self._plan.handshake, encode_frame(answer))
-        self._decoder.limit = MAX_CLIENT_BYTES
-        self.is_stalled = self._handshake.is_done and self._plan.call == "takes nothing"
 
     def _on_message(self, message: FromClient) -> None:
         if isinstance(message, ExecuteRequest):

@@ -63,14 +63,8 @@ def incompatibilities(old: dict[str, Any], new: dict[str, Any], *, is_stored: bo
 
 
 def describe() -> dict[str, Any]:
-    opening = (
-        handshake.Greeting
-        | handshake.Proof
-        | handshake.HandshakeRefused
-        | handshake.Introduction
-        | handshake.MemberRemoved
-    )
-    wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake._Identity]
+    opening = handshake.HandshakeRefused | handshake.Introduction | handshake.MemberRemoved
+    wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake.Introduction]
     journal = [messages.Record, entries.ShardEntry, entries.CoordinatorEntry, Members]
     return {
         "wire": [shape(kind) for kind in wire],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
+import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -13,17 +13,23 @@ from typing import Any
 
 from nodes.network.transport import Connection, ConnectionLimits, Transport
 from tests.support import cluster
+from tests.support.certificates import SECRET, SECRETS, bundle
 from tests.support.waiting import TIMEOUT_S
 from txstore.client.connection import Connection as ClientConnection
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.codec import Codec
-from txstore.protocol.frames import LENGTH_BYTES, WIRE_VERSION, FrameDecoder, encode_frame
-from txstore.protocol.handshake import CLIENT, NODE, OPERATOR, Handshake, PeerInfo, decode_close_reason
+from txstore.protocol.credentials import CLIENT, NODE
+from txstore.protocol.frames import LENGTH_BYTES, WIRE_VERSION, encode_frame
+from txstore.protocol.handshake import (
+    Introduction,
+    decode_close_reason,
+    encode_introduction,
+    explain,
+    read_introduction,
+)
 
 CLUSTER = b"cluster 1"
-SECRETS = {NODE: b"sesame, node", CLIENT: b"open sesame", OPERATOR: b"sesame, at once"}
-SECRET = SECRETS[CLIENT]
 FAST_RETRY = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, connect_s=TIMEOUT_S, handshake_s=TIMEOUT_S)
 SHORT_HANDSHAKE = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, handshake_s=0.2)
 
@@ -55,7 +61,7 @@ class Node:
         handler.emit = lambda record: self._record(self.log_lines, record.getMessage())  # type: ignore[method-assign]
         log.addHandler(handler)
         options: dict[str, Any] = {
-            "secrets": lambda: SECRETS,
+            "credential": lambda: bundle(SECRETS[NODE]),
             "limits": FAST_RETRY,
             "incarnation": b"i%d" % self.number,
         }
@@ -121,44 +127,41 @@ async def open_socket(node: Node) -> tuple[asyncio.StreamReader, asyncio.StreamW
 
 async def authenticate(node: Node, number: int = 0, secret: bytes = b"", **changes: Any) -> asyncio.StreamWriter:
     """Connects as the node `number`, or as a client if it is 0."""
-    reader, writer = await open_socket(node)
-    await shake_hands(reader, writer, number, secret, **changes)
-    return writer
+    return (await _shake_hands(node.transport.port, number, secret, **changes))[1]
 
 
-async def shake_hands(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int, secret: bytes = b"", **changes: Any
-) -> list[bytes]:
-    """Performs the handshake, and returns the frames that arrived directly after it."""
-    fields = {"format": WIRE_VERSION, "role": NODE if number else CLIENT, "node": number, "cluster": CLUSTER}
-    hello = PeerInfo(**{**fields, "incarnation": b"i%d" % number, "nonce": random.randbytes(32), **changes})
-    handshake, decoder = Handshake(secret or SECRETS[hello.role], hello, is_dialler=True), FrameDecoder(1000)
-    writer.writelines(map(encode_frame, handshake.begin()))
-    while not handshake.is_done:
-        data = await reader.read(1000)
-        assert data, "the node closed the connection during the handshake"
-        bodies = decoder.feed(data)
-        for body in bodies:
-            writer.writelines(map(encode_frame, handshake.receive(body)))
-            if handshake.is_done:
-                return list(bodies)
-    return []
+async def _shake_hands(
+    port: int, number: int, secret: bytes = b"", **changes: Any
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    context = bundle(secret or SECRETS[NODE if number else CLIENT]).dialling
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, limit=1 << 26)
+    read_introduction(await _read_frame(reader))
+    if number:
+        fields = {"format": WIRE_VERSION, "node": number, "cluster": CLUSTER, "incarnation": b"i%d" % number}
+        writer.write(encode_frame(encode_introduction(Introduction(**fields | changes))))
+    return reader, writer
+
+
+async def _read_frame(reader: asyncio.StreamReader) -> bytes:
+    return await reader.readexactly(int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big"))
 
 
 async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) -> str:
-    """Returns the reason with which a node refuses this peer, during the handshake or directly after it.
+    """Returns the reason with which a node refuses this peer, or "" if it only closes the connection.
 
     Sends `message` as soon as the handshake is done.
     """
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
-        trailing = await shake_hands(reader, writer, number, **changes)
-        writer.write(encode_frame(message))
-        reason: Any = decode_close_reason(trailing[0] if trailing else (await reader.read())[LENGTH_BYTES:])
+        reader, writer = await _shake_hands(port, number, **changes)
+        with contextlib.closing(writer):
+            writer.write(encode_frame(message) if message else b"")
+            reason: Any = decode_close_reason(await _read_frame(reader))
+    except ssl.SSLError as error:
+        return str(explain(error, is_dialler=True))
     except AuthenticationFailed as error:
         return str(error)
-    finally:
-        writer.close()
+    except (ConnectionError, asyncio.IncompleteReadError):
+        return ""
     return str(reason.reason)
 
 
@@ -167,7 +170,7 @@ async def round_trip(node: Node, request: str) -> str:
 
     def round_trip() -> str:
         client = run(
-            ClientConnection.open(BlockingEnvironment(), ("127.0.0.1", node.transport.port), SECRET, TIMEOUT_S)
+            ClientConnection.open(BlockingEnvironment(), ("127.0.0.1", node.transport.port), bundle(SECRET), TIMEOUT_S)
         )
         run(client.send(requests.encode(request), TIMEOUT_S))
         answer = run(client.receive(TIMEOUT_S)).decode()

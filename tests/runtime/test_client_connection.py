@@ -10,12 +10,15 @@ from typing import Any
 
 import pytest
 
-from tests.runtime.harness import SECRET, Node, RunAsync, free_ports, requests, running
+from tests.runtime.harness import Node, RunAsync, free_ports, requests, running
+from tests.support.certificates import AUTHORITY, SECRET, bundle, forged
 from tests.support.waiting import TIMEOUT_S
 from txstore.client.aio import AsyncioEnvironment
 from txstore.client.connection import Connection, EndOfStream, Unreachable
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import AuthenticationFailed
+from txstore.protocol.credentials import CLIENT
+from txstore.server.config.authority import SERVER, Subject
 
 
 class ClientAdapter:
@@ -29,7 +32,7 @@ class ClientAdapter:
         return await asyncio.to_thread(run, coroutine) if self.does_block else await coroutine
 
     async def open(self, port: int, secret: bytes = SECRET, seconds: float = TIMEOUT_S) -> Connection:
-        opened: Connection = await self.do(Connection.open(self.env, ("127.0.0.1", port), secret, seconds))
+        opened: Connection = await self.do(Connection.open(self.env, ("127.0.0.1", port), bundle(secret), seconds))
         return opened
 
     async def echo(self, client: Connection, text: str) -> None:
@@ -58,8 +61,8 @@ def test_connection_errors_say_what_went_wrong(run_async: RunAsync, new_adapter:
         adapter = new_adapter()
         async with running(1) as (n1,):
             port = n1.transport.port
-            with pytest.raises(AuthenticationFailed, match="no credential of this cluster was proved"):
-                await adapter.open(port, b"a guess")
+            with pytest.raises(AuthenticationFailed, match="does not trust the authority"):
+                await adapter.open(port, forged(CLIENT))
             client = await adapter.open(port)
             with pytest.raises(TimeoutError, match="gave no answer in time"):
                 await adapter.do(client.receive(0.01))
@@ -93,7 +96,7 @@ def test_a_reset_or_a_partial_message_is_not_a_clean_end(
                 transport_of(n1).get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
                 transport_of(n1).abort()
             else:
-                transport_of(n1).write(b"\0\0\0\x09half")
+                transport_of(n1).write(b"\x17\x03\x03\0\x40half")
                 transport_of(n1).close()
             with pytest.raises(ConnectionError) as caught:
                 await adapter.do(client.receive(TIMEOUT_S))
@@ -129,11 +132,22 @@ def test_a_client_gives_up_on_a_server_that_is_not_a_node(
             writer.write(b"220 mail.example.org ready\r\n")
 
         port = free_ports(1)[1]
-        for answer, reason, seconds in ((lambda *_: None, "in time", 0.2), (chatter, "at most 1024", TIMEOUT_S)):
+        for answer, reason, seconds in ((lambda *_: None, "in time", 0.2), (chatter, "TLS failed", TIMEOUT_S)):
             server = await asyncio.start_server(answer, "127.0.0.1", port)
             with pytest.raises(Unreachable, match=reason):
                 await adapter.open(port, seconds=seconds)
             server.close()
             await server.wait_closed()
+
+    run_async(scenario)
+
+
+@pytest.mark.parametrize("role", [CLIENT, SERVER])
+def test_no_other_certificate_of_the_cluster_passes_for_a_node(run_async: RunAsync, role: str) -> None:
+    async def scenario() -> None:
+        impostor = bundle(AUTHORITY.issue(Subject(role)).encode())
+        async with running(1, credential=lambda: impostor) as (n1,):
+            with pytest.raises(AuthenticationFailed):
+                await ClientAdapter("awaited").open(n1.transport.port)
 
     run_async(scenario)

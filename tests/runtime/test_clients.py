@@ -19,7 +19,7 @@ from nodes.runtime.clients import ClientHandler
 from tests.support.samples import nested
 from txstore.errors import ErrorInfo, StoreError, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.credentials import CLIENT, OPERATOR
+from txstore.protocol.credentials import CLIENT
 from txstore.protocol.messages import (
     AttemptStarted,
     ErrorResponse,
@@ -30,7 +30,7 @@ from txstore.protocol.messages import (
 )
 from txstore.protocol.requests import MAX_DEPTH, Reply, Request, Statement
 
-SECRETS = {CLIENT: b"the secret of clients", OPERATOR: b"the secret of operators"}
+SECRET = b"the secret of priorities"
 REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])
 
 
@@ -67,7 +67,7 @@ class StartingGateway:
 def execute_on(conn: FakeConnection) -> StartingGateway:
     gateway: Any = StartingGateway()
     fan_out: Any = None
-    clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, LoopLoad())
+    clients = ClientHandler(lambda: SECRET, lambda: gateway, fan_out, LoopLoad())
     clients.receive(conn, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000), True, ""))  # type: ignore[arg-type]
     found: StartingGateway = gateway
     return found
@@ -105,7 +105,7 @@ def test_a_node_advises_the_leader_of_the_commit_group_unless_it_is_that_leader_
 ) -> None:
     conn, gateway, fan_out, load = FakeConnection(is_open=True), AnsweringGateway(leader), None, LoopLoad()
     load.is_high = lambda: is_busy  # type: ignore[method-assign]
-    clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, load)  # type: ignore[arg-type, return-value]
+    clients = ClientHandler(lambda: SECRET, lambda: gateway, fan_out, load)  # type: ignore[arg-type, return-value]
     clients.receive(conn, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000)))  # type: ignore[arg-type]
     assert conn.sent == [response_codec.encode(ExecuteResponse(7, REPLY, hint))]
 
@@ -123,7 +123,7 @@ def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: An
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
     for message in (ExecuteRequest(7, Request(statements, key="a key")), TxnRequest(7, "t1", 0, statements=statements)):
         conn, gateway, fan_out = FakeConnection(is_open=True), SimpleNamespace(), None
-        clients = ClientHandler(lambda: SECRETS, lambda: gateway, fan_out, LoopLoad())  # noqa: B023
+        clients = ClientHandler(lambda: SECRET, lambda: gateway, fan_out, LoopLoad())  # noqa: B023
         clients.receive(conn, message)  # type: ignore[arg-type]
         error = failure(conn)
         assert (error.code, error.sqlstate, error.statement) == ("bad_request", "22P02", 1)
@@ -134,7 +134,7 @@ def test_an_exception_in_a_status_request_is_reported_to_the_client() -> None:
         raise KeyError("n4")
 
     conn, fan_out = FakeConnection(is_open=True), SimpleNamespace(status=status)
-    clients = ClientHandler(lambda: SECRETS, lambda: None, fan_out, LoopLoad())  # type: ignore[arg-type]
+    clients = ClientHandler(lambda: SECRET, lambda: None, fan_out, LoopLoad())  # type: ignore[arg-type]
     clients.receive(conn, StatusRequest(7))  # type: ignore[arg-type]
     assert failure(conn).code == "internal"
 
@@ -146,13 +146,13 @@ def test_an_exception_in_an_attempt_is_not_swallowed() -> None:
         raise AssertionError("an attempt begins once")
 
     gateway = SimpleNamespace(submit=submit)
-    clients = ClientHandler(lambda: SECRETS, lambda: gateway, None, LoopLoad())  # type: ignore[arg-type, return-value]
+    clients = ClientHandler(lambda: SECRET, lambda: gateway, None, LoopLoad())  # type: ignore[arg-type, return-value]
     with pytest.raises(AssertionError):
         clients.receive(FakeConnection(is_open=True), ExecuteRequest(7, Request([])))  # type: ignore[arg-type]
 
 
 def test_a_user_number_that_does_not_fit_into_an_id_is_refused() -> None:
     conn = FakeConnection(is_open=True)
-    clients = ClientHandler(lambda: SECRETS, lambda: None, None, LoopLoad())  # type: ignore[arg-type]
+    clients = ClientHandler(lambda: SECRET, lambda: None, None, LoopLoad())  # type: ignore[arg-type]
     clients.receive(conn, ExecuteRequest(7, Request([]), user=ids.MAX_USER + 1))  # type: ignore[arg-type]
     assert failure(conn).message == "a user is a number from 0 to 16777215, not 16777216; nothing happened"

@@ -8,7 +8,8 @@ import pytest
 
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.runtime.config import VARIABLES, Config, ConfigError, from_environment, load
-from txstore.protocol.credentials import CLIENT, FILES, NODE, OPERATOR
+from tests.support.certificates import SECRETS
+from txstore.protocol.credentials import FILES, NODE
 
 FILE = """\
 node = 2
@@ -37,7 +38,7 @@ VALUES = {
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     for role, name in FILES.items():
-        (tmp_path / name).write_text(f"sixteen bytes and more of a {role}\n")
+        (tmp_path / name).write_bytes(SECRETS[role])
     path = tmp_path / "config.toml"
     path.write_text(FILE.format(secrets=tmp_path))
     return path
@@ -53,10 +54,9 @@ def test_a_file_and_the_environment_give_the_same_config(file: Path, environment
     assert from_environment(environment) == config
     assert config == Config(
         node=2, listen=("0.0.0.0", 7101), advertise=("0.0.0.0", 7101), data=Path("data"),
-        secrets=dict, shards=6, replicas=3,
+        secrets=file.parent, credential=config.credential, shards=6, replicas=3,
         engine="sqlite", nodes={1: ("n1", 7101), 2: ("n2.example.org", 7101), 3: ("::1", 7103)},
     )  # fmt: skip
-    assert config.secrets()[NODE] == b"sixteen bytes and more of a node"
 
 
 def test_the_election_timeout_can_only_be_raised(file: Path) -> None:
@@ -69,15 +69,9 @@ def test_the_election_timeout_can_only_be_raised(file: Path) -> None:
         load(file)
 
 
-def test_two_roles_with_the_same_secret_are_refused(file: Path) -> None:
-    file.with_name(FILES[NODE]).write_bytes(file.with_name(FILES[CLIENT]).read_bytes())
-    with pytest.raises(ConfigError, match="node-secret and cluster-secret have a secret in common"):
-        load(file)
-
-
-def test_a_short_secret_is_refused_without_being_printed(file: Path) -> None:
-    file.with_name(FILES[OPERATOR]).write_text("fifteen bytes..\nand one that is long enough")
-    with pytest.raises(ConfigError, match=r"operator-secret: a secret must have at least 16 bytes$"):
+def test_a_plain_secret_is_refused(file: Path) -> None:
+    file.with_name(FILES[NODE]).write_text("a secret of an earlier version")
+    with pytest.raises(ConfigError, match="node-secret: a credential is a PEM file"):
         load(file)
 
 

@@ -16,9 +16,10 @@ from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.messages import response_codec
 from nodes.runtime.clients import ClientHandler
+from nodes.runtime.priority import PrioritySigner
 from txstore.errors import Conflict, Forbidden, StoreError
 from txstore.protocol import ids
-from txstore.protocol.credentials import CLIENT, OPERATOR
+from txstore.protocol.credentials import CLIENT
 from txstore.protocol.messages import (
     COMMIT,
     ROLLBACK,
@@ -30,7 +31,6 @@ from txstore.protocol.messages import (
     ExecuteRequest,
     TxnRequest,
 )
-from txstore.protocol.priority import PrioritySigner
 from txstore.protocol.requests import OpenTxnInfo, Request, Statement
 
 ALICE, MALLORY = 7, 8
@@ -101,14 +101,14 @@ class FakeNode:
         gateway: Any = SimpleNamespace(
             attempts=SimpleNamespace(newest_ts=NOW), host=host, interactive=interactive, submit=self.submit
         )
-        self.clients = ClientHandler(lambda: {CLIENT: SECRET, OPERATOR: b"operators"}, lambda: gateway, None)
+        self.clients = ClientHandler(lambda: SECRET, lambda: gateway, None)
 
     def send(self, payload: bytes) -> None:
         self.responses.append(response_codec.decode(payload))
 
     def begin(self, user: int, priority: bytes, callback: Any, only_waits: bool) -> None:
         self.priorities.append(priority)
-        callback(OpenTxnInfo("t1", 1, 1))
+        callback(OpenTxnInfo(ids.to_text(TXN), 1, 1))
 
     def submit(
         self, request: Request, user: int, single_attempt: bool, priority: bytes, on_started: Any, callback: Any

@@ -18,8 +18,8 @@ from tests.runtime.harness import (
     running,
 )
 from tests.support.waiting import eventually_async
+from txstore.protocol.credentials import CLIENT, NODE
 from txstore.protocol.frames import encode_frame
-from txstore.protocol.handshake import CLIENT, NODE
 
 
 def test_messages_arrive_in_order_and_a_turn_of_the_loop_is_one_write(run_async: RunAsync) -> None:
@@ -49,8 +49,7 @@ def test_queued_messages_leave_in_one_write_and_clients_come_first(
     flush = Connection.flush
 
     def recorded(connection: Connection) -> None:
-        assert connection.peer is not None
-        flushed.append((connection.peer.role, list(connection._output)))
+        flushed.append((connection.role, list(connection._output)))
         flush(connection)
 
     async def scenario() -> None:

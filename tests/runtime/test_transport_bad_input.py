@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from nodes.network import connection
 from tests.runtime.harness import (
-    SECRET,
-    SECRETS,
     SHORT_HANDSHAKE,
     Node,
     RunAsync,
@@ -25,20 +24,22 @@ from tests.runtime.harness import (
     requests,
     running,
 )
+from tests.support.certificates import AUTHORITY, forged
 from tests.support.waiting import TIMEOUT_S
-from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
-from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, encode_frame
+from txstore.protocol.credentials import CLIENT, NODE
+from txstore.protocol.frames import MAX_CLIENT_BYTES, encode_frame
+from txstore.server.config.authority import SERVER, Subject
 
 
 @pytest.mark.parametrize(
     ("number", "changes", "reason"),
     [
-        (2, {"secret": b"a guess"}, "no credential of this cluster was proved"),
-        (0, {"secret": b"a guess"}, "no credential of this cluster was proved"),
-        (2, {"secret": SECRETS[CLIENT]}, "this is the credential of clients, not of nodes"),
-        (2, {"secret": SECRETS[OPERATOR]}, "this is the credential of operators, not of nodes"),
-        (0, {"secret": SECRETS[NODE]}, "this is the credential of nodes, not of clients"),
-        (0, {"role": OPERATOR, "secret": SECRET}, "this is the credential of clients, not of operators"),
+        (2, {"secret": forged(NODE)}, "not trust"),
+        (0, {"secret": forged(CLIENT)}, "not trust"),
+        (0, {"secret": AUTHORITY.issue(Subject(CLIENT), timedelta(hours=-1)).encode()}, "has expired"),
+        (0, {"secret": AUTHORITY.issue(Subject(SERVER)).encode()}, "certificate"),
+        (0, {"secret": AUTHORITY.issue(Subject("printer")).encode()}, "must name one of these roles"),
+        (2, {"cluster": b"cluster 2"}, "another cluster"),
         (2, {"format": 9}, "format 9"),
         (1, {}, "n1 is this node"),
     ],
@@ -53,7 +54,6 @@ def test_a_refused_peer_gets_the_reason_and_is_logged_once(
             await n1.until(lambda: bool(n1.log_lines))
             assert len(n1.log_lines) == 1
             assert reason in n1.log_lines[0]
-            assert not [secret for secret in SECRETS.values() if secret.decode() in n1.log_lines[0]]
             assert (n1.lost, n1.lost_clients) == ([], [])
             await must_still_serve(n1)
 
@@ -77,12 +77,12 @@ def test_the_wrong_node_at_an_address_is_not_accepted(run_async: RunAsync) -> No
 
 GARBAGE = [
     b"GET / HTTP/1.1\r\nHost: n1\r\n\r\n",
-    b"\0\0\0\0",
+    b"\0\0\0\0\0",
     b"\xff" * 100,
-    (MAX_NODE_BYTES).to_bytes(4, "big"),
+    b"\x16\x03\x03\xff\xff",
     encode_frame(b"\xc1" * 20),
     encode_frame(b"\x91" * 1000),
-    *(random.Random(seed).randbytes(300) for seed in range(20)),
+    *(b"\x16\x03\x01\x01\x2c\x01\0\x01\x28" + random.Random(seed).randbytes(296) for seed in range(20)),
 ]
 
 

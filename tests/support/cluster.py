@@ -196,20 +196,11 @@ class LocalCluster:
         time.sleep(seconds)
         self.resume(node)
 
-    def rotate(self, role: str, overlap_s: int) -> subprocess.Popen[bytes]:
-        """Starts the command that rotates a role's credential, without waiting for it."""
+    def manage(self, *arguments: str) -> str:
+        """Runs `manage.py cluster` on this cluster, and returns what it printed."""
         self.is_dirty = True
-        command = [
-            sys.executable,
-            str(ROOT / "manage.py"),
-            "cluster",
-            "rotate-secret",
-            role,
-            "--overlap",
-            str(overlap_s),
-        ]
-        environment = {**os.environ, "TXSTORE_HOME": str(self.directory)}
-        return subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
+        command = [sys.executable, str(ROOT / "manage.py"), "cluster", *arguments]
+        return subprocess.check_output(command, env={**os.environ, "TXSTORE_HOME": str(self.directory)}, text=True)
 
     def alive(self, node: int) -> bool:
         return self.processes[node].poll() is None
@@ -288,7 +279,7 @@ class LocalCluster:
     def operator(self, *nodes: int) -> Cluster:
         """Connects like `client`, with the operator credential."""
         chosen = [self.addresses[node] for node in nodes or self.addresses]
-        return Cluster.connect(",".join(chosen), secret=self.operator_secret, is_operator=True, timeout=REQUEST_S)
+        return Cluster.connect(",".join(chosen), secret=self.operator_secret, timeout=REQUEST_S)
 
     def node_status(self, node: int) -> dict[str, Any]:
         """Returns one node's own status."""

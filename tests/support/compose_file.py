@@ -110,7 +110,7 @@ def _check_declared(compose: Compose) -> Iterator[str]:
 def _check_secrets(compose: Compose) -> Iterator[str]:
     """Checks that secrets.sh creates every secret, and that each service gets those that it mentions."""
     generated = set(
-        re.findall(r"[a-z][a-z.-]+", " ".join(re.findall(r"^(?:for name in|make) ([^\"]+)", _script(), re.M)))
+        re.findall(r"[a-z][a-z.-]+", " ".join(re.findall(r"^(?:for name in|make|issue) ([^\"]+)", _script(), re.M)))
     )
     for name, secret in compose["secrets"].items():
         if secret["file"] != f"secrets/{name}" or name not in generated:

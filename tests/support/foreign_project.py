@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.certificates import SECRET
+
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = """
 INSTALLED_APPS = ["monitoring", "nodes", "txstore", "txstore.atomic", "txstore.feeds", "txstore.mapreduce"]
@@ -20,6 +22,7 @@ def run_in_project(folder: Path, code: str) -> list[str]:
     for app in ("monitoring", "nodes"):
         (folder / app).mkdir()
         (folder / app / "__init__.py").touch()
+    (folder / "secret").write_bytes(SECRET)
     (folder / "settings.py").write_text(SETTINGS)
     env = {**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "DJANGO_SETTINGS_MODULE": "settings"}
     process = subprocess.run([sys.executable, "-c", code], cwd=folder, env=env, capture_output=True, text=True)

@@ -1,57 +1,81 @@
-"""A credential file is reloaded when it changes. A broken file leaves the previous secret in force."""
+"""Tests credentials, their authority and TLS in memory."""
 
 from __future__ import annotations
 
+import random
+import ssl
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
-from txstore.protocol.credentials import (
-    CLIENT,
-    FILES,
-    NODE,
-    OPERATOR,
-    Credential,
-    NodeCredentials,
-    SecretFile,
-    parse_secrets,
-)
-
-FIRST, SECOND = "the first secret of all", "the second secret of all"
+from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY, SECRET, SECRETS, bundle
+from txstore.protocol.credentials import CLIENT, NODE, OPERATOR, load_credential
+from txstore.protocol.tls import RECORD_OVERHEAD_BYTES, TlsSession
+from txstore.server.config.authority import RENEW_BEFORE, SERVER, Subject
 
 
-@pytest.fixture
-def file(tmp_path: Path) -> Path:
-    path = tmp_path / "secret"
-    path.write_text(f"{FIRST}\n")
-    return path
+def connected(client: bytes = SECRET, node: bytes = SECRETS[NODE]) -> tuple[TlsSession, TlsSession]:
+    dialler, acceptor = TlsSession(bundle(client).dialling), TlsSession(bundle(node).accepting)
+    while not acceptor.is_established:
+        dialler.decrypt(acceptor.output())
+        acceptor.decrypt(dialler.output())
+    return dialler, acceptor
 
 
-@pytest.mark.parametrize("in_place", [False, True], ids=["another file", "the same file"])
-def test_a_new_secret_takes_effect_at_once(file: Path, in_place: bool) -> None:
-    credential = Credential.load(CLIENT, file)
-    assert credential.read() == FIRST.encode()
-    fresh = file if in_place else file.with_name("new")
-    fresh.write_text(f"{SECOND}\n{FIRST}\n")
-    fresh.rename(file)
-    assert parse_secrets(credential.read()) == [SECOND.encode(), FIRST.encode()]
+@pytest.mark.parametrize("piece", [7, 5_000, 1 << 20])
+def test_a_message_arrives_whole_however_its_records_are_cut(piece: int) -> None:
+    (dialler, acceptor), message = connected(), random.Random(0).randbytes(150_000)
+    sent = dialler.encrypt(message)
+    assert message[:20] not in sent
+    assert b"".join(acceptor.decrypt(sent[at : at + piece]) for at in range(0, len(sent), piece)) == message
+    assert not acceptor.has_partial_record
 
 
-@pytest.mark.parametrize("broken", ["", "short", f"{SECOND}\nshort", None])
-def test_the_last_good_secret_stays_in_force_while_the_file_is_unusable(file: Path, broken: str | None) -> None:
-    secret = SecretFile(file)
+def test_a_cut_record_is_noticed_and_a_changed_one_is_refused() -> None:
+    dialler, acceptor = connected()
+    first, second = dialler.encrypt(b"one"), dialler.encrypt(b"two")
+    assert len(first) == 3 + RECORD_OVERHEAD_BYTES
+    assert (acceptor.decrypt(first + second[:-1]), acceptor.has_partial_record) == (b"one", True)
+    with pytest.raises(ssl.SSLError):
+        acceptor.decrypt(bytes([second[-1] ^ 1]))
+
+
+def test_nothing_is_read_after_close_notify() -> None:
+    dialler, acceptor = connected()
+    assert acceptor.decrypt(dialler.encrypt(b"last") + dialler.close_notify() + b"more") == b"last"
+
+
+def test_a_file_is_followed_and_an_unusable_version_is_ignored(tmp_path: Path) -> None:
+    file = tmp_path / "credential"
+    file.write_bytes(SECRET)
+    credential = load_credential(str(file))
+    first = credential()
+    file.write_bytes(SECRET[:400])
+    assert credential() is first
     file.unlink()
-    if broken is not None:
-        file.write_text(broken)
-    assert secret.read() == FIRST.encode()
-    file.write_text(SECOND)
-    assert secret.read() == SECOND.encode()
+    assert credential() is first
+    file.write_bytes(SECRETS[OPERATOR] + b"\n" * 20)
+    assert credential() is credential() is not first
 
 
-def test_a_node_has_a_secret_for_each_role(tmp_path: Path) -> None:
-    for role, name in FILES.items():
-        (tmp_path / name).write_text(f"the secret of a {role}")
-    credentials = NodeCredentials(tmp_path)
-    assert credentials.read() == {role: f"the secret of a {role}".encode() for role in (NODE, CLIENT, OPERATOR)}
-    (tmp_path / FILES[NODE]).write_text(SECOND)
-    assert credentials.read()[NODE] == SECOND.encode()
+def test_a_plain_secret_and_a_wrong_key_are_refused_without_being_quoted() -> None:
+    with pytest.raises(ValueError, match="plain secrets") as refused:
+        load_credential("sesame")
+    assert "sesame" not in str(refused.value)
+    mark = b"-----BEGIN CERT"
+    with pytest.raises(ValueError, match="key does not fit"):
+        load_credential(SECRETS[NODE].partition(mark)[0] + SECRET[SECRET.index(mark) :])
+
+
+def test_a_certificate_is_renewed_only_when_it_is_due() -> None:
+    subject, day = Subject(SERVER, hosts=["db1", "10.0.0.1"]), timedelta(days=1)
+    current = AUTHORITY.issue(subject, RENEW_BEFORE + day)
+    assert AUTHORITY.refresh(subject, current) == current
+    for due in (
+        AUTHORITY.issue(subject, RENEW_BEFORE - day),
+        AUTHORITY.issue(Subject(SERVER, hosts=["db1"])),
+        AUTHORITY.issue(Subject(CLIENT, hosts=subject.hosts)),
+        OTHER_AUTHORITY.issue(subject),
+    ):
+        assert AUTHORITY.refresh(subject, due)[:200] != due[:200]

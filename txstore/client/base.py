@@ -31,7 +31,7 @@ from txstore.client.submission import Submission
 from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
-from txstore.protocol.credentials import CLIENT, OPERATOR, Credential
+from txstore.protocol.credentials import load_credential
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
 
@@ -58,7 +58,6 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         addresses: str,
         *,
         secret: bytes | str | Path,
-        is_operator: bool = False,
         timeout: float = 10.0,
         max_connections: int = 64,
         idle_timeout: float = 60.0,
@@ -66,14 +65,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         env: ClientEnvironment | None = None,
     ) -> Self:
         """Returns a client for the nodes at `"host:port,host:port"`, without connecting yet. Raises ValueError for a
-        malformed address, an empty secret, or a limit that is not positive.
+        malformed address, an unusable credential, or a limit that is not positive.
 
-        `secret` is the client credential, or the operator credential if `is_operator`. Pass the contents of its file,
-        or a Path, which is read again when the file changes. `timeout` is the default for each call. A call waits if
+        `secret` is a credential, whose certificate decides what the client may do. Pass the contents of its file,
+        or its path, which is reread when the file changes. `timeout` is the default for each call. A call waits if
         all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
         node that does not answer within `connect_timeout` is skipped. All times are in seconds.
         """
-        credential = Credential.load(OPERATOR if is_operator else CLIENT, secret)
+        credential = load_credential(secret)
         nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
         limits = PoolLimits(max_connections, idle_timeout, connect_timeout)
         return cls(ConnectionPool(nodes, credential, env or cls._env(), limits), timeout)

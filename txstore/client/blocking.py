@@ -147,7 +147,6 @@ class Cluster:
         addresses: str,
         *,
         secret: bytes | str | Path,
-        is_operator: bool = False,
         timeout: float = 10.0,
         max_connections: int = 64,
         idle_timeout: float = 60.0,
@@ -159,7 +158,6 @@ class Cluster:
             _BlockingCluster.connect(
                 addresses,
                 secret=secret,
-                is_operator=is_operator,
                 timeout=timeout,
                 max_connections=max_connections,
                 idle_timeout=idle_timeout,

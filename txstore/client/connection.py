@@ -1,31 +1,32 @@
-"""Connects a client to one node, authenticates, and then sends and receives whole messages.
+"""Connects a client to one node with mutual TLS, and then sends and receives whole messages.
 
 If `open` fails, no request was sent. Later, `EndOfStream` means that the stream ended cleanly and everything that the
 node wrote has arrived. After any other ConnectionError, such as a reset, the last messages may be missing. Silence
 raises TimeoutError. The caller decides what these errors mean for its request.
 
-*Invariants*: only the handshake is sent until the node has proved the credential too. A ConnectionError closes the
+*Invariants*: only the handshake is sent until the node has shown a node's certificate. A ConnectionError closes the
 connection. After a TimeoutError from `receive` it stays usable, and the message may still arrive.
 *Left out*: choosing a node, reconnecting, and concurrent calls on one connection.
 """
 
 from __future__ import annotations
 
-import os
+import ssl
 from collections import deque
 
 from txstore.client.environment import Address, ClientEnvironment, Deadline, Socket
 from txstore.errors import AuthenticationFailed, Unavailable
 from txstore.protocol.capabilities import Capabilities
+from txstore.protocol.credentials import Bundle
 from txstore.protocol.frames import (
     MAX_HANDSHAKE_BYTES,
     MAX_NODE_BYTES,
-    WIRE_VERSION,
     FrameDecoder,
     FrameError,
     encode_frame,
 )
-from txstore.protocol.handshake import CLIENT, NONCE_BYTES, Handshake, PeerInfo
+from txstore.protocol.handshake import explain, peer_certificate, read_introduction
+from txstore.protocol.tls import RECORD_OVERHEAD_BYTES, TlsSession
 
 
 class Unreachable(Unavailable, ConnectionError):
@@ -38,7 +39,7 @@ class EndOfStream(ConnectionError):
 
 class Connection:
     """Create it with `open`. `bytes_received` lets a caller see that a long message is still arriving. `node_id` is the
-    node number from the handshake, and `secrets` are the secrets that the handshake used."""
+    node number from the handshake, and `bundle` is the credential that the handshake used."""
 
     __slots__ = (
         "__weakref__",
@@ -49,34 +50,34 @@ class Connection:
         "_env",
         "bytes_received",
         "node_id",
-        "secrets",
+        "bundle",
+        "_tls",
         "capabilities",
     )
 
-    def __init__(self, env: ClientEnvironment, name: str, connected: Socket) -> None:
+    def __init__(self, env: ClientEnvironment, name: str, connected: Socket, bundle: Bundle) -> None:
         self.bytes_received = 0
         self.node_id = 0
-        self.secrets = b""
+        self.bundle = bundle
         self.capabilities: Capabilities | None = None
         self._env = env
         self._name = name
         self._socket = connected
+        self._tls = TlsSession(bundle.dialling)
         self._decoder = FrameDecoder(MAX_HANDSHAKE_BYTES)
         self._bodies: deque[bytes] = deque()  # complete messages that `receive` has not returned yet
 
     @classmethod
-    async def open(
-        cls, env: ClientEnvironment, address: Address, secrets: bytes, seconds: float, role: str = CLIENT
-    ) -> Connection:
+    async def open(cls, env: ClientEnvironment, address: Address, bundle: Bundle, seconds: float) -> Connection:
         """Connects and authenticates within `seconds`. Raises Unreachable or AuthenticationFailed."""
         deadline, name = Deadline(env, seconds), "{}:{}".format(*address)
         try:
             connected = await env.dial(address, seconds)
         except OSError as error:
             raise Unreachable(f"{name} cannot be reached: {error}") from error
-        connection = cls(env, name, connected)
+        connection = cls(env, name, connected, bundle)
         try:
-            await connection._run_handshake(secrets, role, deadline)
+            await connection._run_handshake(deadline)
         except OSError as error:
             connection.close()
             raise Unreachable(f"{name} did not finish the handshake: {error}") from error
@@ -88,7 +89,7 @@ class Connection:
     async def send(self, body: bytes, seconds: float) -> None:
         """Sends one frame. Raises ConnectionError if the socket did not accept all of it."""
         try:
-            await self._socket.send(encode_frame(body), seconds)
+            await self._socket.send(self._tls.encrypt(encode_frame(body)), seconds)
         except OSError as error:
             raise self._fail(str(error)) from error
 
@@ -97,14 +98,15 @@ class Connection:
         caller need not be woken before `min_bytes` bytes have arrived or the time is up."""
         if not self._bodies:
             deadline = Deadline(self._env, seconds)
-            self._feed(await self._receive_chunk(seconds, 1 if self._decoder.has_partial_frame else min_bytes))
+            wanted = 1 if min_bytes == 1 or self._is_within_message() else min_bytes + RECORD_OVERHEAD_BYTES
+            self._feed(await self._receive_chunk(seconds, wanted))
             while not self._bodies:
                 self._feed(await self._receive_chunk(deadline.left()))
         return self._bodies.popleft()
 
     def is_idle(self) -> bool:
         """Returns whether the connection seems reusable: no data, end of stream or reset has arrived."""
-        return not self._bodies and not self._decoder.has_partial_frame and self._socket.is_idle()
+        return not self._bodies and not self._is_within_message() and self._socket.is_idle()
 
     def close(self) -> None:
         """Closes the socket. A second call does nothing."""
@@ -114,23 +116,25 @@ class Connection:
         """Drops the connection without notifying the node."""
         self._socket.abandon()
 
-    async def _run_handshake(self, secrets: bytes, role: str, deadline: Deadline) -> None:
-        local_info = PeerInfo(WIRE_VERSION, role, 0, b"", b"", os.urandom(NONCE_BYTES))
-        handshake = Handshake(secrets, local_info, is_dialler=True)
-        outgoing = handshake.begin()
-        while not handshake.is_done:
-            for body in outgoing:
-                await self.send(body, deadline.left())
-            try:
-                outgoing = handshake.receive(await self.receive(deadline.left()))
-            except FrameError as error:
-                raise self._fail(f"it does not speak this protocol: {error}") from error
-            except AuthenticationFailed as error:
-                raise AuthenticationFailed(f"{self._name}: {error}") from error
+    async def _run_handshake(self, deadline: Deadline) -> None:
+        try:
+            self._feed(b"")
+            while not self._tls.is_established:
+                if output := self._tls.output():
+                    await self._socket.send(output, deadline.left())
+                self._feed(await self._receive_chunk(deadline.left()))
+            peer_certificate(self._tls, is_dialler=True)
+            await self._socket.send(self._tls.output(), deadline.left())
+            node = read_introduction(await self.receive(deadline.left()))
+        except FrameError as error:
+            raise self._fail(f"it does not speak this protocol: {error}") from error
+        except AuthenticationFailed as error:
+            raise AuthenticationFailed(f"{self._name}: {error}") from error
         self._decoder.limit = MAX_NODE_BYTES
-        self.node_id = handshake.peer.node if handshake.peer else 0
-        self.capabilities = handshake.peer.capabilities if handshake.peer else None
-        self.secrets = secrets
+        self.node_id, self.capabilities = node.node, node.capabilities
+
+    def _is_within_message(self) -> bool:
+        return self._decoder.has_partial_frame or self._tls.has_partial_record
 
     async def _receive_chunk(self, seconds: float, min_bytes: int = 1) -> bytes:
         try:
@@ -148,12 +152,15 @@ class Connection:
 
     def _feed(self, chunk: bytes) -> None:
         try:
-            self._bodies.extend(self._decoder.feed(chunk))
+            self._bodies.extend(self._decoder.feed(self._tls.decrypt(chunk)))
+        except ssl.SSLError as error:
+            failure = explain(error, is_dialler=True)  # after the handshake, a request may have been sent
+            raise (self._fail(str(failure)) if self.node_id else failure) from error
         except FrameError as error:
             raise self._fail(str(error)) from error
 
     def _on_eof(self) -> ConnectionError:
-        if self._decoder.has_partial_frame:
+        if self._is_within_message():
             return self._fail("closed by the other end within a message")
         self.close()
         return EndOfStream(f"the connection to {self._name} is lost: closed by the other end")

@@ -2,7 +2,7 @@
 
 A call that is sent over a dead connection has an unknown outcome, so the pool checks a connection before it lends it.
 It discards the connection if the node has closed it, or if the credential file has changed since the handshake (nodes
-will stop accepting the old secret). If it was idle for PROBE_AFTER_S or its node is suspect, the pool first asks for
+may stop accepting the old one). If it was idle for PROBE_AFTER_S or its node is suspect, the pool first asks for
 the node's status, which finds a frozen node before that node receives a call that it could run later.
 
 A connection that was idle for `idle_s` is closed when another one to its node is returned. A forked child closes its
@@ -34,7 +34,6 @@ from txstore.protocol.capabilities import is_supported
 from txstore.protocol.credentials import Credential
 from txstore.protocol.frames import FrameError
 from txstore.protocol.messages import ErrorResponse, ExecuteResponse, FromClient, StatusRequest, StatusResponse
-from txstore.protocol.priority import PrioritySigner
 
 PROBE_AFTER_S = 0.5
 
@@ -161,10 +160,6 @@ class ConnectionPool:
         self._idle: list[deque[tuple[float, Connection]]] = [deque() for _ in range(count)]
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
 
-    @property
-    def signer(self) -> PrioritySigner:
-        return PrioritySigner(self._credential.read())
-
     def candidates(self, node_id: int = 0) -> Candidates:
         """Returns the nodes for one call to try, beginning with node `node_id` if its address is known."""
         return self._balancer.candidates(self._node_of.get(node_id, ANY))
@@ -258,7 +253,7 @@ class ConnectionPool:
             idle = self._idle[node].pop() if self._idle[node] else None
         if idle is not None:
             since, connection = idle
-            if connection.secrets != self._credential.read():
+            if connection.bundle is not self._credential():
                 connection.close()
             elif not connection.is_idle():
                 connection.close()
@@ -270,8 +265,7 @@ class ConnectionPool:
     async def _dial(self, node: int, deadline: Deadline) -> Connection:
         address, seconds = self._addresses[node], self._seconds(deadline)
         try:
-            secrets, role = self._credential.read(), self._credential.role
-            connection = await Connection.open(self.env, address, secrets, seconds, role)
+            connection = await Connection.open(self.env, address, self._credential(), seconds)
         except (OSError, FrameError) as error:
             self._balancer.suspect(node)
             raise NodeDown("{}:{}: {}".format(*address, error)) from error
@@ -357,13 +351,6 @@ class UserChannel:
         self.env = pool.env
         self._pool = pool
         self.user = user
-
-    def priority_of(self, id: str) -> str:
-        """Returns the priority that retries inherit from this attempt, or "" if a faulty node sent an invalid id."""
-        try:
-            return self._pool.signer.to_text(ids.priority_of(ids.from_text(id)))
-        except ValueError:
-            return ""
 
     def candidates(self, node_id: int = 0) -> Candidates:
         return self._pool.candidates(node_id)

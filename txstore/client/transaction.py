@@ -197,6 +197,7 @@ class AsyncTransaction:
         self.timeout: float | None = None
         self._default_left = left
         self._priority = priority
+        self.retry_priority = ""  # the priority that a retry inherits, once this has begun
         self.fence = fence
         self.commit_lock_timeout_ms = 0  # see TxnRequest
         self.held_locks: list[str] = []  # see TxnRequest
@@ -238,6 +239,7 @@ class AsyncTransaction:
             seconds,
         )
         self.info, self.id = response.info, response.info.id
+        self.retry_priority = response.priority
         self._txn_channel = TxnChannel(self._channel, self.id, is_numbered=True)
         return response.info
 
@@ -380,7 +382,7 @@ async def run_with_retries(
             if priority and not txn.id and isinstance(error, BadRequest):
                 priority = ""  # the nodes no longer accept a priority this old
                 continue
-            priority = priority or str(error.info.detail.get("age", "")) or channel.priority_of(txn.id)
+            priority = priority or str(error.info.detail.get("age", "")) or txn.retry_priority
             is_lost = error.info.sqlstate == NOT_OPEN and error.info.outcome == DID_NOT_HAPPEN
             left = deadline.left() - MIN_ATTEMPT_S  # the timeout of a shorter attempt would hide this error
             if not (is_lost or may_retry(error, left)) or not await backoff.pause(left):

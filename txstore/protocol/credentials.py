@@ -1,89 +1,142 @@
-"""Reads a cluster's credentials. Each role has its own secret, in its own file.
+"""Reads credentials (docs/how-to/certificates.md).
 
-A file has one secret per line: the current one, and below it the previous one while that is still accepted. The files
-are checked at each handshake, so a change takes effect without a restart.
+A credential is a PEM bundle: a private key, its certificate, and the certificates of the authorities that it trusts.
+The certificate's subject names the role in an organizational unit (OU). A file is checked at each use, so a renewal
+takes effect without a restart.
 
-A dialler proves all its lines, and one line in common is enough (`handshake.py`). So a new secret may reach the
-machines in any order, and each machine stops accepting the old one when its line is removed.
-
-*Invariants*: no secret serves two roles. If a file becomes unusable, its previous contents stay in force.
+*Invariants*: only the authorities in the bundle are trusted, and not those above them. If a file becomes unusable, its
+previous contents stay in force. No error quotes a credential.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+import re
+import ssl
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import combinations
 from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from txstore.errors import AuthenticationFailed
+from txstore.protocol.tls import fork_lock
 
 NODE, CLIENT, OPERATOR = "node", "client", "operator"
+ROLES = (NODE, CLIENT, OPERATOR)
 # The clients' file was once the only one, and has kept its name.
 FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
-MIN_SECRET_BYTES = 16
+PEM_BEGIN = b"-----BEGIN "
 
-Secrets = Mapping[str, bytes]  # role -> the contents of its file
+_KEY = re.compile(rb"-----BEGIN (?:EC |RSA )?PRIVATE KEY-----[^-]+-----END [A-Z ]+-----")
+_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+
+T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class Credential:
-    """Holds a client's role, and a function that returns its current secrets."""
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """Describes the verified certificate of the other end. `expires_at` is in seconds since 1970."""
 
     role: str
-    read: Callable[[], bytes]
+    name: str = ""
+    serial: int = 0
+    expires_at: float = 0.0
+    issuer: object = None
 
     @classmethod
-    def load(cls, role: str, secret: bytes | str | Path) -> Credential:
-        """Takes a secret, or a file that is reread when it changes. Raises ValueError or OSError if it is unusable."""
-        if isinstance(secret, Path):
-            return cls(role, SecretFile(secret).read)
-        text = secret.encode() if isinstance(secret, str) else secret
-        if not parse_secrets(text):
-            raise ValueError("a secret must not be empty")
-        return cls(role, lambda: text)
+    def parse(cls, fields: dict[str, Any]) -> Certificate:
+        """Takes the result of `getpeercert`. Raises AuthenticationFailed unless it names exactly one role."""
+        subject = [pair for part in fields["subject"] for pair in part]
+        units = {value for key, value in subject if key == "organizationalUnitName"}
+        roles = units.intersection(ROLES)
+        if len(roles) != 1:
+            raise AuthenticationFailed(f"the certificate must name one of these roles as its OU: {', '.join(ROLES)}")
+        return cls(
+            role=roles.pop(),
+            name=dict(subject).get("commonName", ""),
+            serial=int(fields["serialNumber"], 16),
+            expires_at=ssl.cert_time_to_seconds(fields["notAfter"]),
+            issuer=fields["issuer"],
+        )
 
 
-def parse_secrets(text: bytes) -> list[bytes]:
-    """Returns the secrets in a file's contents, the current one first."""
-    return [line.strip() for line in text.splitlines() if line.strip()]
+class Bundle:
+    """Holds one version of a credential as TLS contexts. The constructor raises ValueError if it is unusable."""
 
-
-class SecretFile:
-    """Follows a file of secrets. The constructor raises ValueError or OSError if the file is unusable."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._last_stat = self._stat()
-        self._text = self._load()
-
-    def read(self) -> bytes:
-        """Returns the file's latest usable contents."""
+    def __init__(self, text: bytes) -> None:
+        keys, certificates = _KEY.findall(text), _CERTIFICATE.findall(text)
+        if len(keys) != 1 or len(certificates) < 2:
+            raise ValueError(
+                "a credential is a PEM file, or its text, with an unencrypted key, its certificate and the authority's "
+                "certificate; the plain secrets of txstore 0.3 no longer work"
+            )
+        self._own = keys[0] + b"\n" + certificates[0]
+        self._trusted = b"\n".join(certificates[1:]).decode("ascii")
         try:
-            if (stat := self._stat()) != self._last_stat:
-                self._text, self._last_stat = self._load(), stat
+            self.dialling = self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+            self.accepting = self._context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        except ssl.SSLError as error:
+            raise ValueError(f"the credential is damaged, or its key does not fit its certificate: {error}") from error
+        self.accepting.num_tickets = 0  # a resumed session would skip the check of the certificate
+        self.authorities: list[object] = [each["subject"] for each in self.dialling.get_ca_certs()]
+
+    def _context(self, context: ssl.SSLContext) -> ssl.SSLContext:
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.check_hostname = False  # the role identifies a node, at any address
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        with fork_lock, _as_file(self._own) as path:
+            context.load_verify_locations(cadata=self._trusted)
+            context.load_cert_chain(path)
+        return context
+
+
+@contextmanager
+def _as_file(data: bytes) -> Iterator[str]:
+    """`ssl` reads a key only from a file. On Linux, this one is never on a disk."""
+    in_memory = hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd")
+    with open(os.memfd_create("credential"), "wb") if in_memory else tempfile.NamedTemporaryFile() as file:
+        file.write(data)
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}" if in_memory else file.name
+
+
+class Reloading(Generic[T]):
+    """Calls `load` again when one of the files has changed. The constructor raises its ValueError or OSError."""
+
+    def __init__(self, load: Callable[[], T], *paths: Path | str) -> None:
+        self._load = load
+        self._paths = [os.path.abspath(path) for path in paths]
+        self._latest = (self._stat(), load())
+
+    def read(self) -> T:
+        """Returns the latest usable version."""
+        try:
+            if (stat := self._stat()) != self._latest[0]:
+                with fork_lock:  # one thread loads for all
+                    if stat != self._latest[0]:
+                        self._latest = (stat, self._load())
         except (OSError, ValueError):  # it is being replaced, perhaps by hand
             pass
-        return self._text
+        return self._latest[1]
 
-    def _stat(self) -> tuple[int, int, int]:
-        found = os.stat(self._path)
-        return found.st_ino, found.st_mtime_ns, found.st_size
-
-    def _load(self) -> bytes:
-        text = self._path.read_bytes().strip()
-        if min(map(len, parse_secrets(text)), default=0) < MIN_SECRET_BYTES:
-            raise ValueError(f"{self._path}: a secret must have at least {MIN_SECRET_BYTES} bytes")
-        return text
+    def _stat(self) -> list[tuple[int, int, int]]:
+        return [(found.st_ino, found.st_mtime_ns, found.st_size) for found in map(os.stat, self._paths)]
 
 
-class NodeCredentials:
-    """Follows the files of all roles, for a node. The constructor raises ValueError or OSError if one is unusable."""
+Credential = Callable[[], Bundle]
+"""Returns the current version of a credential."""
 
-    def __init__(self, folder: Path) -> None:
-        self._files = {role: SecretFile(folder / name) for role, name in FILES.items()}
-        for one, other in combinations(self._files, 2):
-            if set(parse_secrets(self._files[one].read())) & set(parse_secrets(self._files[other].read())):
-                raise ValueError(f"{folder}: {FILES[one]} and {FILES[other]} have a secret in common")
 
-    def read(self) -> Secrets:
-        return {role: file.read() for role, file in self._files.items()}
+def load_credential(secret: bytes | str | Path) -> Credential:
+    """Takes a bundle, or the path of a file that is reread when it changes. Raises ValueError or OSError."""
+    if isinstance(secret, Path) or (isinstance(secret, str) and os.path.isfile(secret)):
+        path = Path(secret).absolute()
+        try:
+            return Reloading(lambda: Bundle(path.read_bytes()), path).read
+        except ValueError as error:
+            raise ValueError(f"{path}: {error}") from error
+    bundle = Bundle(secret.encode() if isinstance(secret, str) else secret)
+    return lambda: bundle

@@ -6,7 +6,7 @@ A `FrameDecoder` takes pieces of any size and returns whole bodies. It refuses a
 body, so an untrusted client cannot make it use much memory.
 
 *Invariants*: each body is returned once, in order. It holds at most one frame of `limit` bytes and the last piece.
-*Left out*: the contents of a body (`codec.py`), and authentication (`handshake.py`, which also checks WIRE_VERSION).
+*Left out*: the contents of a body (`codec.py`), encryption (`tls.py`), and the check of WIRE_VERSION (`handshake.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from txstore.errors import BadRequest
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-WIRE_VERSION = 5  # the version of frames, handshake and messages; peers and clients with another one are refused
+WIRE_VERSION = 6  # the version of frames, handshake and messages; peers and clients with another one are refused
 
 LENGTH_BYTES = 4
 MAX_HANDSHAKE_BYTES = 1 << 10

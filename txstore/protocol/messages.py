@@ -71,6 +71,7 @@ class BeginRequest(_BeginOptions, array_like=True, tag=9):
 class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     request_id: int
     info: requests.OpenTxnInfo
+    priority: str = ""  # for a retry, in case the transaction ends without an error that carries it
 
 
 RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT = range(6)

@@ -52,7 +52,7 @@ def operator_client() -> Cluster:
     data_dir = settings.DATA_DIR
     try:
         addresses = ",".join(data_dir.node_addresses())
-        return Cluster.connect(addresses, secret=data_dir.operator_secret_file, is_operator=True)
+        return Cluster.connect(addresses, secret=data_dir.operator_secret_file)
     except (DataDirError, OSError, ValueError) as error:
         raise Unavailable(f"this program cannot connect as an operator, so nothing was done: {error}") from error
 

@@ -122,11 +122,12 @@ def test_the_worker_can_act_as_an_operator_and_the_web_server_cannot(services):
 
 def test_a_credential_is_replaced_in_the_containers_while_they_run(services):
     folder = services.directory / "secrets"
-    for action in ("rotate", "end"):
-        subprocess.run(["sh", compose_file.FOLDER / "secrets.sh", action, "cluster-secret", folder], check=True)
-        wait_ready(services)
-        with cluster_of(services, "n1", "n2", "n3") as cluster:
-            cluster.status()
+    former = (folder / "cluster-secret").read_text()
+    subprocess.run(["sh", compose_file.FOLDER / "secrets.sh", "renew", folder], check=True)
+    assert (folder / "cluster-secret").read_text() != former
+    wait_ready(services)
+    with cluster_of(services, "n1", "n2", "n3") as cluster:
+        cluster.status()
 
 
 @pytest.mark.long

@@ -31,7 +31,7 @@ SHADOWING_MODULES = ("nodes.py", "txstore.py", "monitoring.py", "redis.py")
 SETTINGS = """
 INSTALLED_APPS += ["txstore"]
 TXSTORE_NODES_AT = "{nodes}"
-TXSTORE_SECRET = "{secret}"
+TXSTORE_SECRET = {secret!r}
 """
 
 # The other project has its own module with the same name as one of the server's apps.

@@ -28,12 +28,10 @@ from tests.support.clocks import ClockedCluster
 from tests.support.cluster import NotReady, keep_on_failure
 from tests.support.small_disk import filled, mounted
 from txstore.errors import StoreError
-from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
 from txstore.server.config.data_dir import DataDir
 
 FAULT_S = 6.0
 MAX_RECOVERY_S = 60.0  # a slower recovery is a violation
-OVERLAP_S = 4
 DISK = "1500m"
 CONSTANTS = {"segment_bytes": 1_000_000, "compact_bytes": 1_000_000}
 PAGE_BYTES = 4_096
@@ -103,8 +101,7 @@ class ChaosTest(BankTest):
         return nodes
 
     def rotate_credentials(self, _: int) -> list[int]:
-        commands = [self.cluster.rotate(role, OVERLAP_S) for role in (NODE, CLIENT, OPERATOR)]
-        assert [command.wait(60) for command in commands] == [0, 0, 0]
+        self.cluster.manage("renew-certificates")
         return self.cluster.node_ids
 
     def partition(self, node: int) -> list[int]:

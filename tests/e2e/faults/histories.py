@@ -25,6 +25,7 @@ from monitoring.selfcheck.run import SelfCheckOptions, WorkloadResult, run
 from tests.e2e.faults.proxy import NO_FAULTS, MessageFaults, Proxies
 from tests.support.clocks import faketime_path
 from tests.support.cluster import HOST, LocalCluster, free_ports
+from txstore.protocol.credentials import load_credential
 
 LOSSY = MessageFaults(dropped=0.05)
 SLOW = MessageFaults(delayed=0.3, delay_s=0.3)
@@ -48,7 +49,7 @@ class FaultyCluster(LocalCluster):
             config.write_text(
                 config.read_text().replace(f'listen = "{HOST}:{proxy_ports[node]}"', f'listen = "{HOST}:{port}"')
             )
-        self.proxies = Proxies(proxy_ports, node_ports)
+        self.proxies = Proxies(proxy_ports, node_ports, load_credential(self.directory / "node-secret")())
 
     def wrapper_of(self, node: int) -> Sequence[str]:
         """`env` execs the node, so the pid stays the same."""

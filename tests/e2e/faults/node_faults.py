@@ -22,6 +22,7 @@ from tests.support.cluster import LocalCluster
 from txstore.client.connection import Connection
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import StoreError
+from txstore.protocol.credentials import load_credential
 from txstore.protocol.messages import ExecuteRequest, ExecuteResponse, ToClient
 from txstore.protocol.requests import Reply
 
@@ -109,7 +110,9 @@ class ReadOnResume:
         host, _, port = cluster.addresses[node].rpartition(":")
         self.node, self.shared = node, shared
         self.freshness = StaleReadCheck(cluster.shards, shared)
-        self.connection = run(Connection.open(BlockingEnvironment(), (host, int(port)), cluster.secret, 2.0))
+        self.connection = run(
+            Connection.open(BlockingEnvironment(), (host, int(port)), load_credential(cluster.secret)(), 2.0)
+        )
 
     def send(self) -> None:
         """Sends the read, and checks the reply in a thread. An error or silence is fine, because it is not stale."""

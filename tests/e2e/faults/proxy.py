@@ -2,7 +2,7 @@
 
 Later messages overtake delayed ones. Nodes connect to each other's proxies, and clients connect directly. The handshake
 and the return direction pass unchanged, because a node sends its messages only over connections that it opened
-(nodes/network/transport.py).
+(nodes/network/transport.py). To see the messages, a proxy ends TLS with a node's credential.
 """
 
 from __future__ import annotations
@@ -10,19 +10,16 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Any
-
-import msgspec
 
 from tests.support.cluster import HOST
-from txstore.protocol.credentials import NODE
+from txstore.protocol.credentials import Bundle
 from txstore.protocol.frames import LENGTH_BYTES
+from txstore.protocol.handshake import read_introduction
 
-HANDSHAKE_FRAMES = 3
 REPEATED_WITHIN_S = 0.2
 
 
@@ -43,11 +40,12 @@ class Proxies:
     """Runs all proxies on one event loop in a thread. `message_faults` and `isolated` may change any time. `isolated`
     names a node that can neither send to the others nor receive from them."""
 
-    def __init__(self, proxy_ports: Mapping[int, int], node_ports: Mapping[int, int]) -> None:
+    def __init__(self, proxy_ports: Mapping[int, int], node_ports: Mapping[int, int], bundle: Bundle) -> None:
         """`proxy_ports` has the port of each node's proxy, and `node_ports` the node's own port."""
         self.message_faults, self.isolated = NO_FAULTS, 0
         self.counts: Counter[str] = Counter()
         self._ports = {node: (proxy_ports[node], node_ports[node]) for node in proxy_ports}
+        self._bundle = bundle
         self._rng = Random(0)
         self._loop = asyncio.new_event_loop()
         self._ready, self._stopping = threading.Event(), asyncio.Event()
@@ -67,7 +65,9 @@ class Proxies:
 
     async def _serve(self) -> None:
         servers = [
-            await asyncio.start_server(lambda *streams, node=node: self._relay(*streams, node), HOST, port)
+            await asyncio.start_server(
+                lambda *streams, node=node: self._relay(*streams, node), HOST, port, ssl=self._bundle.accepting
+            )
             for node, (port, _) in self._ports.items()
         ]
         self._ready.set()
@@ -81,7 +81,7 @@ class Proxies:
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, node: int) -> None:
         try:
-            responses, upstream = await asyncio.open_connection(HOST, self._ports[node][1])
+            responses, upstream = await asyncio.open_connection(HOST, self._ports[node][1], ssl=self._bundle.dialling)
         except OSError:  # the node is down, so its proxy must look down too
             writer.close()
             return
@@ -100,14 +100,14 @@ class Proxies:
 
     async def _relay_frames(self, reader: asyncio.StreamReader, upstream: asyncio.StreamWriter, node: int) -> None:
         """Forwards one message at a time until the connection ends."""
-        handshake: list[Any] = []
+        dialler = 0
         while True:
             header = await reader.readexactly(LENGTH_BYTES)
             frame = header + await reader.readexactly(int.from_bytes(header, "big"))
-            if len(handshake) < HANDSHAKE_FRAMES:
-                handshake.append(msgspec.msgpack.decode(frame[LENGTH_BYTES:]))
+            if not dialler:
+                dialler = read_introduction(frame[LENGTH_BYTES:]).node
                 upstream.write(frame)
-            elif self.isolated and self.isolated in (node, _dialler(handshake)):
+            elif self.isolated and self.isolated in (node, dialler):
                 self.counts["cut off"] += 1
             else:
                 self._forward(frame, upstream)
@@ -130,12 +130,6 @@ class Proxies:
 
     def _send_later(self, delay_s: float, frame: bytes, upstream: asyncio.StreamWriter) -> None:
         self._loop.call_later(delay_s, lambda: None if upstream.is_closing() else upstream.write(frame))
-
-
-def _dialler(handshake: Sequence[Any]) -> int:
-    """Returns the node that sent this handshake (greeting, proof, introduction), or 0 if it is not a node."""
-    (_, role, _), _, introduction = handshake
-    return int(msgspec.msgpack.decode(introduction[1])[1]) if role == NODE else 0
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -12,6 +12,7 @@ from nodes.core.raft.messages import RequestVote
 from nodes.messages import peer_codec
 from tests.runtime.harness import refusal
 from tests.support import bank
+from tests.support.certificates import forged
 from tests.support.cluster import LocalCluster
 from tests.support.timeouts import load_pause_s
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -39,18 +40,12 @@ def log_of(cluster: LocalCluster, node: int) -> str:
     return (cluster.data_dir(node) / "log").read_text()
 
 
-@pytest.mark.parametrize(
-    ("wants", "has"), [(wants, has) for wants in ROLES for has in (*ROLES, "unknown") if wants != has]
-)
-def test_no_credential_works_for_another_role(local_cluster: LocalCluster, wants: str, has: str) -> None:
-    """With a single shared secret, any client could pose as n3 and manipulate elections."""
-    text = b"a guess of 16 bytes" if has == "unknown" else secret(local_cluster, has)
+@pytest.mark.parametrize("role", ROLES)
+def test_only_a_node_of_this_authority_can_pose_as_a_node(local_cluster: LocalCluster, role: str) -> None:
+    text = forged(NODE, DataDir(local_cluster.directory).authority()) if role == NODE else secret(local_cluster, role)
     vote = peer_codec.encode([(group_code("s1"), RequestVote(TERM, 1 << 40, 1 << 40, True))])
-    number, port = 3 if wants == NODE else 0, int(local_cluster.addresses[1].rpartition(":")[2])
-    message = asyncio.run(refusal(port, number, vote, role=wants, secret=text, cluster=b""))
-    expected = "no credential of this cluster" if has == "unknown" else f"the credential of {has}s, not of {wants}s"
-    assert expected in message
-    assert expected in log_of(local_cluster, 1)
+    asyncio.run(refusal(int(local_cluster.addresses[1].rpartition(":")[2]), 3, vote, secret=text, cluster=b""))
+    assert ("is not trusted" if role == NODE else f"connection with {role} ") in log_of(local_cluster, 1)
     assert max(group["epoch"] for group in local_cluster.status()["groups"]) < TERM
 
 
@@ -114,20 +109,8 @@ def is_refused(client: Cluster) -> bool:
 
 
 def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_cluster: LocalCluster) -> None:
-    former = {role: secret(local_cluster, role) for role in ROLES}
-    with Cluster.connect(",".join(local_cluster.addresses.values()), secret=former[CLIENT]) as outdated:
-        assert not is_refused(outdated)
-        with WriteLoad(local_cluster) as load:
-            rotations = [local_cluster.rotate(role, overlap_s=8) for role in ROLES]
-            assert [each.wait(TIMEOUT_S) for each in rotations] == [0, 0, 0]
-            eventually(lambda: load.done > 100)
-        assert load.failures == []
-        eventually(lambda: is_refused(outdated))  # it stays connected until the nodes reread the file
-    for role in ROLES:
-        number, port = 3 if role == NODE else 0, int(local_cluster.addresses[1].rpartition(":")[2])
-        message = asyncio.run(refusal(port, number, role=role, secret=former[role], cluster=b""))
-        assert "no credential of this cluster" in message
-    secrets = [*former.values(), *(secret(local_cluster, role) for role in ROLES)]
-    logs = "".join(log_of(local_cluster, node) for node in local_cluster.node_ids)
-    assert not [text for text in secrets if text.decode() in logs]
-    local_cluster.secret = secret(local_cluster, CLIENT)
+    before = log_of(local_cluster, 1).count("connected to")
+    with WriteLoad(local_cluster) as load:
+        local_cluster.manage("renew-certificates")
+        eventually(lambda: log_of(local_cluster, 1).count("connected to") >= before + 2 and load.done > 100)
+    assert load.failures == []

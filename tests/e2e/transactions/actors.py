@@ -29,8 +29,6 @@ from txstore.errors import (
     TransactionAborted,
     Unavailable,
 )
-from txstore.protocol import ids
-from txstore.protocol.priority import PrioritySigner
 from txstore.protocol.requests import COMMITTED
 
 REQUEST_TIMEOUT_MS = 30_000
@@ -171,12 +169,13 @@ class ScheduleResult(NamedTuple):
     failure: dict[str, StoreError]
 
 
-def priorities(observer: Cluster, secret: bytes, count: int) -> list[str]:
+def priorities(observer: Cluster, count: int) -> list[str]:
     """Returns priorities of the user admin, oldest first, in the form in which errors carry them."""
     admin, found = observer.on_behalf_of(ADMIN), []
     for _ in range(count):
         txn = admin.transaction()
-        found.append(PrioritySigner(secret).to_text(ids.priority_of(ids.from_text(txn.begin().id))))
+        txn.begin()
+        found.append(txn._inner.retry_priority)
         txn.rollback()
     return found
 
@@ -187,12 +186,11 @@ def run_schedule(
     priority_order: Sequence[str],
     session: Callable[[str], Session],
     observer: Cluster,
-    secret: bytes,
 ) -> ScheduleResult:
     """Runs the schedule on the rows that `setup` creates. The first session in `priority_order` is the oldest."""
     deletes = [f"delete from {name}" for name in schedule.tables.names]
     observer.execute_many([(sql, []) for sql in (*deletes, *setup)], timeout=TIMEOUT_S)
-    priority = dict(zip(priority_order, priorities(observer, secret, len(priority_order)), strict=True))
+    priority = dict(zip(priority_order, priorities(observer, len(priority_order)), strict=True))
     actors = {name: Actor(session(name), observer) for name in schedule.sessions}
     futures: dict[int, Future[StepResult | None]] = {}
     blocked: list[int] = []

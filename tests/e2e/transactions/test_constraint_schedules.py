@@ -79,12 +79,12 @@ def clients(local_cluster: LocalCluster) -> Iterator[dict[str, Cluster]]:
 
 @pytest.mark.parametrize("name", sampled(SCHEDULES, 5))
 def test_a_schedule_is_serial(local_cluster: LocalCluster, clients: dict[str, Cluster], name: str) -> None:
-    schedule, secret = SCHEDULES[name], local_cluster.secret
+    schedule = SCHEDULES[name]
     committed = set()
     for priority_order in permutations(schedule.sessions):
         for _ in range(TRIES):
             result = run_schedule(
-                schedule, ROWS, priority_order, lambda session: SavepointSession(clients[session]), clients[""], secret
+                schedule, ROWS, priority_order, lambda session: SavepointSession(clients[session]), clients[""]
             )
             assert find_violation(result.run) == "", transcript(result)
             committed.update(result.run.committed)

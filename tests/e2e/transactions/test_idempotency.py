@@ -25,6 +25,7 @@ from txstore.client.threads import BlockingEnvironment, run
 from txstore.errors import UNKNOWN, ConstraintViolation, KeyReused, NotFound, StoreError, TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
+from txstore.protocol.credentials import load_credential
 from txstore.protocol.messages import (
     AttemptStarted,
     ErrorResponse,
@@ -220,7 +221,9 @@ class RawRequest:
 
     def __init__(self, cluster: LocalCluster, node: int, request: Request) -> None:
         host, _, port = cluster.addresses[node].rpartition(":")
-        self.connection = run(Connection.open(BlockingEnvironment(), (host, int(port)), cluster.secret, TIMEOUT_S))
+        self.connection = run(
+            Connection.open(BlockingEnvironment(), (host, int(port)), load_credential(cluster.secret)(), TIMEOUT_S)
+        )
         run(self.connection.send(requests.encode(ExecuteRequest(1, request, True)), TIMEOUT_S))
 
     def until(self, *kinds: type) -> ToClient:

@@ -84,9 +84,7 @@ def test_a_schedule_is_serial(testbed: ScheduleTestbed, api: str, name: str, pri
     schedule = SCHEDULES[name].with_keys(testbed.keys)
     setup = [with_keys(ROWS, testbed.keys)]
     for _ in range(TRIES):
-        result = run_schedule(
-            schedule, setup, priority_order, testbed.sessions[api], testbed.observer, testbed.cluster.secret
-        )
+        result = run_schedule(schedule, setup, priority_order, testbed.sessions[api], testbed.observer)
         assert find_violation(result.run) == "", transcript(result)
         if result.run.committed:
             return
@@ -98,9 +96,7 @@ def test_the_younger_session_waits_and_none_is_aborted(testbed: ScheduleTestbed,
     """With FOR UPDATE it already waits at its read."""
     schedule, setup = SCHEDULES[name].with_keys(testbed.keys), [with_keys(ROWS, testbed.keys)]
     for _ in range(TRIES):
-        result = run_schedule(
-            schedule, setup, ["T1", "T2"], testbed.sessions["REST"], testbed.observer, testbed.cluster.secret
-        )
+        result = run_schedule(schedule, setup, ["T1", "T2"], testbed.sessions["REST"], testbed.observer)
         assert find_violation(result.run) == "", transcript(result)
         if result.run.committed == ["T1", "T2"]:
             assert 3 in result.blocked, transcript(result)

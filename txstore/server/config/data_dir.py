@@ -4,13 +4,14 @@ This module does not import Django, so the settings, `up`, the worker and tests 
 separately (containers, services), the environment says where the secrets and the nodes are.
 
 *Invariants*: `home.toml` is written first, and txstore leaves a directory without it alone. A secret has mode 0600, and
-only a rotation replaces it. Every file is written atomically.
+only a rotation or a renewal replaces it. Every file is written atomically.
 *Left out*: the files below `nodes/nK/data/`, which belong to the node.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 import secrets
@@ -18,7 +19,10 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from txstore.server.config.authority import Authority
 
 FORMAT = 1
 MAX_NODE = 255
@@ -99,6 +103,9 @@ class DataDir:
         self.node_secret_file = folder / "node-secret"
         self.cluster_secret_file = folder / "cluster-secret"
         self.operator_secret_file = folder / "operator-secret"
+        self.authority_file = folder / "authority.pem"
+        self.ca_file = folder / "ca.crt"
+        self.server_certificate_file = folder / "server.pem"
         self.django_secret_file = folder / "django-secret-key"
         self.database_file = self.path / "django.sqlite3"
         self.broker = self.path / "broker"
@@ -169,9 +176,58 @@ class DataDir:
         return files.get(role, self.operator_secret_file)
 
     def _secret_files(self) -> tuple[Path, ...]:
-        """Lists all secrets. `create` adds those that an older data directory lacks."""
-        credentials = (self.node_secret_file, self.cluster_secret_file, self.operator_secret_file)
-        return (self.api_token_file, self.admin_password_file, self.django_secret_file, *credentials)
+        """Lists the random secrets. `create` adds those that an older data directory lacks."""
+        return (self.api_token_file, self.admin_password_file, self.django_secret_file)
+
+    def authority(self) -> Authority:
+        """Raises DataDirError if the authority's key is not here, or cannot be used."""
+        from txstore.server.config.authority import Authority  # this import is slow, and most programs do not need it
+
+        try:
+            return Authority(self.authority_file.read_text())
+        except FileNotFoundError as error:
+            advice = f"`{UP}` creates it, unless you issue the certificates yourself"
+            raise DataDirError(f"There is no authority at {self.authority_file}: {advice}.") from error
+        except (OSError, ValueError) as error:
+            raise DataDirError(f"{self.authority_file} cannot be used: {error}.") from error
+
+    def create_certificates(self) -> None:
+        """Creates the authority and the certificates, also in place of the plain secrets of txstore 0.3. Certificates
+        that are here without an authority come from the operator, and are left alone."""
+        from txstore.server.config.authority import Authority
+
+        if not self.authority_file.exists() and "-----BEGIN " not in _text_of(self.node_secret_file):
+            write_atomically(self.authority_file, Authority.generate().text)
+        self.renew_certificates()
+
+    def renew_certificates(self, force: bool = False) -> list[Path]:
+        """Issues the certificates that are missing or due, if the authority's key is here. With `force`, it issues all
+        or raises DataDirError. Returns the files that have changed."""
+        if not force and not self.authority_file.exists():
+            return []
+        self.authority()
+        with _locked(self.secrets):
+            changed = {file: text for file, text in self._certificate_texts(force).items() if text != _text_of(file)}
+            if changed:
+                self.require_owner()
+            for file, text in changed.items():
+                write_atomically(file, text)
+        return list(changed)
+
+    def require_owner(self) -> None:
+        """Raises DataDirError if the cluster's programs could not read a secret that this user writes."""
+        if self.node_secret_file.exists() and self.node_secret_file.stat().st_uid != os.geteuid():
+            raise DataDirError(f"{self.secrets} belongs to the user who runs the cluster: run this as that user.")
+
+    def _certificate_texts(self, force: bool) -> dict[Path, str]:
+        from txstore.server.config.authority import SERVER, Subject, to_text
+
+        authority, host = self.authority(), self.host()
+        names = [*((host.address, *host.names) if host else ()), "localhost", "127.0.0.1", "::1"]
+        subjects = {self.credential_file(role): Subject(role, names[0]) for role in ("node", "client", "operator")}
+        subjects[self.server_certificate_file] = Subject(SERVER, names[0], names)
+        bundles = {file: authority.refresh(each, "" if force else _text_of(file)) for file, each in subjects.items()}
+        return {self.ca_file: to_text(authority.certificates), **bundles}
 
     def api_token(self) -> str:
         return self.api_token_file.read_text().strip()
@@ -208,6 +264,7 @@ class DataDir:
         for file in self._secret_files():
             if not file.exists():
                 write_atomically(file, secrets.token_urlsafe(32))
+        self.create_certificates()
         for folder in (self.path / "logs", *(self.broker / name for name in BROKER_FOLDERS)):
             folder.mkdir(parents=True, exist_ok=True)
         self.record_removals()
@@ -356,6 +413,20 @@ def sync(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+@contextlib.contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _text_of(file: Path) -> str:
+    return file.read_text(errors="replace") if file.exists() else ""
 
 
 def _table(addresses: dict[int, str]) -> str:

@@ -99,14 +99,6 @@ def sql_port(environment: Mapping[str, str]) -> int:
     return int(text)
 
 
-def sql_certificate(environment: Mapping[str, str]) -> tuple[str, str] | None:
-    """Returns the files with the SQL server's certificate and its key, or None if the server offers no TLS."""
-    certificate, key = environment.get("TXSTORE_SQL_CERTIFICATE") or "", environment.get("TXSTORE_SQL_KEY") or ""
-    if bool(certificate) != bool(key):
-        raise ImproperlyConfigured("TXSTORE_SQL_CERTIFICATE and TXSTORE_SQL_KEY must be set together.")
-    return (certificate, key) if key else None
-
-
 def backups(environment: Mapping[str, str]) -> Path | None:
     """Returns the folder for scheduled backups, or None if there are none."""
     folder = environment.get("TXSTORE_BACKUPS")

@@ -9,6 +9,7 @@ it was created with. Every program listens on 127.0.0.1.
 import fcntl
 import os
 import socket
+import ssl
 import sys
 import time
 import tomllib
@@ -24,6 +25,7 @@ import msgspec
 
 from nodes.constants import Constants
 from txstore.server.config import environment as secret_files
+from txstore.server.config import tls
 from txstore.server.config.data_dir import MAX_NODE, DataDir, DataDirError, Topology, python_path_variables
 from txstore.server.config.environment import SQL_PORT
 from txstore.server.launcher.progress import ProgressDisplay
@@ -39,7 +41,7 @@ MAX_BACKOFF_S = 30.0
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its cluster, or is unknown to it
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
-CERTIFICATE_FILES = ("TXSTORE_SQL_CERTIFICATE", "TXSTORE_SQL_KEY")
+CERTIFICATE_FILES = (*tls.VARIABLES[tls.WEB], *tls.VARIABLES[tls.SQL])
 
 
 @dataclass(frozen=True)
@@ -239,8 +241,9 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
 def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the programs' environment: the caller's, plus this data directory and its port, with absolute paths."""
     files = {*(f"{name}_FILE" for name in secret_files.SECRET_VARIABLES), *CERTIFICATE_FILES} & inherited.keys()
+    scheme = "https" if data_dir.host() or tls.own_files(tls.WEB, inherited) else "http"
     return {
-        "TXSTORE_SERVERS": f"http://127.0.0.1:{options.web_port},postgresql://127.0.0.1:{options.sql_port}",
+        "TXSTORE_SERVERS": f"{scheme}://127.0.0.1:{options.web_port},postgresql://127.0.0.1:{options.sql_port}",
         **inherited,
         **{name: os.path.abspath(inherited[name]) for name in files if inherited[name]},
         **python_path_variables(inherited),
@@ -252,10 +255,11 @@ def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[st
     }
 
 
-def not_ready_reason(web_port: int, timeout_s: float) -> str:
+def not_ready_reason(web_port: int, timeout_s: float, context: ssl.SSLContext | None = None) -> str:
     """Asks `/readyz`, and returns why the cluster cannot serve yet, or "" if it can."""
+    url = f"{'https' if context else 'http'}://127.0.0.1:{web_port}/readyz"
     try:
-        with urlopen(f"http://127.0.0.1:{web_port}/readyz", timeout=timeout_s) as response:
+        with urlopen(url, timeout=timeout_s, context=context) as response:
             return "" if response.status == 200 else f"the web server answers {response.status}"
     except HTTPError as error:
         return _explain_readyz(error)

@@ -8,9 +8,10 @@ import sys
 
 import django
 import uvloop
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-from txstore.server.config import environment
+from txstore.server.config import environment, tls
 
 
 def main() -> None:
@@ -20,11 +21,10 @@ def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
     try:
         django.setup()
-        from txstore.server.pgwire.server import PgwireServer  # these imports need Django's apps to be loaded
-        from txstore.server.pgwire.wire.startup import TlsConfig
+        from txstore.server.pgwire.server import PgwireServer  # this import needs Django's apps to be loaded
 
-        files = environment.sql_certificate(os.environ)
-        uvloop.run(PgwireServer(files and TlsConfig(*files)).serve(address, environment.sql_port(os.environ)))
+        certificate = tls.server_certificate(tls.SQL, settings.DATA_DIR, os.environ)
+        uvloop.run(PgwireServer(certificate).serve(address, environment.sql_port(os.environ)))
     except (ImproperlyConfigured, OSError) as error:
         sys.exit(f"The SQL server cannot start: {error}")
 

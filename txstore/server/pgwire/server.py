@@ -19,6 +19,7 @@ from txstore.client.aio import AsyncCluster
 from txstore.errors import StoreError, Unavailable
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
+from txstore.server.config.tls import ServerCertificate
 from txstore.server.pgwire import users
 from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.handler import ProtocolHandler
@@ -27,7 +28,6 @@ from txstore.server.pgwire.session import SqlSession
 from txstore.server.pgwire.users import Account, UserState
 from txstore.server.pgwire.wire import messages, startup
 from txstore.server.pgwire.wire.channel import ClientDisconnected, FrontendChannel
-from txstore.server.pgwire.wire.startup import TlsConfig
 
 MAX_CONNECTIONS, MAX_UNAUTHENTICATED = 4_000, 256
 LOGIN_TIMEOUT_S = 10.0
@@ -42,8 +42,9 @@ log = logging.getLogger("txstore.pgwire")
 
 
 class PgwireServer:
-    def __init__(self, tls: TlsConfig | None) -> None:
-        self._tls = tls
+    def __init__(self, certificate: ServerCertificate | None) -> None:
+        self._certificate = certificate
+        self._requires_tls = settings.DATA_DIR.host() is not None
         self._tasks: dict[FrontendChannel, asyncio.Task[None]] = {}
         # The connections that have not logged in, and their addresses.
         self._unauthenticated: dict[FrontendChannel, str] = {}
@@ -117,12 +118,13 @@ class PgwireServer:
 
     async def _handle_startup(self, channel: FrontendChannel) -> None:
         async with asyncio.timeout(LOGIN_TIMEOUT_S):
-            parameters = await startup.negotiate(channel, self._tls)
+            tls = self._certificate and self._certificate.read()
+            parameters = await startup.negotiate(channel, tls, self._requires_tls)
             if isinstance(parameters, startup.CancelRequest):
                 if parameters.key in self._sessions:
                     self._sessions[parameters.key].cancel()
                 return
-            account = await startup.authenticate(channel, parameters, self._tls)
+            account = await startup.authenticate(channel, parameters, tls)
             await self._require_cluster()
         self._unauthenticated.pop(channel, None)
         await self._run_session(channel, self._admit(account), startup.startup_settings(parameters))

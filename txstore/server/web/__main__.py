@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 
+from txstore.server.config import tls
 from txstore.server.wsgi import application
 
 
@@ -16,7 +19,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m txstore.server.web", description="The web server of txstore.")
     parser.add_argument("--address", default="127.0.0.1", help="the address to listen on (default: %(default)s)")
     port = int(os.environ.get("TXSTORE_WEB_PORT") or 8000)
-    serve(application, parser.parse_args().address, port, settings.WEB_LIMITS)
+    try:
+        certificate = tls.server_certificate(tls.WEB, settings.DATA_DIR, os.environ)
+    except ImproperlyConfigured as error:
+        sys.exit(f"The web server cannot start: {error}")
+    serve(application, parser.parse_args().address, port, settings.WEB_LIMITS, certificate)
 
 
 if __name__ == "__main__":

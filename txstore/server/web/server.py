@@ -10,18 +10,26 @@ import uvicorn
 from monitoring.health import watchdog
 from txstore.server import tracing
 from txstore.server.config.environment import WebLimits
+from txstore.server.config.tls import ServerCertificate
 from txstore.server.databases import registry
 from txstore.server.launcher.supervisor import STOP_S
 from txstore.server.web import metrics
 from txstore.server.web.admission import PHASES, ConnectionLimiter
 from txstore.server.web.asgi import AsgiApplication, freeze_loaded_objects
 from txstore.server.web.connections import HttpConnection
+from txstore.server.web.https import TlsLayer
 
 RESERVED_DESCRIPTORS = 512
 """This many descriptors are reserved for connections to nodes and databases, and for static files."""
 
 
-def serve(application: Callable[..., Any], address: str, port: int, limits: WebLimits) -> None:
+def serve(
+    application: Callable[..., Any],
+    address: str,
+    port: int,
+    limits: WebLimits,
+    certificate: ServerCertificate | None = None,
+) -> None:
     """Serves until SIGINT or SIGTERM, and then gives running requests a few seconds to finish."""
     freeze_loaded_objects()
     connections = min(limits.connections, max(1, _descriptors() - RESERVED_DESCRIPTORS))
@@ -39,7 +47,7 @@ def serve(application: Callable[..., Any], address: str, port: int, limits: WebL
         AsgiApplication(application, limits),
         host=address,
         port=port,
-        http=cast(Any, partial(HttpConnection, limiter, limits)),
+        http=cast(Any, partial(_new_connection, limiter, limits, certificate)),
         timeout_keep_alive=limits.idle_s,
         timeout_graceful_shutdown=int(STOP_S) - 2,
         **options,
@@ -48,6 +56,13 @@ def serve(application: Callable[..., Any], address: str, port: int, limits: WebL
     watchdog.start()
     registry.start()
     WebServer(config, limiter).run()
+
+
+def _new_connection(
+    limiter: ConnectionLimiter, limits: WebLimits, certificate: ServerCertificate | None, **options: Any
+) -> HttpConnection | TlsLayer:
+    connection = HttpConnection(limiter, limits, **options)
+    return TlsLayer(certificate.read().context, connection) if certificate else connection
 
 
 class WebServer(uvicorn.Server):

@@ -1,7 +1,7 @@
 """Logs in to each server of TXSTORE_SERVERS and runs a query, for the health check `server_answers`.
 
 The probes are an ordinary user who may read, so the servers have no special way in. Its password and its token follow
-from the cluster secret, which allows more than that, and change with it.
+from Django's secret key, which all hosts share.
 
 *Invariant*: a server that hangs can hold each step of a probe only for TIMEOUT_S.
 """
@@ -12,6 +12,7 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from urllib.parse import urlsplit
 
 import psycopg
 from django.conf import settings
@@ -25,6 +26,7 @@ from knox.settings import CONSTANTS
 
 from monitoring.checks.rules import ProbeResult
 from txstore.http_client import post_json, shut_down_after
+from txstore.server.config import tls
 
 USER = "txstore-health-check"
 QUERY = "SELECT id FROM txstore_tables WHERE name = ''"
@@ -41,9 +43,7 @@ def probe_servers() -> list[ProbeResult]:
 
 def _credential() -> str:
     """Returns the text that is both the password and the token of USER, and creates these if they are missing."""
-    secret: str = salted_hmac(
-        "txstore.worker.probes", settings.DATA_DIR.cluster_secret(), algorithm="sha256"
-    ).hexdigest()
+    secret: str = salted_hmac("txstore.worker.probes", USER, algorithm="sha256").hexdigest()
     digest = hash_token(secret)
     if not AuthToken.objects.filter(digest=digest).exists():
         password = make_password(secret)  # this is slow, so it comes before the locks
@@ -67,12 +67,21 @@ def _probe(server: str, secret: str) -> ProbeResult:
 
 def _probe_rest(server: str, token: str) -> None:
     body = json.dumps({"statements": [{"sql": QUERY}]}).encode()
-    post_json(f"{server}/api/v1/transactions", body, TIMEOUT_S, {"Authorization": f"Bearer {token}"}, is_direct=True)
+    context = tls.client_context(settings.DATA_DIR, os.environ, is_local=urlsplit(server).hostname == "127.0.0.1")
+    post_json(
+        f"{server}/api/v1/transactions",
+        body,
+        TIMEOUT_S,
+        {"Authorization": f"Bearer {token}"},
+        is_direct=True,
+        context=context,
+    )
 
 
 def _probe_sql(server: str, password: str) -> None:
+    options = tls.libpq_options(settings.DATA_DIR, os.environ)
     connection = psycopg.connect(
-        server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True
+        server, dbname="txstore", user=USER, password=password, connect_timeout=TIMEOUT_S, autocommit=True, **options
     )
     with connection, socket.socket(fileno=os.dup(connection.fileno())) as sock, shut_down_after(TIMEOUT_S, sock):
         connection.execute(QUERY)

@@ -1,11 +1,12 @@
-"""Anonymous callers attack the nodes' ports, which only serve clients that prove the cluster's secret."""
+"""Anonymous callers attack the nodes' ports, which only serve clients with a certificate of the cluster."""
 
 from __future__ import annotations
 
 from tests.e2e.noisy_neighbor.attack import ANONYMOUS, attack
 from tests.e2e.noisy_neighbor.attacker import Attacker
-from txstore.protocol.frames import MAX_HANDSHAKE_BYTES, WIRE_VERSION, encode_frame
-from txstore.protocol.handshake import CLIENT, Handshake, PeerInfo
+from tests.support.certificates import SECRET, bundle
+from txstore.protocol.frames import encode_frame
+from txstore.protocol.tls import TlsSession
 
 
 @attack(ANONYMOUS, concurrency=1)
@@ -16,10 +17,8 @@ def silent_at_nodes(attacker: Attacker) -> None:
 
 @attack(ANONYMOUS, concurrency=1)
 def half_frames_at_nodes(attacker: Attacker) -> None:
-    """Announces a frame and sends it byte by byte."""
-    attacker.hold(
-        attacker.random.choice(attacker.plan.nodes), MAX_HANDSHAKE_BYTES.to_bytes(4, "big") + b"\x96", 50, b"\x01"
-    )
+    """Announces a TLS record and sends it byte by byte."""
+    attacker.hold(attacker.random.choice(attacker.plan.nodes), b"\x16\x03\x01\x04\0", 50, b"\x01")
 
 
 @attack(ANONYMOUS, concurrency=1)
@@ -32,7 +31,7 @@ def garbage_at_nodes(attacker: Attacker) -> None:
 
 @attack(ANONYMOUS, concurrency=1)
 def handshakes_at_nodes(attacker: Attacker) -> None:
-    """Begins the handshake properly and never proves the secret."""
-    hello = PeerInfo(WIRE_VERSION, CLIENT, 0, b"", b"", attacker.random.randbytes(32))
-    [body] = Handshake(b"no secret", hello, is_dialler=True).begin()
-    attacker.hold(attacker.random.choice(attacker.plan.nodes), encode_frame(body), 50)
+    """Begins the handshake properly and never shows a certificate."""
+    tls = TlsSession(bundle(SECRET).dialling)
+    tls.decrypt(b"")
+    attacker.hold(attacker.random.choice(attacker.plan.nodes), tls.output(), 50)

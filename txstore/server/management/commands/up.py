@@ -11,6 +11,7 @@ from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from txstore.server.config import tls
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files
 from txstore.server.launcher import compiler, database, up
 from txstore.server.launcher.progress import ProgressDisplay
@@ -59,8 +60,10 @@ class Command(BaseCommand):
         environment = up.environment_for(data_dir, options, os.environ)
         os.chdir(data_dir.path)  # Celery imports from the current folder first, and the user may be anywhere
 
+        context = tls.client_context(data_dir, environment, is_local=True)
+
         def not_ready_reason() -> str:
-            return up.not_ready_reason(options.web_port, timeout_s=2.0) or up.sql_not_ready_reason(options.sql_port)
+            return up.not_ready_reason(options.web_port, 2.0, context) or up.sql_not_ready_reason(options.sql_port)
 
         reporter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
 

@@ -1,20 +1,14 @@
 """Takes a connection from its first byte, through TLS and SCRAM, to its authenticated user."""
 
-import hashlib
 import ipaddress
 import math
 import re
-import ssl
 import struct
-from pathlib import Path
 from typing import NamedTuple
-
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
-from django.core.exceptions import ImproperlyConfigured
 
 from txstore.server.accounts import scram
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, normalize_address
+from txstore.server.config.tls import TlsConfig
 from txstore.server.pgwire import users
 from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.users import Account
@@ -31,32 +25,17 @@ _OK, _SASL, _CHALLENGE, _FINAL = 0, 10, 11, 12
 _OPTION = re.compile(r"(?:-c\s*+|--)([^=\s]++)=((?:\\.|[^\\\s])*+)\s*+")
 
 
-class TlsConfig:
-    """`binding` is the certificate's hash for SCRAM's channel binding (RFC 5929), or b"" if its signature uses no hash.
-    Both files are in PEM format. Raises ImproperlyConfigured."""
-
-    def __init__(self, certificate: str, key: str) -> None:
-        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.context.minimum_version = ssl.TLSVersion.TLSv1_2
-        try:
-            self.context.load_cert_chain(certificate, key)
-            loaded = x509.load_pem_x509_certificate(Path(certificate).read_bytes())
-        except (OSError, ValueError) as error:
-            raise ImproperlyConfigured(f"TXSTORE_SQL_CERTIFICATE or TXSTORE_SQL_KEY cannot be used: {error}") from error
-        self.binding = b""
-        if (algorithm := loaded.signature_hash_algorithm) is not None:
-            name = "sha256" if algorithm.name in ("md5", "sha1") else algorithm.name
-            self.binding = hashlib.new(name, loaded.public_bytes(Encoding.DER)).digest()
-
-
 class CancelRequest(NamedTuple):
     """Asks to cancel the statement of the session with this key."""
 
     key: bytes
 
 
-async def negotiate(channel: FrontendChannel, tls: TlsConfig | None) -> dict[str, str] | CancelRequest:
-    """Negotiates encryption and the version, and returns the client's parameters."""
+async def negotiate(
+    channel: FrontendChannel, tls: TlsConfig | None, requires_tls: bool
+) -> dict[str, str] | CancelRequest:
+    """Negotiates encryption and the version, and returns the client's parameters. Unless the server `requires_tls`,
+    a client on this machine may do without."""
     offers = {_TLS, _GSS}
     while (code := int.from_bytes((body := await channel.startup(MAX_STARTUP_BYTES))[:4], "big")) in offers:
         offers.remove(code)
@@ -70,6 +49,8 @@ async def negotiate(channel: FrontendChannel, tls: TlsConfig | None) -> dict[str
     if code >> 16 != _VERSION >> 16:
         message = f"unsupported frontend protocol {code >> 16}.{code & 0xFFFF}: the server supports 3.0"
         raise FatalError(message, "0A000")
+    if requires_tls and not channel.is_encrypted:
+        raise FatalError("connections must use TLS", "28000", "Connect with sslmode=verify-full sslrootcert=ca.crt.")
     if tls is not None and not channel.is_encrypted and not ipaddress.ip_address(channel.address).is_loopback:
         raise FatalError("connections from other machines must use TLS", "28000", "Connect with sslmode=verify-full.")
     fields, parameters = MessageReader(body[4:]), dict[str, str]()

@@ -1,8 +1,8 @@
 """Signs the priority of a transaction, so that a caller can send it back but cannot forge one to win locks.
 
-The text is the priority and the first 12 bytes of its HMAC-SHA256, in hexadecimal. The key is derived from the client
-credential, because clients sign the priorities of their own requests. A priority ends with its user's number, so the
-signature covers that too. REST and the details of errors call this text `age`.
+The text is the priority and the first 12 bytes of its HMAC-SHA256, in hexadecimal. Only nodes know the key.
+A priority ends with its user's number, so the signature covers that too. REST and the details of errors call this text
+`age`.
 
 *Left out*: how old a priority may be, and who may use it (nodes/runtime/clients.py).
 """
@@ -12,7 +12,6 @@ from __future__ import annotations
 import hmac
 
 from txstore.protocol import ids
-from txstore.protocol.credentials import parse_secrets
 
 SIGNATURE_BYTES = 12
 TEXT_CHARS = 2 * (ids.PRIORITY_BYTES + SIGNATURE_BYTES)
@@ -20,20 +19,19 @@ _PURPOSE = b"txstore: the age of a transaction"
 
 
 class PrioritySigner:
-    """`secrets` has one secret per line, and a signature from any of them is valid. New signatures use the last line,
-    because during a rotation some nodes may not have the new secret yet."""
+    """All nodes of a cluster pass the same `secret`."""
 
-    def __init__(self, secrets: bytes) -> None:
-        self._keys = [hmac.digest(secret, _PURPOSE, "sha256") for secret in parse_secrets(secrets)]
+    def __init__(self, secret: bytes) -> None:
+        self._key = hmac.digest(secret, _PURPOSE, "sha256")
 
     def to_text(self, priority: bytes) -> str:
-        return (priority + _sign(self._keys[-1], priority)).hex()
+        return (priority + _sign(self._key, priority)).hex()
 
     def from_text(self, text: str) -> bytes:
         """Inverts `to_text`. Raises ValueError unless the signature is valid."""
         data = bytes.fromhex(text) if len(text) == TEXT_CHARS else b""
         priority, signature = data[: ids.PRIORITY_BYTES], data[ids.PRIORITY_BYTES :]
-        if not any(hmac.compare_digest(signature, _sign(key, priority)) for key in self._keys):
+        if not hmac.compare_digest(signature, _sign(self._key, priority)):
             raise ValueError("the cluster never issued this age")
         return priority
 

@@ -1,0 +1,75 @@
+"""Runs TLS over bytes in memory, so that each caller keeps its own sockets, timeouts and limits.
+
+*Invariant*: no thread is within a handshake when the process forks. OpenSSL holds global locks there, which the child
+would never get back.
+*Left out*: close_notify is not demanded, because a killed process cannot send it.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import threading
+from contextlib import suppress
+from typing import Any
+
+RECORD_BYTES = 16 << 10  # the most plain text in one record
+RECORD_OVERHEAD_BYTES = 22  # in TLS 1.3: header, content type and tag
+# A memory buffer of OpenSSL never shrinks, so a large message passes through it in pieces.
+PIECE_BYTES = 4 * RECORD_BYTES
+
+fork_lock = threading.RLock()
+os.register_at_fork(before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release)
+
+
+class TlsSession:
+    """Is one end of a TLS connection. Until it `is_established`, and after an error, send its `output`."""
+
+    __slots__ = ("_incoming", "_outgoing", "_ssl", "has_partial_record", "is_established")
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.is_established = False
+        self.has_partial_record = False
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        with fork_lock:
+            self._ssl = context.wrap_bio(self._incoming, self._outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER)
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Returns the plain text that `data` completes, and advances the handshake. Raises ssl.SSLError."""
+        incoming, pieces = self._incoming, []
+        incoming.write(data)
+        try:
+            if not self.is_established:
+                with fork_lock:
+                    self._ssl.do_handshake()
+                self.is_established = True
+            while incoming.pending:  # reading until an exception would cost more than the decryption
+                piece = self._ssl.read(RECORD_BYTES)
+                if not piece:  # close_notify; whatever follows it is dropped
+                    incoming.read()
+                pieces.append(piece)
+            self.has_partial_record = False
+        except ssl.SSLWantReadError:
+            self.has_partial_record = True
+        return b"".join(pieces)
+
+    def encrypt(self, data: bytes | memoryview) -> bytes:
+        """Returns the bytes to send. They must be sent in the order of the calls."""
+        if len(data) > PIECE_BYTES:
+            view = memoryview(data)
+            return b"".join([self.encrypt(view[at : at + PIECE_BYTES]) for at in range(0, len(view), PIECE_BYTES)])
+        self._ssl.write(data)
+        return self._outgoing.read()
+
+    def output(self) -> bytes:
+        """Returns what TLS itself has to send: a part of the handshake, or an alert."""
+        return self._outgoing.read()
+
+    def close_notify(self) -> bytes:
+        """Returns the alert that ends the stream."""
+        with suppress(ssl.SSLError):
+            self._ssl.unwrap()
+        return self.output()
+
+    def peer_certificate(self) -> dict[str, Any]:
+        return dict(self._ssl.getpeercert() or {})

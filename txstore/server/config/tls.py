@@ -1,0 +1,90 @@
+"""Chooses and loads the certificates of the web server and the SQL server, and what their own clients trust."""
+
+from __future__ import annotations
+
+import hashlib
+import ssl
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from django.core.exceptions import ImproperlyConfigured
+
+from txstore.protocol.credentials import Reloading
+from txstore.server.config.data_dir import DataDir
+
+WEB, SQL = "WEB", "SQL"
+VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") for server in (WEB, SQL)}
+
+
+class TlsConfig(NamedTuple):
+    """`binding` is the certificate's hash for SCRAM's channel binding (RFC 5929), or b"" if its signature has none."""
+
+    context: ssl.SSLContext
+    binding: bytes
+
+
+class ServerCertificate(Reloading[TlsConfig]):
+    """Follows a certificate chain and its key, which may be in one PEM file."""
+
+    def __init__(self, certificate: Path | str, key: Path | str) -> None:
+        super().__init__(lambda: _load(certificate, key), certificate, key)
+
+
+def own_files(server: str, environment: Mapping[str, str]) -> tuple[str, str] | None:
+    """Returns the files of the certificate and the key that the operator has set for WEB or SQL."""
+    certificate, key = (environment.get(name) or "" for name in VARIABLES[server])
+    if bool(certificate) != bool(key):
+        raise ImproperlyConfigured(f"{' and '.join(VARIABLES[server])} must be set together.")
+    return (certificate, key) if key else None
+
+
+def server_certificate(server: str, data_dir: DataDir, environment: Mapping[str, str]) -> ServerCertificate | None:
+    """Returns the certificate of WEB or SQL, or None if it offers no TLS. Raises ImproperlyConfigured."""
+    own, default = own_files(server, environment), data_dir.server_certificate_file
+    try:
+        return ServerCertificate(*own or (default, default)) if own or data_dir.host() else None
+    except (OSError, ValueError) as error:
+        source = " or ".join(VARIABLES[server]) if own else default
+        raise ImproperlyConfigured(f"{source} cannot be used: {error}") from error
+
+
+def client_context(data_dir: DataDir, environment: Mapping[str, str], is_local: bool = False) -> ssl.SSLContext | None:
+    """Returns the context that verifies the cluster's web servers, or None if they speak plain HTTP. It also trusts
+    the chain of the operator's own certificate, which need not name 127.0.0.1 if the server `is_local`."""
+    own = own_files(WEB, environment)
+    if not own and not data_dir.host():
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.check_hostname = not is_local
+    if data_dir.ca_file.exists():
+        context.load_verify_locations(data_dir.ca_file)
+    if own:
+        context.load_verify_locations(own[0])
+    return context
+
+
+def libpq_options(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the options with which libpq verifies the cluster's SQL servers. The root of the operator's own
+    certificate is unknown, so SCRAM's channel binding authenticates such a server."""
+    if not data_dir.host():
+        return {}
+    if own_files(SQL, environment):
+        return {"sslmode": "require", "channel_binding": "require"}
+    return {"sslmode": "verify-full", "sslrootcert": str(data_dir.ca_file)}
+
+
+def _load(certificate: Path | str, key: Path | str) -> TlsConfig:
+    from cryptography import x509  # this import is slow, and servers without TLS do not need it
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.load_cert_chain(certificate, key, password="")
+    loaded = x509.load_pem_x509_certificate(Path(certificate).read_bytes())
+    if (algorithm := loaded.signature_hash_algorithm) is None:
+        return TlsConfig(context, b"")
+    name = "sha256" if algorithm.name in ("md5", "sha1") else algorithm.name
+    return TlsConfig(context, hashlib.new(name, loaded.public_bytes(Encoding.DER)).digest())

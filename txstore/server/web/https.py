@@ -1,0 +1,72 @@
+"""Puts TLS between a socket and its HTTP connection.
+
+The event loop's own TLS hides a connection until its handshake is done, so the limits of `admission.py` and
+`connections.py` would miss callers who never finish one. It also could not pick up a renewed certificate.
+"""
+
+import asyncio
+import ssl
+from typing import Any
+
+from txstore.protocol.tls import TlsSession
+
+USE_HTTPS = b"HTTP/1.0 400 Bad Request\r\ncontent-type: text/plain\r\n\r\nThis port speaks only HTTPS: use https://.\n"
+
+
+class TlsLayer(asyncio.Protocol):
+    """Is the protocol of the socket's transport, and the transport of the protocol `inner`."""
+
+    def __init__(self, context: ssl.SSLContext, inner: asyncio.Protocol) -> None:
+        self._context = context
+        self._tls = TlsSession(context)
+        self._inner: Any = inner
+        self._transport: Any = None
+
+    # The event loop calls these methods.
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._inner.connection_made(self)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            plain = self._tls.decrypt(data)
+        except ssl.SSLError as error:
+            self._transport.write(USE_HTTPS if error.reason == "HTTP_REQUEST" else self._tls.output())
+            self._transport.close()
+            return
+        if output := self._tls.output():
+            self._transport.write(output)
+        if plain:
+            self._inner.data_received(plain)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        inner, self._inner = self._inner, None  # breaks the reference cycle
+        inner.connection_lost(error)
+
+    def pause_writing(self) -> None:
+        self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._inner.resume_writing()
+
+    # The HTTP connection calls these methods.
+
+    def write(self, data: bytes) -> None:
+        if data and not self._transport.is_closing():
+            self._transport.write(self._tls.encrypt(data))
+
+    def writelines(self, pieces: list[bytes]) -> None:
+        self.write(b"".join(pieces))
+
+    def close(self) -> None:
+        if self._tls.is_established and not self._transport.is_closing():
+            self._transport.write(self._tls.close_notify())
+        self._transport.close()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._context if name == "sslcontext" else self._transport.get_extra_info(name, default)
+
+    def __getattr__(self, name: str) -> Any:
+        """Leaves flow control and `abort` to the socket's transport."""
+        return getattr(self._transport, name)
