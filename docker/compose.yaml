@@ -99,6 +99,7 @@ services:
     environment:
       <<: *front-environment
       TXSTORE_WEB_PORT: "8000"
+      TXSTORE_SERVERS: postgresql://sql:5433
       TXSTORE_ALLOWED_HOSTS: ${TXSTORE_ALLOWED_HOSTS:-localhost,127.0.0.1,[::1]},web
       TXSTORE_ALERTMANAGER_PASSWORD_FILE: /run/secrets/alertmanager-password
       TXSTORE_PROXIES: ${TXSTORE_PROXIES:-0}

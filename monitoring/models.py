@@ -363,6 +363,7 @@ class StatementUsage(UsageRow):
     total_s = models.FloatField(default=0)
     longest_s = models.FloatField(default=0)
     lock_wait_s = models.FloatField(default=0)
+    plan = models.TextField(default="")
 
 
 class ShardUsage(UsageRow):

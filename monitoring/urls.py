@@ -8,6 +8,7 @@ from monitoring.pages import history, views, workload
 app_name = "monitoring"
 urlpatterns = [
     path("", RedirectView.as_view(pattern_name="monitoring:cluster")),
+    path("availability/", views.banner, name="availability"),
     path("cluster/", views.cluster, name="cluster"),
     path("cluster/live/", views.cluster_live, name="cluster-live"),
     path("history/", history.history_page, name="history"),
@@ -16,8 +17,6 @@ urlpatterns = [
     path("running/", workload.running_page, name="running"),
     path("running/live/", workload.running_live, name="running-live"),
     path("statements/", workload.statements, name="statements"),
-    path("tables/", workload.tables, name="tables"),
-    path("tables/live/", workload.tables_live, name="tables-live"),
     path("transactions/", views.transactions, name="transactions"),
     path("transactions/live/", views.transactions_live, name="transactions-live"),
     path("transactions/<str:id>/", views.transaction, name="transaction"),

@@ -19,7 +19,9 @@ MENU = {
         ("Transactions", "receipt_long", "monitoring:transactions"),
         ("In doubt", "hourglass", "doubts"),
         ("Statements", "leaderboard", "monitoring:statements"),
-        ("Tables", "table", "monitoring:tables"),
+        ("SQL connections", "cable", "connections"),
+        ("Tables", "table", "tables"),
+        ("SQL console", "terminal", "console"),
     ),
     "Health": (
         ("Alerts", "notifications", "alerts"),

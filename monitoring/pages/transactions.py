@@ -88,7 +88,7 @@ def detail_context(trace: Trace) -> dict[str, Any]:
         "deadlock": _deadlock(trace.steps),
         "waits": state in (UNDECIDED, ACTIVE) and any(map(_waits, shards)),
         "statements": [
-            {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params)}
+            {"sql": one.sql, "params": ", ".join(one.params), "count": len(one.params), "plan": one.plan}
             for one in (transaction.statements if transaction else [])
         ],
         "left_out": transaction.omitted if transaction else 0,

@@ -11,12 +11,14 @@ from functools import wraps
 from typing import Any
 
 from django.contrib import admin
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.shortcuts import redirect, render
 from django.urls import reverse
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_safe
 
+from monitoring import collect
+from monitoring.health.availability import availability
 from monitoring.pages import dashboard
 
 View = Callable[..., HttpResponse]
@@ -52,6 +54,11 @@ def render_page(
     request.current_app = admin.site.name
     context = {**admin.site.each_context(request), "title": title, **content}
     return render(request, f"{template}.html", context, status=status)
+
+
+@staff_fragment
+def banner(request: HttpRequest) -> HttpResponse:
+    return JsonResponse(availability(collect.status().status)._asdict())
 
 
 @staff_page

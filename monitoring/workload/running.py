@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from dataclasses import dataclass, field
+from itertools import chain, repeat
 
 from django.contrib.auth import get_user_model
 
@@ -32,6 +33,12 @@ class WaitNode:
     rows_read: int = 0
     bytes_read: int = 0
     rows_written: int = 0
+    plans: list[str] = field(default_factory=list)
+
+    @property
+    def planned(self) -> list[tuple[str, str]]:
+        """Returns each statement with its plan, or with ""."""
+        return list(zip(self.statements, chain(self.plans, repeat("")), strict=False))
 
     @property
     def waits(self) -> list[TxnLocks]:
@@ -78,7 +85,9 @@ def _wait_nodes(response: Workload) -> dict[str, WaitNode]:
     found: dict[str, WaitNode] = {}
     for each in response.running:  # several nodes may list one snapshot
         node = ids.node_name(each.node)
-        work = found.setdefault(each.id, WaitNode(each.id, node, each.state, statements=each.statements))
+        work = found.setdefault(
+            each.id, WaitNode(each.id, node, each.state, statements=each.statements, plans=each.plans)
+        )
         work.age_ms = max(work.age_ms or 0, each.age_ms)
         work.rows_read += each.rows_read
         work.bytes_read += each.bytes_read

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
+from operator import add
 from typing import Any, NamedTuple
 
 from django.db import transaction
@@ -33,7 +34,8 @@ ORDERS = {
     "total_s": "Total time", "calls": "Calls", "rows": "Rows", "mean_s": "Mean",
     "longest_s": "Longest", "aborts": "Aborts", "lock_wait_s": "Lock waits",
 }  # fmt: skip
-STATEMENTS, TABLES, KEYS = 100, 50, 5
+STATEMENTS, KEYS = 100, 5
+MERGES = {"longest_s": max, "plan": lambda before, after: after or before}  # the other fields add up
 
 
 def copy(cluster: Cluster, now: datetime) -> None:
@@ -74,8 +76,7 @@ def _add(model: type[UsageRow], span_s: int, at: datetime, counted: Iterable[dic
         names = {field: counts.pop(field) for field in model.KEY_FIELDS}
         row = rows.setdefault(tuple(names.values()), model(span_s=span_s, at=at, **names))
         for field, value in counts.items():
-            before = getattr(row, field)
-            setattr(row, field, max(before, value) if field == "longest_s" else before + value)
+            setattr(row, field, MERGES.get(field, add)(getattr(row, field), value))
     stored.delete()
     model.objects.bulk_create(sorted(rows.values(), key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
 
@@ -106,13 +107,19 @@ def statements(interval: Interval, order: str = "total_s", limit: int = STATEMEN
     return [row | {"fingerprint": blake2b(row["text"].encode(), digest_size=4).hexdigest()} for row in rows]
 
 
+def plans(interval: Interval, texts: list[str]) -> dict[str, str]:
+    """Returns the last plan that each of these statements had in the interval."""
+    rows = interval.of(StatementUsage).filter(text__in=texts).exclude(plan="").values("text", "plan")
+    return {row["text"]: row["plan"] for row in rows.annotate(last=Max("at")).order_by("last")}
+
+
 def shard_loads(interval: Interval) -> QuerySet[Any]:
     """Returns `table`, `shard`, `reads` and `writes`."""
     return interval.of(ShardUsage).annotate(reads=Sum("reads"), writes=Sum("writes"))
 
 
 def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
-    """Returns the busiest and largest tables, each with `name`, `shards`, their `total`, and its hottest `keys`."""
+    """Returns the tables, busiest first, each with `name`, `shards`, their `total`, and its hottest `keys`."""
     shards = defaultdict[str, dict[str, Counter[str]]](lambda: defaultdict(Counter))
     for size in sizes:
         figures = Counter(rows=size.rows, bytes=size.bytes, history_bytes=size.history_bytes, measured=1)
@@ -132,4 +139,4 @@ def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
         }
         for name, by_shard in shards.items()
     ]
-    return sorted(found, key=lambda table: (-table["total"]["load"], -table["total"]["bytes"], table["name"]))[:TABLES]
+    return sorted(found, key=lambda table: (-table["total"]["load"], -table["total"]["bytes"], table["name"]))

@@ -189,6 +189,7 @@ class InteractiveTxn:
         _refuse_catalog_locks(bounds)
         refuse_locks_on_system_tables(bounds, self.user)
         self._registry.gateway.statistics.current[self.txn] = bounds
+        self.record.add_plans(bounds)
 
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """After a failure, only a rollback can follow, so the statements have changed nothing."""

@@ -455,6 +455,7 @@ class OneShotRequest:
             txn, number, shards, self.request.statements, self._record, is_routine=is_routine
         )
         self._gateway.statistics.current[txn] = self.bounds
+        self._record.add_plans(self.bounds)
         return self._record
 
     def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:

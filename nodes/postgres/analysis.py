@@ -18,6 +18,7 @@ from nodes.sql import text, tree
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses_index, without_ddl
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
+from nodes.sql.outline import outline
 from nodes.sql.plan import GatherPlan, InsertPlan, Plan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Untranslatable
@@ -84,6 +85,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, i
     elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, loaded):
         with suppress(Untranslatable):
             _plan_inline(database, plan, plan.gathered, table, query)
+    plan.outline = outline(plan)
     return plan
 
 

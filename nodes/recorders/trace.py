@@ -21,6 +21,7 @@ from typing import Any
 
 from nodes.core.paxos.ballots import node_of
 from nodes.core.txn import messages, trace_events
+from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, TraceStep, TxnSummary
@@ -60,7 +61,7 @@ class AttemptRecord:
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "omitted", "retried_as",
-        "locks", "search_text", "shards", "state", "statements", "steps", "txn",
+        "locks", "plans", "search_text", "shards", "state", "statements", "steps", "txn",
     )  # fmt: skip
 
     def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
@@ -73,6 +74,7 @@ class AttemptRecord:
         self.code = self.cause = ""
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
+        self.plans: dict[int, str] = {}  # the outlines, by the position in `statements`
         self.search_text = ""  # the first search fills it, because lowering a text that is not ASCII is slow
         self.steps: list[Event] = []
         self.remote_steps: list[TraceStep] = []
@@ -104,13 +106,20 @@ class AttemptRecord:
             values = params.values() if isinstance(params, dict) else params
             self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
 
+    def add_plans(self, bounds: list[BoundStatement]) -> None:
+        """Records the plans of the statements that were added last."""
+        first = len(self.statements) + self.omitted - len(bounds)
+        for at in range(max(first, 0), len(self.statements)):
+            self.plans[at] = bounds[at - first].outline
+
     def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
         return (self.ended_us - self.begun_us if category == SLOW else self.begun_us), self.txn
 
     def summary(self) -> TxnSummary:
         statements = [
-            StatementText(sql, [TYPES.get(kind, kind.__name__) for kind in kinds]) for sql, kinds in self.statements
+            StatementText(sql, [TYPES.get(kind, kind.__name__) for kind in kinds], self.plans.get(at, ""))
+            for at, (sql, kinds) in enumerate(self.statements)
         ]
         return TxnSummary(
             ids.to_text(self.txn), ids.node_of(self.txn), self.state, self.begun_us, self.ended_us, self.attempt,

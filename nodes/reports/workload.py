@@ -148,6 +148,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(DEFAULT_COMMIT_GROUP, request.user))[1:]}"
     age_ms, texts = (driver.now - request.begun_at) * TICK_MS, _texts(request.request.statements)
     found = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
+    found.plans = [each.outline for each in request.bounds[:STATEMENTS_SHOWN]]
     found.rows_read = request.changer.rows_read if request.changer else 0
     found.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
     found.rows_written = request.locking.rows_written if request.locking else 0
@@ -157,7 +158,9 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
 def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     state = COMMITTING if txn.txn in driver.gateway.attempts.running else EXECUTING if txn.is_busy else IDLE
     age_ms = (driver.now - txn.begun_at) * TICK_MS
-    return ActiveRequest(txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written)
+    found = ActiveRequest(txn.id, driver.node, txn.user, state, age_ms, _texts(txn.last), rows_written=txn.rows_written)
+    found.plans = [each.outline for each in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
+    return found
 
 
 def _texts(statements: list[Statement]) -> list[str]:

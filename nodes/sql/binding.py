@@ -390,6 +390,7 @@ class Binder:
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
         bound.zone = plan.times.zone
+        bound.outline = plan.outline
         return bound
 
     def takes_literals(self, texts: list[str]) -> bool:

@@ -277,6 +277,7 @@ class Plan(msgspec.Struct, array_like=True):
     times: TimeSettings = DEFAULT_TIMES
     type_ids: dict[int, int] = {}  # see `Description`
     template: Template | None = None
+    outline: str = ""  # see outline.py
 
 
 # -- bound statements
@@ -344,6 +345,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     description: Description | None = None  # the statement is only described
     unlockable_table: str = ""  # it is a user's own statement, and reads this table, which users must not lock
     zone: str = ""  # see `TimeSettings`
+    outline: str = ""  # see outline.py
 
     @property
     def is_direct(self) -> bool:

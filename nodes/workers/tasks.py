@@ -31,7 +31,7 @@ from txstore.protocol.json_values import large_as_text
 from txstore.protocol.requests import Result
 from txstore.protocol.workload import TableSize
 
-MAX_MEASURED_TABLES = 200
+MAX_MEASURED_TABLES = 2_000  # including indexes
 
 
 class MergeRows(msgspec.Struct, array_like=True, tag="merge"):

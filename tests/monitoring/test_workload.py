@@ -12,7 +12,6 @@ from django.test import Client
 from django.utils import timezone
 
 from monitoring.models import KeyUsage, StatementUsage
-from monitoring.pages import workload
 from monitoring.workload import running, usage
 from txstore.protocol import ids
 from txstore.protocol.workload import (
@@ -68,6 +67,14 @@ def test_statements_add_up_over_the_period_and_expire() -> None:
     assert not StatementUsage.objects.exists()
 
 
+def test_a_statement_is_shown_with_its_last_plan(admin_client: Client) -> None:
+    now = timezone.now()
+    for plan, at in (("scan of old", now - DAY / 48), ("scan of now", now), ("by index", now), ("", now)):
+        usage.copy(cluster_with(StatementCounts("text", plan=plan)), at)
+    page = admin_client.get("/admin/statements/").text
+    assert ("by index" in page, "scan of" in page) == (True, False)
+
+
 def test_a_period_that_two_workers_fetch_counts_once() -> None:
     cluster = cluster_with(StatementCounts("text", calls=1))
 
@@ -84,11 +91,10 @@ def test_a_full_bucket_keeps_its_heaviest_rows() -> None:
     assert set(KeyUsage.objects.values_list("calls", flat=True)) == set(range(600 - usage.MAX_ROWS, 600))
 
 
-@pytest.mark.parametrize("path", ["running/", "running/live/", "statements/", "tables/", "tables/live/"])
+@pytest.mark.parametrize("path", ["running/", "running/live/", "statements/"])
 def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     monkeypatch.setattr(running._running, "get", lambda fresh_s: waits((B, A), (A, "")))
-    monkeypatch.setattr(workload._sizes, "get", lambda fresh_s: Workload())
-    usage.copy(cluster_with(StatementCounts("secret"), keys=(KeyCounts("accounts", "secret", 2),)), timezone.now())
+    usage.copy(cluster_with(StatementCounts("secret", plan="secret")), timezone.now())
     user = User.objects.create(username="staff", is_staff=True)
     client.force_login(user)
     hidden = client.get(f"/admin/{path}")

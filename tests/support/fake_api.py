@@ -88,13 +88,16 @@ class FakeCluster:
     def fence(self, id: str, timeout: float | None = None) -> Any:
         return self._respond("fence", id)
 
-    def tables(self, after: str = "", limit: int | None = None) -> Any:
+    def tables(self, after: str = "", limit: int | None = None, timeout: float | None = None) -> Any:
         return self._respond("tables", (after, limit))
 
     def table(self, name: str) -> Any:
         return self._respond("table", name)
 
-    def shards(self) -> Any:
+    def definitions(self, timeout: float) -> list[Any]:
+        return []
+
+    def shards(self, timeout: float | None = None) -> Any:
         return self._respond("shards", None)
 
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
@@ -106,7 +109,7 @@ class FakeCluster:
     def running(self) -> Any:
         return self._respond("running", None)
 
-    def table_sizes(self) -> Workload:
+    def table_sizes(self, timeout: float) -> Workload:
         return Workload()
 
     def transactions(self, filter: str, limit: int, after: str, search: Any = None) -> Any:

@@ -318,6 +318,7 @@ class StatementText(msgspec.Struct, array_like=True):
 
     sql: str
     params: list[str] = []
+    plan: str = ""  # see nodes/sql/outline.py
 
 
 class TableLockCount(msgspec.Struct, array_like=True, frozen=True):

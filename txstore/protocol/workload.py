@@ -36,6 +36,7 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     rows_read: int = 0
     bytes_read: int = 0
     rows_written: int = 0
+    plans: list[str] = []  # the outlines for `statements`, while these run (nodes/sql/outline.py)
 
 
 class TxnLocks(msgspec.Struct, array_like=True):
@@ -63,6 +64,7 @@ class StatementCounts(msgspec.Struct, array_like=True):
     total_s: float = 0.0
     longest_s: float = 0.0  # of a whole request with this statement
     lock_wait_s: float = 0.0
+    plan: str = ""  # the outline of its last plan (nodes/sql/outline.py)
 
 
 class ShardCounts(msgspec.Struct, array_like=True):

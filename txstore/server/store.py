@@ -47,6 +47,11 @@ def on_behalf_of(user: AbstractBaseUser) -> Cluster:
     return cluster().on_behalf_of(user.pk)
 
 
+def servers() -> list[str]:
+    """Returns the URLs of the cluster's web servers and SQL servers."""
+    return [url for host in settings.DATA_DIR.hosts() for url in (host.web_url, host.sql_url)] or list(settings.SERVERS)
+
+
 def operator_client() -> Cluster:
     """Returns a new operator's client, which the caller must close. Raises Unavailable without the credential."""
     data_dir = settings.DATA_DIR

@@ -24,7 +24,7 @@ from txstore.server.api.endpoints import (
 )
 from txstore.server.api.endpoints import nodes as members
 from txstore.server.api.endpoints.running import RunningView
-from txstore.server.pages import docs, group, in_doubt, nodes, running
+from txstore.server.pages import console, docs, group, in_doubt, nodes, running
 from txstore.server.web.metrics import metrics
 
 admin.autodiscover()
@@ -88,6 +88,9 @@ urlpatterns = [
     path("admin/alerts/", include("txstore.server.pages.alerts")),
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
+    path("admin/connections/", include("txstore.server.pages.connections")),
+    path("admin/console/", include([path("", console.console, name="console")])),
+    path("admin/tables/", include("txstore.server.pages.tables")),
     path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),
     path("admin/in-doubt/", include(IN_DOUBT_PAGES)),
     path("admin/", include(PASSWORD_PAGES)),

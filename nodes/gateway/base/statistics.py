@@ -53,6 +53,8 @@ class StatementStatistics:
                 continue
             counts = self._counts(bound.text, user)
             counts.calls += 1
+            if bound.outline and counts.text != OTHER_STATEMENTS:
+                counts.plan = bound.outline
             counts.rows += 0 if is_failed else bound.row_count
             counts.total_s += max(seconds, 0.0) / len(bounds)
             if seconds > counts.longest_s:

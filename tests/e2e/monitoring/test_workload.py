@@ -75,12 +75,14 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
 
     wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .* Calls 13 Rows 13 .* Lock waits [\d.]+ m?s"
     eventually(lambda: re.match(wanted, max_waiting()))
+    assert "Read accounts, by key (id)" in max_waiting()
     check_page(window, "statements")
     window.open("/admin/tables/")
+    page.get_by_role("link", name="accounts").click()
     table = page.locator("section", has=page.get_by_role("heading", name="accounts"))
     expect(table).to_contain_text(re.compile(r"It has 20 rows.*Hottest keys: 7 ", re.S))
     check_page(window, "tables")
-    table.get_by_role("link").first.click()
+    table.get_by_role("link", name="7", exact=True).click()
     expect(page.locator(".tx-line")).to_have_count(13)
     check_page(window, "search")
     eventually(lambda: client.transactions(search=TxnSearch("txstore_canary")).transactions)

@@ -50,12 +50,15 @@ _last: ContextVar[tuple[str, Verifier] | None] = ContextVar("txstore.scram", def
 
 def cache_verifier(hashed: str, password: str) -> None:
     """Remembers the verifier of a password that this thread has just hashed."""
-    if len(password) > MAX_CHARACTERS:
-        return
+    if len(password) <= MAX_CHARACTERS:
+        _last.set((hashed, new_verifier(password)))
+
+
+def new_verifier(password: str) -> Verifier:
     salt = secrets.token_bytes(16)
     salted = hashlib.pbkdf2_hmac("sha256", _saslprep(password).encode(errors="replace"), salt, ITERATIONS)
     stored_key = hashlib.sha256(_sign(salted, b"Client Key")).digest()
-    _last.set((hashed, Verifier(salt, stored_key, _sign(salted, b"Server Key"))))
+    return Verifier(salt, stored_key, _sign(salted, b"Server Key"))
 
 
 def save_verifier(instance: User, **_: Any) -> None:

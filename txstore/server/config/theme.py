@@ -12,7 +12,11 @@ UNFOLD: dict[str, Any] = {
     "SITE_SUBHEADER": f"Version {VERSION}",
     "SITE_SYMBOL": "database",
     "SITE_FAVICONS": [{"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("monitoring/icon.svg")}],
-    "STYLES": [lambda request: static("monitoring/narrow.css"), lambda request: static("monitoring/keyboard.css")],
+    "STYLES": [
+        lambda request: static("monitoring/narrow.css"),
+        lambda request: static("monitoring/keyboard.css"),
+        lambda request: static("monitoring/availability.css"),
+    ],
     "SCRIPTS": [lambda request: static("txstore/alpine.js"), lambda request: static("monitoring/keyboard.js")],
     "SITE_URL": "/admin/cluster/",
     "SHOW_VIEW_ON_SITE": False,

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | None = None) -> Leadership:
-    return _logged(
+    return logged(
         f"transfer-leader {group[:80]} {node_name(node)}",
         by,
         via,
@@ -37,7 +37,7 @@ def transfer_leader(group: str, node: int, by: str, via: str, timeout: float | N
 
 
 def add_node(node: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
-    return _logged(
+    return logged(
         f"add-node {node_name(node)}",
         by,
         via,
@@ -47,7 +47,7 @@ def add_node(node: int, by: str, via: str, timeout: float | None = None) -> Node
 
 
 def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
-    return _logged(
+    return logged(
         f"remove-node {node_name(node)}{' --fewer-replicas' if fewer_replicas else ''}",
         by,
         via,
@@ -57,7 +57,7 @@ def remove_node(node: int, fewer_replicas: bool, by: str, via: str, timeout: flo
 
 
 def replace_node(node: int, successor: int, by: str, via: str, timeout: float | None = None) -> NodeRemovals:
-    return _logged(
+    return logged(
         f"replace-node {node_name(node)} {node_name(successor)}",
         by,
         via,
@@ -68,7 +68,7 @@ def replace_node(node: int, successor: int, by: str, via: str, timeout: float | 
 
 def resolve(id: str, by: str, via: str, timeout: float | None = None) -> TxnStatus:
     """Fences the transaction. Its commit group returns the decision, and decides abort if there is none yet."""
-    return _logged(
+    return logged(
         f"resolve {id[:80]}",
         by,
         via,
@@ -79,7 +79,7 @@ def resolve(id: str, by: str, via: str, timeout: float | None = None) -> TxnStat
 
 def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
     """Rolls back another user's open transaction."""
-    _logged(
+    logged(
         f"roll-back {id[:80]}",
         by,
         via,
@@ -90,7 +90,7 @@ def roll_back(id: str, by: str, via: str, timeout: float | None = None) -> None:
 
 def cancel(id: str, by: str, via: str) -> bool:
     """Ends another user's transaction or read. Returns False if it had already finished."""
-    return _logged(
+    return logged(
         f"end {id[:80]}",
         by,
         via,
@@ -117,7 +117,8 @@ def _for_owner(id: str) -> Cluster:
     return store.cluster().on_behalf_of(owner_of(id))
 
 
-def _logged(what: str, by: str, via: str, action: Callable[[], T], message: Callable[[T], str]) -> T:
+def logged(what: str, by: str, via: str, action: Callable[[], T], message: Callable[[T], str]) -> T:
+    """Runs and logs an action. `message` describes its result."""
     row = Operation.objects.create(by=by, via=via, what=what)
     try:
         result = action()

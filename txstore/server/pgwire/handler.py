@@ -116,6 +116,7 @@ class ProtocolHandler:
             self._channel.send(messages.framed(b"S", messages.strings(name, value, encoding=settings.encoding)))
         block = self._session.transactions.block
         self._session.notifications.set_idle(block is None)
+        self._session.mark_idle()
         self._has_executed = False
         self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
         await self._channel.flush()
@@ -144,6 +145,7 @@ class ProtocolHandler:
     async def _run_all(self, parsed: Sequence[SqlCommand]) -> None:
         session, tail = self._session, _start_of_tail(parsed)
         for at, command in enumerate(parsed):
+            session.mark_active(command)
             if at:
                 session.start_timeouts()
             if at == tail and self._can_batch(parsed[at:]):
@@ -291,6 +293,7 @@ class ProtocolHandler:
         if (command := portal.statement.command) is None:
             self._channel.send(messages.EMPTY_QUERY)
             return
+        self._session.mark_active(command)
         self._session.check_not_failed(command)
         retries = self._session.retries
         execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)

@@ -21,6 +21,8 @@ from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
 from txstore.server.config.tls import ServerCertificate
 from txstore.server.pgwire import users
+from txstore.server.pgwire.activity import serve_admin
+from txstore.server.pgwire.admin_client import ADMIN_USER
 from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.handler import ProtocolHandler
 from txstore.server.pgwire.notifications import NotificationHub
@@ -125,6 +127,9 @@ class PgwireServer:
                     self._sessions[parameters.key].cancel()
                 return
             account = await startup.authenticate(channel, parameters, tls)
+            if account.name == ADMIN_USER:
+                await serve_admin(channel, self._sessions.values())
+                return
             await self._require_cluster()
         self._unauthenticated.pop(channel, None)
         await self._run_session(channel, self._admit(account), startup.startup_settings(parameters))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -32,6 +33,7 @@ from txstore.server.pgwire.wire.startup import DATABASE
 
 # A longer message ends the connection, so a row that is too big must fit.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
+SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
 
 (_SETTING,) = commands.split("SELECT current_setting($1, true)")
 
@@ -61,6 +63,19 @@ class SqlSession:
         self.statements, self.portals = MeteredDict[PreparedStatement](user), MeteredDict[Portal](user)
         self.user_types = UserTypeCache(user, self.transactions)
         self._message_bytes = 0
+        # The admin shows these (activity.py).
+        self.connected_at = self.changed_at = time.monotonic()
+        self.is_active = False
+        self.current_sql = ""
+
+    def mark_active(self, command: SqlCommand) -> None:
+        self.is_active, self.changed_at = True, time.monotonic()
+        self.current_sql = command.sql[:SHOWN_CHARACTERS]
+
+    def mark_idle(self) -> None:
+        self.is_active, self.changed_at = False, time.monotonic()
+        if self.transactions.block is None:
+            self.current_sql = ""
 
     async def close(self) -> None:
         self._release_message()

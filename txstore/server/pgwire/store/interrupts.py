@@ -23,6 +23,7 @@ T = TypeVar("T")
 class Interrupts:
     def __init__(self, client: Callable[[], AsyncCluster], settings: SessionSettings) -> None:
         self.has_timed_out = False
+        self.attempts: list[str] = []  # the ids of the one-shot write that is running
         self._client, self._settings = client, settings
         self._loop = asyncio.get_running_loop()
         self._deadline = inf
@@ -104,6 +105,7 @@ class Interrupts:
         self.check_for_interrupts()
         ids, cancelling = list[str](), list[asyncio.Task[None]]()
         attempt_ids.set(ids)
+        self.attempts = ids
         self._interrupt = lambda: cancelling.append(asyncio.create_task(self._cancel(ids)))
         timer = self._start_timer()
         try:
@@ -114,6 +116,7 @@ class Interrupts:
             timer.cancel()
             self._interrupt = None
             attempt_ids.set(None)
+            self.attempts = []
             for task in cancelling:
                 task.cancel()
 

@@ -4,12 +4,14 @@ import ipaddress
 import math
 import re
 import struct
+from functools import cache
 from typing import NamedTuple
 
 from txstore.server.accounts import scram
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, normalize_address
 from txstore.server.config.tls import TlsConfig
 from txstore.server.pgwire import users
+from txstore.server.pgwire.admin_client import ADMIN_USER, admin_password
 from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.users import Account
 from txstore.server.pgwire.wire import messages
@@ -65,7 +67,7 @@ async def negotiate(
 async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Account:
     """Raises FatalError unless the client knows the password of a user who may read."""
     name, address = parameters.get("user", "")[:200], normalize_address(channel.address)
-    account = await users.run_login_step(address, lambda: users.look_up(username=name))
+    account = await users.run_login_step(address, lambda: _account_of(name))
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
     exchange = scram.ScramServer(name, account and account.verifier, binding)
     try:
@@ -85,6 +87,16 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         message = f'the user "{name}" may not read the store'
         raise FatalError(message, "28000", "That requires the group readers or writers.")
     return account
+
+
+def _account_of(name: str) -> Account | None:
+    return _admin_account() if name == ADMIN_USER else users.look_up(username=name)
+
+
+@cache
+def _admin_account() -> Account:
+    """The web server lists the connections with this account (activity.py). No client of the store accepts its id."""
+    return Account(-1, ADMIN_USER, may_read=True, may_write=False, verifier=scram.new_verifier(admin_password()))
 
 
 async def _sasl_round_trip(channel: FrontendChannel, step: int, data: bytes) -> bytes:

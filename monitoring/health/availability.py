@@ -1,0 +1,65 @@
+"""Decides from one status whether the store serves, for the banner on every page of the admin.
+
+*Invariant*: it uses only the present status, neither an earlier one nor the recorded checks.
+"""
+
+from typing import Any, NamedTuple
+
+ALL, AT_RISK, PARTLY, NOT_AT_ALL = "all", "at-risk", "partly", "not-at-all"
+ORACLE_GROUP = "c1"
+MAX_NAMES = 8
+
+
+class Availability(NamedTuple):
+    state: str
+    headline: str
+    detail: str
+
+
+def availability(status: dict[str, Any] | None) -> Availability:
+    """`status` is None if no node answers."""
+    if status is None:
+        return Availability(NOT_AT_ALL, "The store does not serve.", "No node answers this web server.")
+    groups, faults = status["groups"], _faults(status)
+    if not groups:
+        return Availability(NOT_AT_ALL, "The store does not serve.", "The cluster is still starting.")
+    spare = {group["group"]: _spare_replicas(group) for group in groups}
+    if lost := [group["group"] for group in groups if not group["leader"] or spare[group["group"]] < 0]:
+        missing = "majority" if all(spare[name] < 0 for name in lost) else "leader"
+        which = "any group" if len(lost) == len(groups) else _listed(lost)
+        detail = f"{faults}There is no {missing} in {which}."
+        if ORACLE_GROUP in lost or all(name in lost for name in spare if name.startswith("s")):
+            return Availability(NOT_AT_ALL, "The store does not serve.", detail)
+        return Availability(PARTLY, "The store serves only in part.", f"{detail} Requests that need them fail.")
+    refusing = {node["node"] for node in status["nodes"] if node.get("refusal")}
+    if read_only := [group["group"] for group in groups if group["leader"] in refusing]:
+        return Availability(PARTLY, "The store serves only in part.", f"{faults}Writes to {_listed(read_only)} fail.")
+    if (count := min(_spare_replicas(group, frozenset(refusing)) for group in groups)) > 0:
+        nodes = "any one node" if count == 1 else f"any {count} nodes"
+        return Availability(ALL, "The store serves.", f"{faults}It tolerates the failure of {nodes}.")
+    if faults:
+        return Availability(AT_RISK, "The store still serves, but tolerates no further failure.", faults.strip())
+    return Availability(AT_RISK, "The store serves, but tolerates no failure.", "That takes three replicas.")
+
+
+def _spare_replicas(group: dict[str, Any], without: frozenset[int] = frozenset()) -> int:
+    """Returns how many voters the group can lose. It is negative without a majority, although a leader may remain for
+    a moment."""
+    running = {replica["node"] for replica in group["replicas"] if not replica["stopped"]} - without
+    return len(running & set(group["members"])) - (len(group["members"]) // 2 + 1)
+
+
+def _faults(status: dict[str, Any]) -> str:
+    """Returns a sentence for each kind of fault, each followed by a space."""
+    stopped = {replica["node"] for group in status["groups"] for replica in group["replicas"] if replica["stopped"]}
+    found = {
+        "{} did not answer. ": [node["name"] for node in status["nodes"] if not node["up"]],
+        "{} cannot write to disk. ": [node["name"] for node in status["nodes"] if node.get("refusal")],
+        "A replica has stopped on {}. ": [node["name"] for node in status["nodes"] if node["node"] in stopped],
+    }
+    return "".join(sentence.format(_listed(names)) for sentence, names in found.items() if names)
+
+
+def _listed(names: list[str]) -> str:
+    *first, last = names if len(names) <= MAX_NAMES else [*names[:MAX_NAMES], f"{len(names) - MAX_NAMES} more"]
+    return f"{', '.join(first)} and {last}" if first else last

@@ -1,0 +1,147 @@
+"""The SQL console runs a text as one transaction of the user who is logged in, as the REST API would.
+
+*Invariants*: the nodes decide what the user may do, and a user who may not write sends only read-only requests.
+A form that is sent twice, as by a reload, writes once.
+"""
+
+import json
+import re
+import time
+from contextlib import suppress
+from typing import Any, NamedTuple
+from uuid import UUID, uuid4, uuid5
+
+from django import forms
+from django.contrib import admin
+from django.contrib.auth.models import User
+from django.http import HttpRequest, HttpResponse
+from django.views.decorators.http import require_http_methods
+
+from monitoring.pages.views import may_read, render_page
+from txstore.client import Cluster
+from txstore.errors import BadRequest, Forbidden, StoreError
+from txstore.protocol import classifier, ids
+from txstore.protocol.lexer import split_statements
+from txstore.protocol.requests import PAGE_ROWS, SPOOLED, PageRequest, Reply, Request, Result, Statement
+from txstore.server import store
+from txstore.server.models import WRITE
+
+TIMEOUT_S = 30
+MAX_CHARACTERS, MAX_STATEMENTS = 100_000, 100
+MAX_ROWS, MAX_CELLS, MAX_CELL_CHARACTERS = 200, 10_000, 500  # MAX_CELLS is for all results together
+EXCERPT_CHARACTERS = 80  # on each side of an error
+
+
+class ConsoleForm(forms.Form):
+    sql = forms.CharField(max_length=MAX_CHARACTERS, strip=False)
+    nonce = forms.UUIDField()
+
+
+class Command(NamedTuple):
+    """One statement, which begins at `start` in the text. `kind` and `tag` come from the classifier."""
+
+    sql: str
+    start: int
+    kind: str
+    tag: str
+
+
+@require_http_methods(["GET", "HEAD", "POST"])
+@admin.site.admin_view
+def console(request: HttpRequest) -> HttpResponse:
+    """Only POST runs anything. A link can fill in the text."""
+    if not may_read(request):
+        return render_page(request, "txstore/console", "SQL console", {}, 403)
+    sql = (request.POST or request.GET).get("sql", "").replace("\r\n", "\n")
+    context = {"sql": sql, "nonce": uuid4(), "timeout_s": TIMEOUT_S, "max_rows": MAX_ROWS}
+    if request.method == "POST":
+        context["form"] = form = ConsoleForm(request.POST)
+        if form.is_valid():
+            context |= run(request.user, sql, MAX_ROWS, TIMEOUT_S, form.cleaned_data["nonce"])
+            if "failure" in context:  # it may have committed, so the next try needs the same idempotency key
+                context["nonce"] = form.cleaned_data["nonce"]
+    return render_page(request, "txstore/console", "SQL console", context)
+
+
+def run(user: User, sql: str, max_rows: int, timeout_s: float, nonce: UUID | None = None) -> dict[str, Any]:
+    """Returns the `reply` and its `results`, or a `failure`. The user must be allowed to read. Without a `nonce`, the
+    transaction is read-only."""
+    commands = [
+        Command(sql[tokens[0].start : tokens[-1].end], tokens[0].start, *classifier.classify([t.text for t in tokens]))
+        for tokens in split_statements(sql)
+    ]
+    begun = time.monotonic()
+    try:
+        reply = _submit(user, commands, max_rows, timeout_s, str(uuid5(nonce, sql)) if nonce else "")
+    except StoreError as error:
+        return {"failure": _failure(error, sql, commands)}
+    shown = min(max_rows, MAX_CELLS // max(1, sum(len(each.columns) for each in reply.results)))
+    results = [_result(command, result, shown) for command, result in zip(commands, reply.results, strict=False)]
+    return {"reply": reply, "results": results, "took_s": time.monotonic() - begun}
+
+
+def _submit(user: User, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
+    if not 1 <= len(commands) <= MAX_STATEMENTS:
+        raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
+    cluster, may_write = store.on_behalf_of(user), bool(key) and user.has_perm(WRITE)
+    only_reads = all(each.kind == classifier.READ for each in commands)
+    role = "writer" if may_write else "reader"
+    session = json.dumps({"user": user.get_username(), "pid": 0, "role": role, "settings": {}})
+    statements = [Statement(each.sql, as_text=True, session=session) for each in commands]
+    request = Request(statements, round(timeout_s * 1_000), read_only=None if may_write else True)
+    request.key = key if may_write and not only_reads else ""  # a key would make a read take locks
+    try:
+        return _first_rows(cluster, request, max_rows) if only_reads and len(commands) == 1 else cluster.submit(request)
+    except BadRequest as error:
+        if may_write or error.info.sqlstate != "25006":
+            raise
+        raise Forbidden(f"the user {user.get_username()} may not write: that requires the group writers") from error
+
+
+def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
+    """Reads pages of a query until it has more than `max_rows` rows, so that a large table costs little."""
+    deadline, (statement,) = time.monotonic() + request.timeout_ms / 1_000, request.statements
+    statement.page = PageRequest(max_rows + 1)
+    reply = cluster.submit(request)
+    for result in reply.results:
+        while result.next and not result.next.startswith(SPOOLED) and len(result.rows) <= max_rows:
+            if (left_ms := round((deadline - time.monotonic()) * 1_000)) <= 0:
+                raise BadRequest("canceling statement due to statement timeout", sqlstate="57014")
+            statement.page = PageRequest(PAGE_ROWS, result.next)
+            (page,) = cluster.submit(Request([statement], left_ms, read_only=True, as_of=str(reply.ts))).results
+            result.rows += [[_shortened(value) for value in row] for row in page.rows[: max_rows + 1]]
+            result.next = page.next
+        if result.next.startswith(SPOOLED):
+            with suppress(StoreError):  # the node deletes the rest of the result later by itself
+                cluster.submit(Request([Statement("FETCH", page=PageRequest(0, result.next))], read_only=True))
+    return reply
+
+
+def _result(command: Command, result: Result, max_rows: int) -> dict[str, Any]:
+    return {
+        "tag": command.tag.removesuffix(" 0"),
+        "changed": result.row_count if command.kind == classifier.WRITE and command.tag != "SELECT" else None,
+        "columns": result.columns,
+        "rows": [[_shortened(value) for value in row] for row in result.rows[:max_rows]],
+        "has_more": bool(result.next) or len(result.rows) > max_rows,
+    }
+
+
+def _shortened(value: str | None) -> str | None:
+    return f"{value[:MAX_CELL_CHARACTERS]}…" if value and len(value) > MAX_CELL_CHARACTERS else value
+
+
+def _failure(error: StoreError, sql: str, commands: list[Command]) -> dict[str, Any]:
+    """An error without a position points to its statement, if there are several."""
+    info, position = error.info, error.info.detail.get("position", 0)
+    failure: dict[str, Any] = {"info": info, "has_key": ids.is_key(info.transaction)}
+    if 0 <= info.statement < len(commands) and (position or len(commands) > 1):
+        failure["place"] = _place(sql, commands[info.statement].start + max(0, position - 1))
+    return failure
+
+
+def _place(sql: str, at: int) -> dict[str, Any]:
+    before, rest = sql[:at].rpartition("\n")[2], sql[at:].partition("\n")[0][:EXCERPT_CHARACTERS]
+    word = re.match(r"\w+|.?", rest)[0]
+    excerpt = {"before": before[-EXCERPT_CHARACTERS:], "word": word or " ", "after": rest[len(word) :]}
+    return excerpt | {"at": at, "line": sql.count("\n", 0, at) + 1, "column": len(before) + 1}

@@ -1,0 +1,150 @@
+"""Lists the tables, and shows each with its columns, indexes, shards and first rows.
+
+All staff see names and figures. Definitions, keys and rows need the permission to read. No page counts rows: the nodes
+measure them in the background.
+"""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from typing import Any
+
+from django.core.exceptions import PermissionDenied
+from django.core.paginator import Paginator
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import render
+from django.urls import path
+
+from monitoring.collect import CachedCall
+from monitoring.pages.views import may_read, render_page, staff_fragment, staff_page
+from monitoring.pages.workload import period_context
+from monitoring.workload import usage
+from txstore.errors import StoreError
+from txstore.protocol.requests import SchemaObject, TableInfo
+from txstore.server import store
+from txstore.server.pages import console
+
+TIMEOUT_S = 5
+PAGE_SIZE, FIRST_ROWS = 100, 20
+ORDERS = {
+    "rows": "Rows",
+    "bytes": "Size",
+    "columns": "Columns",
+    "indexes": "Indexes",
+    "reads": "Reads",
+    "writes": "Writes",
+}
+
+_sizes = CachedCall(lambda: store.cluster().table_sizes(TIMEOUT_S))
+
+
+@dataclass
+class Table:
+    """`parts` are the objects of the schema that need this table first, such as its indexes."""
+
+    info: TableInfo
+    definition: SchemaObject
+    parts: list[SchemaObject]
+
+    @property
+    def indexes(self) -> list[SchemaObject]:
+        return [each for each in self.parts if each.kind in ("index", "primary key")]
+
+    @property
+    def foreign_keys(self) -> list[SchemaObject]:
+        return [each for each in self.parts if each.kind == "foreign key"]
+
+    @property
+    def query(self) -> str:
+        return f"SELECT * FROM {self.definition.sql_name}"
+
+    def matches(self, wanted: str) -> list[str]:
+        """Returns the columns and indexes whose names contain this text."""
+        return [each.name for each in (*self.info.columns, *self.indexes) if wanted in each.name.lower()]
+
+
+@staff_page
+def index(request: HttpRequest) -> HttpResponse:
+    return render_page(request, "txstore/tables", "Tables", period_context(request))
+
+
+@staff_fragment
+def index_live(request: HttpRequest) -> HttpResponse:
+    context, wanted = _context(request), request.GET.get("q", "").strip().lower()
+    order = request.GET.get("by") if request.GET.get("by") in ORDERS else ""
+    rows = []
+    for name, table in context["tables"].items():
+        is_named = wanted in name.lower()
+        matches = table.matches(wanted) if not is_named and may_read(request) else []
+        if is_named or matches:
+            counts = {"columns": len(table.info.columns), "indexes": len(table.indexes)}
+            rows.append({"name": name, "matches": matches, **counts, **_totals(context, name)})
+    rows.sort(key=lambda row: -(row.get(order) or 0))
+    page = Paginator(rows, PAGE_SIZE).get_page(request.GET.get("page"))
+    return render(request, "txstore/_tables.html", context | {"page": page, "by": order, "orders": ORDERS})
+
+
+@staff_page
+def detail(request: HttpRequest) -> HttpResponse:
+    return render_page(request, "txstore/table", "Table", period_context(request))
+
+
+@staff_fragment
+def detail_live(request: HttpRequest) -> HttpResponse:
+    context, name = _context(request), request.GET.get("name", "")
+    if table := context["tables"].get(name):
+        context |= {"table": table, "total": _totals(context, name), "usage": context["figures"].get(name)}
+        context["indexes"] = [(each, _totals(context, each.name)) for each in table.indexes]
+    return render(request, "txstore/_table.html", context)
+
+
+@staff_fragment
+def first_rows(request: HttpRequest) -> HttpResponse:
+    if not may_read(request):
+        raise PermissionDenied
+    try:
+        table = _tables().get(request.GET.get("name", ""))
+    except StoreError:
+        table = None  # the other part of the page says why
+    context = console.run(request.user, table.query, FIRST_ROWS, TIMEOUT_S) if table else {}
+    return render(request, "txstore/_results.html", context)
+
+
+def _context(request: HttpRequest) -> dict[str, Any]:
+    try:
+        tables, answer, shards = _tables(), _sizes.get(fresh_s=1), store.cluster().shards(TIMEOUT_S)
+    except StoreError as error:
+        return {"tables": {}, "error": str(error)}
+    figures = {each["name"]: each for each in usage.tables(period_context(request)["interval"], answer.sizes)}
+    return {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
+
+
+def _tables() -> dict[str, Table]:
+    """Returns the users' tables in the order of their names. Raises a StoreError."""
+    cluster, parts = store.cluster(), defaultdict[str, list[SchemaObject]](list)
+    objects = {each.name: each for each in cluster.definitions(TIMEOUT_S)}
+    for each in objects.values():
+        for name in each.needs[:1]:
+            parts[name].append(each)
+    return {
+        info.name: Table(info, objects[info.name], parts[info.name])
+        for info in cluster.tables(timeout=TIMEOUT_S)
+        if info.name in objects
+    }
+
+
+def _totals(context: dict[str, Any], name: str) -> dict[str, int | None]:
+    """Rows and sizes are None until every shard has measured them, because a part of the sum would mislead."""
+    total = context["figures"][name]["total"] if name in context["figures"] else Counter()
+    is_measured = total["measured"] == context["shard_count"]
+    sizes = {field: total[field] if is_measured else None for field in ("rows", "bytes", "history_bytes")}
+    return sizes | {"reads": total["reads"], "writes": total["writes"]}
+
+
+# A table's name is a query parameter, because it may be any text, even "..".
+urlpatterns = [
+    path("", index, name="tables"),
+    path("live/", index_live, name="tables-live"),
+    path("table/", detail, name="table"),
+    path("table/live/", detail_live, name="table-live"),
+    path("table/rows/", first_rows, name="table-rows"),
+]

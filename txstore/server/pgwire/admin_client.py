@@ -1,0 +1,68 @@
+"""Asks a SQL server for its connections, and has it cancel or end one (activity.py).
+
+*Invariant*: a server that hangs holds the log-in and the command for at most TIMEOUT_S each.
+"""
+
+import os
+import socket
+
+import msgspec
+import psycopg
+from django.conf import settings
+from django.utils.crypto import salted_hmac
+
+from txstore.errors import OutcomeUnknown, Unavailable
+from txstore.http_client import shut_down_after
+from txstore.server import store
+from txstore.server.config import tls
+
+ADMIN_USER = "txstore admin"  # the name of a Django user cannot have a space
+LIST, CANCEL, END = "list", "cancel", "end"
+ACTIVE, IDLE = "active", "idle"
+TIMEOUT_S = 3
+
+
+class Connection(msgspec.Struct, frozen=True):
+    """A client has been connected for `age_ms`, and in its `state` for `state_ms`. `statement` is the start of the one
+    that runs, or of the last one in an open transaction. `transaction` is "" unless it takes locks."""
+
+    id: str
+    pid: int
+    user: str
+    address: str
+    application: str
+    is_encrypted: bool
+    age_ms: int
+    state: str
+    state_ms: int
+    statement: str
+    transaction: str
+
+
+def admin_password() -> str:
+    return str(salted_hmac("txstore.connections", ADMIN_USER, algorithm="sha256").hexdigest())
+
+
+def sql_servers() -> list[str]:
+    return [url for url in store.servers() if not url.startswith("http")]
+
+
+def send(server: str, action: str, id: str = "") -> list[Connection]:
+    """Returns all connections for LIST, and else the one with this id, if it exists. Raises Unavailable or
+    OutcomeUnknown."""
+    with _connect(server) as connection, socket.socket(fileno=os.dup(connection.fileno())) as sock:
+        try:
+            with shut_down_after(TIMEOUT_S, sock):
+                ((answer,),) = connection.execute(f"{action} {id}")
+        except psycopg.Error as error:
+            raise OutcomeUnknown(f"{server} got the command, but did not answer within {TIMEOUT_S} s") from error
+    return msgspec.json.decode(answer, type=list[Connection])
+
+
+def _connect(server: str) -> psycopg.Connection:
+    options = {"dbname": "txstore", "user": ADMIN_USER, "password": admin_password(), "connect_timeout": TIMEOUT_S}
+    options |= tls.libpq_options(settings.DATA_DIR, os.environ)
+    try:
+        return psycopg.connect(server, autocommit=True, **options)
+    except psycopg.Error as error:
+        raise Unavailable(f"{server} cannot be reached: {str(error).splitlines()[0]}") from error
