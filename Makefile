@@ -99,6 +99,7 @@ test: packages check
 
 # In the first part, the workers take files as they come. pytest exits with 5 if ARGS select no test of one part.
 test-long: packages compiled
+	@sh txstore/bootstrap.sh seaweedfs
 	@sh txstore/bootstrap.sh packages debootstrap
 	$(PYTEST) -n 4 --dist loadfile -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
 	$(PYTEST) -n 2 --dist loadgroup -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac

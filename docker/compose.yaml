@@ -52,6 +52,8 @@ x-front: &front
   networks: [store, front]
   secrets: [django-secret-key, database-url, broker-url]
   environment: &front-environment
+    # The archiver writes the backups, the worker checks them, and the web server shows them.
+    TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
     TXSTORE_NODES_AT: *nodes-at
     TXSTORE_PUBLIC_URL: ${TXSTORE_PUBLIC_URL:-}
     DATABASE_URL_FILE: /run/secrets/database-url
@@ -107,6 +109,7 @@ services:
       OTEL_TRACES_SAMPLER: ${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}
       OTEL_TRACES_SAMPLER_ARG: ${OTEL_TRACES_SAMPLER_ARG:-1}
     ports: ["127.0.0.1:${TXSTORE_WEB_PORT:-8000}:8000"]
+    volumes: ["backups:/var/lib/txstore"]
     depends_on:
       prepare: {condition: service_completed_successfully}
     healthcheck:
@@ -140,7 +143,6 @@ services:
     environment:
       <<: *front-environment
       TXSTORE_SERVERS: http://web:8000,postgresql://sql:5433
-      TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
     volumes: ["backups:/var/lib/txstore"]
     # The nodes are named so that they stop later. A running task would else wait for them until its timeout.
     depends_on: &after-broker
@@ -160,6 +162,12 @@ services:
     command: [python, -m, celery, --app, txstore.celery, beat, --pidfile=]
     secrets: [cluster-secret, django-secret-key, database-url, broker-url]
     depends_on: *after-broker
+
+  archiver:
+    <<: *front
+    command: [python, -m, txstore.server.backups]
+    secrets: [cluster-secret, django-secret-key, database-url, broker-url]
+    volumes: ["backups:/var/lib/txstore"]
 
   redis:
     image: redis:7-bookworm

@@ -116,9 +116,9 @@ def databases() -> list[DatabaseHealth]:
     return found
 
 
-def backups() -> BackupStatus | None:
-    """The function that BACKUP_CONDITION names looks into the folder of the scheduled backups, if there is one."""
-    found: BackupStatus | None = import_string(settings.BACKUP_CONDITION)()
+def backups() -> BackupStatus:
+    """The function that BACKUP_CONDITION names looks into the archive of the backups, if there is one."""
+    found: BackupStatus = import_string(settings.BACKUP_CONDITION)()
     return found
 
 

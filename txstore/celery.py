@@ -20,7 +20,6 @@ app.autodiscover_tasks(
     [
         "monitoring",
         "txstore.server.operations",
-        "txstore.server.backups",
         "txstore.server.services",
         "txstore.mapreduce",
     ]

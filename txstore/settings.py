@@ -110,13 +110,13 @@ MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 DATA_UPLOAD_MAX_MEMORY_SIZE = 4 << 20  # of a form
 
 WEB_LIMITS = web_limits(os.environ)
-BACKUPS = environment.backups(os.environ)
+BACKUPS = environment.backups(ENVIRONMENT)
 
 # The monitoring app reaches the cluster, the registered databases, the backups, the servers and the receivers of
 # alerts through these settings.
 STORE_CLIENT = "txstore.server.store.cluster"
 DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
-BACKUP_CONDITION = "txstore.server.backups.schedule.backup_status"
+BACKUP_CONDITION = "txstore.server.backups.status.backup_status"
 SERVER_PROBES = "txstore.server.worker.probes.probe_servers"
 SERVERS = environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)

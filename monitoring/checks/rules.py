@@ -325,37 +325,43 @@ class Invariants(Check):
 
 @dataclass(frozen=True)
 class BackupStatus:
-    """`newest` is the name of the newest complete backup, or "". `error` is the error if the folder is unreadable."""
+    """`lag_s` is the age of the newest point that can be restored, and `age_s` that of the newest full backup."""
 
-    newest: str = ""
+    is_enabled: bool = True
+    hosts: int = 0
+    lag_s: float | None = None
     age_s: float = 0.0
     error: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class BackupAge(Check):
-    """The newest backup is recent, if backups are scheduled."""
+    """A cluster on several hosts has backups, and they keep up with the commits."""
 
     name = "backup_age"
     title = "Backup age"
-    advice = "The worker's log says why backups fail. `manage.py backup` makes one now."
+    advice = "Set TXSTORE_BACKUPS on every host. If it is set, the logs of the archivers say why they fail."
     every_s = 10
     source = "backups"
 
+    warn_lag_s: float = 10
+    fail_lag_s: float = 300
     warn_hours: float = 26
     fail_hours: float = 50
 
-    def evaluate(self, facts: BackupStatus | None, previous: SubjectStates) -> list[CheckSample]:
-        if facts is None:
-            return [CheckSample(CLUSTER, OK, "no backups are scheduled")]
+    def evaluate(self, facts: BackupStatus, previous: SubjectStates) -> list[CheckSample]:
+        if not facts.is_enabled and facts.hosts > 1:
+            return [CheckSample(CLUSTER, WARN, f"this cluster on {facts.hosts} hosts has no backups")]
+        if not facts.is_enabled:
+            return [CheckSample(CLUSTER, OK, "continuous backups are off")]
         if facts.error:
-            return [CheckSample(CLUSTER, FAIL, f"the folder of the backups cannot be read: {facts.error}")]
-        if not facts.newest:
-            return [CheckSample(CLUSTER, WARN, "there is no backup yet")]
+            return [CheckSample(CLUSTER, FAIL, facts.error)]
+        if facts.lag_s is None:
+            return [CheckSample(CLUSTER, WARN, "there is no full backup yet")]
         hours = facts.age_s / 3_600
-        state = level(hours, self.warn_hours, self.fail_hours)
-        message = f"the newest backup, {facts.newest}, is {hours:.1f} hours old"
-        return [CheckSample(CLUSTER, state, message, round(hours, 2))]
+        states = level(facts.lag_s, self.warn_lag_s, self.fail_lag_s), level(hours, self.warn_hours, self.fail_hours)
+        message = f"the archive is {facts.lag_s:.0f} s behind, and its newest full backup is {hours:.1f} hours old"
+        return [CheckSample(CLUSTER, max(states, key=(OK, WARN, FAIL).index), message, round(facts.lag_s, 1))]
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ MENU = {
         ("Cluster", "hub", "monitoring:cluster"),
         ("Operations", "build", "admin:txstore_operation_changelist"),
         ("Nodes", "dns", "nodes"),
+        ("Backups", "backup", "backups"),
         ("History", "monitoring", "monitoring:history"),
     ),
     "Workload": (

@@ -2,6 +2,8 @@
 
     find the position ── wait until a shard has a change ── read all shards at one snapshot ── merge
 
+It also passes on the requests of backups, each of which reads one shard (docs/architecture/18-backups.md).
+
 *Invariant*: the gateway keeps nothing between two pages, so any node can continue a feed.
 """
 
@@ -11,19 +13,23 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Canceller, Future, Task, deadline_after
 from nodes.gateway.dispatch import as_of
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.statements import decoded
 from nodes.sql import feed
 from nodes.sql.feed import FeedPosition, MergeChanges, ShardChanges
 from nodes.sql.prepare import check_reserved_table
-from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, TableDef
-from txstore.errors import BadRequest, NotFound, TooManyRequests, Unavailable
+from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, Fragment, Lock, TableDef
+from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
-from txstore.protocol.messages import ChangesRequest
+from txstore.protocol.messages import ChangesRequest, VersionsRequest
+from txstore.protocol.versions import CATALOG_SHARD, VersionsPage
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_OPEN_PER_USER, MAX_OPEN = 64, 1_024  # requests at once; a program with the cluster secret has no limit
@@ -35,7 +41,7 @@ class FeedServer:
         self._gateway, self._catalog = gateway, gateway.catalog
         self._open: Counter[int] = Counter()  # by user
 
-    def handle(self, request: ChangesRequest, callback: Callable[[Any], None]) -> Canceller:
+    def handle(self, request: ChangesRequest | VersionsRequest, callback: Callable[[Any], None]) -> Canceller:
         """Calls `callback` once, with a page or a StoreError. Returns the function to call if the client goes away."""
 
         def on_done(outcome: Any) -> None:
@@ -43,8 +49,32 @@ class FeedServer:
             callback(outcome)
 
         self._open[request.user] += 1
-        task = Task(self._page(request), on_done)
+        task = Task(self._page(request) if isinstance(request, ChangesRequest) else self._versions(request), on_done)
         return lambda: task.cancel(Unavailable("the client has gone"))
+
+    async def _versions(self, request: VersionsRequest) -> Any:
+        """The fragment names locks on whole tables, so that its snapshot waits for the commits in flight."""
+        gateway, scan = self._gateway, request.scan
+        if request.user:
+            raise Forbidden("only the cluster's own programs may make backups; nothing happened")
+        if scan.shard not in [f"s{number}" for number in range(gateway.host.shards + 1)]:
+            raise NotFound(f"there is no shard {scan.shard[:20]!r}")
+        if not all(0 <= each <= as_of.MAX_TIMESTAMP for each in (scan.after, scan.until, *scan.tables)):
+            raise BadRequest("a timestamp or the id of a table is out of range")
+        deadline = deadline_after(gateway.host.now, request.timeout_ms)
+        ts = await self._timestamp(AsOf(ts=scan.until), deadline)
+        if scan.after >= ts:
+            return VersionsPage(ts)
+        gateway.snapshots.refuse_cancelled(request.user, ts)
+        locks = [Lock(id, b"", "S") for id in ([CATALOG_TABLE] if scan.shard == CATALOG_SHARD else scan.tables)]
+        parts = {scan.shard: [Fragment(0, "", [], [], locks, writes=False, versions=scan)]}
+        _, rows = await gateway.reads.read(parts, deadline, AsOf(ts=ts, is_recent=True), None, request.user)
+        found = decoded(rows[scan.shard])[0]
+        if scan.after:
+            gateway.snapshots.hold(scan.after)
+        else:
+            gateway.snapshots.on_read(request.user, ts, "-- a full backup", found.scanned, len(found.rows[0][0]))
+        return msgspec.Raw(found.rows[0][0])
 
     async def _page(self, request: ChangesRequest) -> Any:
         host = self._gateway.host

@@ -10,10 +10,10 @@ import heapq
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
-from nodes.sql.ddl.legacy import upgrade_entry
 from nodes.sql.keys import slots_of_shard
-from nodes.sql.schema import TABLE, ColumnDef, IndexDef, TableDef
+from nodes.sql.schema import ColumnDef, TableDef
 from nodes.sql.values.types import to_client
+from nodes.sql.versions import schema_object
 from txstore.protocol.messages import TablesRequest
 from txstore.protocol.requests import SchemaObject, ShardInfo, TableColumn, TableInfo
 from txstore.protocol.workload import SYSTEM_PREFIX
@@ -38,19 +38,11 @@ def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
     remaining = [each for each in catalog.objects if each.id > after]
     page, characters = list[SchemaObject](), 0
     for entry in heapq.nsmallest(MAX_TABLES, remaining, key=lambda each: each.id):
-        page.append(_definition(upgrade_entry(entry)))
+        page.append(schema_object(entry))
         characters += len(page[-1].script)
         if characters > PAGE_CHARACTERS:
             break
     return page
-
-
-def _definition(entry: TableDef) -> SchemaObject:
-    kind = "primary key" if isinstance(entry.detail, IndexDef) and entry.detail.is_primary else entry.kind
-    has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
-    shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
-    needs = list(entry.depends_on)
-    return SchemaObject(entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by)
 
 
 def shards(host: GatewayHost) -> list[ShardInfo]:

@@ -115,7 +115,7 @@ class ClientHandler:
             _send_error(connection, message.request_id, not_bootstrapped())
         elif isinstance(message, messages.TablesRequest | messages.DefinitionsRequest):
             self._on_schema(gateway, connection, message)
-        elif isinstance(message, messages.ChangesRequest):
+        elif isinstance(message, messages.ChangesRequest | messages.VersionsRequest):
             self._on_changes(gateway, connection, message)
         elif isinstance(message, messages.ShardsRequest):
             _send(connection, messages.ShardsResponse(message.request_id, listing.shards(gateway.host)))
@@ -187,10 +187,14 @@ class ClientHandler:
         if message.request_id in running:  # it is not over yet
             running[message.request_id] = stop
 
-    def _on_changes(self, gateway: Gateway, connection: Connection, message: messages.ChangesRequest) -> None:
+    def _on_changes(
+        self, gateway: Gateway, connection: Connection, message: messages.ChangesRequest | messages.VersionsRequest
+    ) -> None:
         running = self._running.setdefault(connection, {})
         running[message.request_id] = lambda: None
-        stop = gateway.feeds.handle(message, self._responder(connection, message.request_id, messages.ChangesResponse))
+        is_feed = isinstance(message, messages.ChangesRequest)
+        response = messages.ChangesResponse if is_feed else messages.VersionsResponse
+        stop = gateway.feeds.handle(message, self._responder(connection, message.request_id, response))
         if message.request_id in running:
             running[message.request_id] = stop
 

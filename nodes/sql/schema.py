@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from txstore.protocol.versions import VersionScan
+
 SMALLINT, INT, BIGINT, NUMERIC, REAL, DOUBLE = "SMALLINT", "INT", "BIGINT", "NUMERIC", "REAL", "DOUBLE PRECISION"
 TEXT, VARCHAR, BOOLEAN, BYTEA, UUID = "TEXT", "VARCHAR", "BOOLEAN", "BYTEA", "UUID"
 DATE, TIME, TIMESTAMP, TIMESTAMPTZ = "DATE", "TIME", "TIMESTAMP", "TIMESTAMPTZ"
@@ -346,6 +348,7 @@ class Fragment(msgspec.Struct, array_like=True):
     is_narrow: bool = False  # it reads a key prefix, which usually has few rows
     since: FeedScan | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
     read_ts: int = 0  # a step of a transaction reads this snapshot and its own writes, and does not take the `locks`
+    versions: VersionScan | None = None  # the snapshot reads these for a backup instead of running SQL
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

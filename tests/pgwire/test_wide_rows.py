@@ -11,14 +11,12 @@ import psycopg
 import pytest
 from psycopg.errors import ProgramLimitExceeded
 
+from tests.support.backups import back_up, restore_from
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.protocol.limits import MAX_ROW_BYTES
-from txstore.server.backups.dump import back_up
-from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import restore
 
 Connection = psycopg.Connection[Any]
 
@@ -66,9 +64,9 @@ def create(db: Connection, kind: str, size: int = MAX_BODY) -> Any:
 
 
 def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
-    backup, _ = back_up(client, folder, ParallelJobs())
+    backup = back_up(client, folder)
     db.execute("DROP TABLE IF EXISTS children, wide")
-    restore(client, backup, ParallelJobs())
+    restore_from(client, backup)
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from txstore.errors import NotSupported, Unavailable
-from txstore.server.backups.archive import BackupError
-from txstore.server.backups.dump import back_up
-from txstore.server.backups.jobs import ParallelJobs
+from txstore.errors import NotSupported
 
 
 def test_now_is_the_time_of_the_transaction_in_any_spelling(store):
@@ -54,13 +51,3 @@ def test_a_composite_value_cannot_store_the_identifier_of_an_object(store):
     for values in ("'(t,1)'", "NULL, ROW(ARRAY[('t', 1)::link])", """NULL, ROW(ARRAY[('"My t"', 1)::link])"""):
         assert store.query(f'INSERT INTO "My t" VALUES ({values})').error == "0A000", values
     store.execute("""INSERT INTO "My t" VALUES ('(pg_class,1)')""")
-
-
-def test_a_backup_names_the_table_that_it_cannot_read(store, tmp_path, monkeypatch):
-    def fail(*_):
-        raise Unavailable("no leader")
-
-    store.execute("CREATE TABLE orders ()")
-    monkeypatch.setattr(store.client, "unload", fail)
-    with pytest.raises(BackupError, match="orders could not be read: no leader"):
-        back_up(store.client, tmp_path, ParallelJobs(1))

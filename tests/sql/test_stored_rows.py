@@ -8,12 +8,10 @@ import random
 import pytest
 
 from tests.sql.differential import DatabasePair, StoreClient, difference, gathered
+from tests.support.backups import back_up, restore_from
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
 from txstore.protocol.requests import Request, Statement
-from txstore.server.backups.dump import back_up
-from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import restore
 
 LONG, HUGE = (random.Random(1).randbytes(size).hex() for size in (1_500, 10_000))  # they cannot be compressed
 DEFAULTS = {
@@ -173,10 +171,10 @@ def test_a_schema_change_validates_rows_only_by_what_it_adds(violating_rows):
 
 def test_a_stored_row_can_be_backed_up_and_restored(violating_rows, tmp_path):
     violating_rows.execute("ALTER TABLE t ADD FOREIGN KEY (id) REFERENCES t (id)")
-    before, jobs = violating_rows.execute("SELECT * FROM t ORDER BY id").rows, ParallelJobs(1)
-    backup, _ = back_up(violating_rows.client, tmp_path, jobs)
+    before = violating_rows.execute("SELECT * FROM t ORDER BY id").rows
+    backup = back_up(violating_rows.client, tmp_path)
     violating_rows.clear()
-    restore(violating_rows.client, backup, jobs)
+    restore_from(violating_rows.client, backup)
     assert violating_rows.execute("SELECT * FROM t ORDER BY id").rows == before
 
 
@@ -192,9 +190,9 @@ def test_a_definition_that_is_refused_by_now_can_be_restored_and_changed(store, 
     for sql in schema:
         store.client.submit(Request([Statement(sql, is_restore=True)], TIMEOUT_MS))
     store.execute("INSERT INTO t (id, query, dates) VALUES (1, 'a', NULL)")
-    backup, _ = back_up(store.client, tmp_path, ParallelJobs(1))
+    backup = back_up(store.client, tmp_path)
     store.clear()
-    restore(store.client, backup, ParallelJobs(1))
+    restore_from(store.client, backup)
     store.execute("ALTER TABLE t ADD more int")
     assert store.query("INSERT INTO t (id, query, dates) VALUES (2, 'a', NULL)").error == "23505"
     assert store.query("ALTER TABLE t REPLICA IDENTITY FULL").error == "0A000"

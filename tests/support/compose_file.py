@@ -23,10 +23,12 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "docker"
 COMPOSE = FOLDER / "compose.yaml"
 IMAGE = "txstore"
-# Beat has no health check. If it stops, the checks that it schedules become stale.
-WITHOUT_HEALTH_CHECK = "beat"
+# If beat stops, the checks that it schedules become stale. The check backup_age watches the archiver.
+WITHOUT_HEALTH_CHECK = ("beat", "archiver")
 # A node has all credentials.
-CREDENTIALS = {name: {FILES[CLIENT]} for name in ("web", "sql", "beat")} | {"worker": {FILES[CLIENT], FILES[OPERATOR]}}
+CREDENTIALS = {name: {FILES[CLIENT]} for name in ("web", "sql", "beat", "archiver")} | {
+    "worker": {FILES[CLIENT], FILES[OPERATOR]}
+}
 MONITORING = {"prometheus": "9090", "alertmanager": "9093", "grafana": "3000"}  # the profile, with its ports
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 VARIABLE = re.compile(r"\$(?:(\$)|\{(\w+):-([^}]*)\}|(.?))")
@@ -202,7 +204,7 @@ def _check_health(compose: Compose) -> Iterator[str]:
         dependencies = [other for other, spec in service.get("depends_on", {}).items() if spec["condition"] == HEALTHY]
         yield from (f"{name}: waits for {other}, which has no health check" for other in dependencies
                     if not health_command(compose["services"][other]))  # fmt: skip
-        if service.get("restart") != "no" and name != WITHOUT_HEALTH_CHECK and not health_command(service):
+        if service.get("restart") != "no" and name not in WITHOUT_HEALTH_CHECK and not health_command(service):
             yield f"{name}: has no health check"
 
 

@@ -33,6 +33,7 @@ from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.samples import Sample
+from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
 
 TABLES_PER_PAGE = 500
@@ -310,6 +311,13 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         while page := (await self._call(make_request, messages.DefinitionsResponse, timeout)).definitions:
             found.extend(page)
         return found
+
+    async def versions(self, scan: VersionScan, timeout: float | None = None) -> VersionsPage:
+        """Returns a page of what backups consist of. Raises SnapshotTooOld, or Forbidden for any user but 0."""
+        response = await self._call(
+            lambda n, ms: messages.VersionsRequest(n, scan, ms), messages.VersionsResponse, timeout
+        )
+        return response.page
 
     async def shards(self, timeout: float | None = None) -> list[requests.ShardInfo]:
         """Returns every shard with its slots and nodes, `s0` first."""

@@ -248,6 +248,7 @@ class Cluster:
     table_sizes = _blocking(BaseCluster.table_sizes)
     transactions = _blocking(BaseCluster.transactions)
     trace = _blocking(BaseCluster.trace)
+    versions = _blocking(BaseCluster.versions)
     commits = _blocking(BaseCluster.commits)
     annotate = _blocking(BaseCluster.annotate)
     tables = _blocking(BaseCluster.tables)

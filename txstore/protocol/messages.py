@@ -15,6 +15,7 @@ from txstore.errors import ErrorInfo
 from txstore.protocol import requests
 from txstore.protocol.feed import Changes
 from txstore.protocol.samples import Sample
+from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload
 
 
@@ -264,6 +265,19 @@ class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
     page: Changes
 
 
+class VersionsRequest(ClientMessage, array_like=True, tag=207):
+    """Asks for a page of a backup. Only user 0 may. The answer is VersionsResponse or ErrorResponse."""
+
+    request_id: int
+    scan: VersionScan
+    timeout_ms: int
+
+
+class VersionsResponse(msgspec.Struct, array_like=True, tag=208):
+    request_id: int
+    page: VersionsPage
+
+
 class ShardsRequest(ClientMessage, array_like=True, tag=32):
     """Asks for all shards, in the order of their numbers. The answer is ShardsResponse or ErrorResponse."""
 
@@ -341,10 +355,11 @@ FromClient = (
     ExecuteRequest | BeginRequest | TxnRequest | TxnLookupRequest | StatusRequest | TransactionsRequest | TraceRequest
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
     | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DefinitionsRequest | ChangesRequest
+    | VersionsRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
     | TransactionsResponse | TraceResponse | TablesResponse | ShardsResponse | TransferLeaderResponse
     | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
-    | DefinitionsResponse | ChangesResponse
+    | DefinitionsResponse | ChangesResponse | VersionsResponse
 )  # fmt: skip

@@ -24,7 +24,7 @@ from txstore.server.api.endpoints import (
 )
 from txstore.server.api.endpoints import nodes as members
 from txstore.server.api.endpoints.running import RunningView
-from txstore.server.pages import console, docs, group, in_doubt, nodes, running
+from txstore.server.pages import backups, console, docs, group, in_doubt, nodes, running
 from txstore.server.web.metrics import metrics
 
 admin.autodiscover()
@@ -86,6 +86,7 @@ urlpatterns = [
     path("metrics", metrics),
     path("hooks/", include([path("alertmanager", alerts.alertmanager_hook)])),
     path("admin/alerts/", include("txstore.server.pages.alerts")),
+    path("admin/backups/", include([path("", backups.backups, name="backups")])),
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
     path("admin/connections/", include("txstore.server.pages.connections")),

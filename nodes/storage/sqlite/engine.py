@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import apsw
+import msgspec
 
 from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
 from nodes.sql.schema import Ddl, FeedScan, Fragment, Image, ShardRows, TableDef, TableLifetime, as_change
@@ -32,6 +33,7 @@ from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
 from nodes.storage.sqlite.layout import Layout
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import CATALOG_DDL, SqliteTables, catalog_at, connection_for, connection_with_empty
+from nodes.storage.sqlite.versions import read_versions
 from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 
 MAX_IMAGES = 10_000
@@ -345,6 +347,9 @@ def read_at(
         ((horizon,),) = connection.execute(READS_SCHEMA)
         if fragment.since is not None:
             return _changes_at(connection, fragment, fragment.since, ts, horizon, budget_ms)
+        if fragment.versions is not None:
+            page = read_versions(connection, fragment.versions, ts, horizon)
+            return ShardRows([[msgspec.msgpack.encode(page)]], 1, len(page.rows))
         if fragment.tables and ts < horizon:
             message = (
                 f"the snapshot at {ts} is too old: history is kept from {horizon} on; read at a later time. A snapshot"

@@ -44,12 +44,17 @@ class ChangeScanner:
             if len(found) == self._scan.limit or total >= (PAGE_BYTES if is_first else self._scan.max_bytes):
                 return found, commit_ts
             before, after = self._change(earlier, commit_ts, key)
-            size = _size(key) + _size(before or ()) + _size(after or ())
+            size = size_of(key) + size_of(before or ()) + size_of(after or ())
             found.append([commit_ts, key, before, after, size])
             total += size
             if budget.is_limited and (total > MAX_COPIED_ON_LOOP or budget.is_exhausted()):
                 raise BudgetExceeded
         return found, 0
+
+    def versions(self, ts: int) -> Iterator[tuple[int, list[Any], list[Any] | None]]:
+        """Yields the commit timestamp, the key and the new row of each change. The caller must stop at the limit."""
+        for _, commit_ts, key in self._all(ts) if self._scan.part == FIRST_ROWS else self._changed(ts):
+            yield commit_ts, key, self._row_at(commit_ts, key)
 
     def _change(self, earlier: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
         """Returns as much of a change as belongs to the part. A new identity makes it a delete and an insert."""
@@ -129,5 +134,5 @@ class ChangeScanner:
         return list(found[0][1:]) if found else None
 
 
-def _size(values: Sequence[Any]) -> int:
+def size_of(values: Sequence[Any]) -> int:
     return sum([8 + (len(value) if isinstance(value, str | bytes) else 0) for value in values])

@@ -340,7 +340,7 @@ PRUNE_BATCH_DEFINITIONS = 100
 _CREATE_REPLACED = """
 CREATE TABLE IF NOT EXISTS engine_replaced (table_id INTEGER NOT NULL, version INTEGER NOT NULL, end INTEGER NOT NULL,
     definition BLOB NOT NULL, PRIMARY KEY (table_id, version)) STRICT"""
-_VERSIONS = """
+VERSIONS_AT = """
 SELECT id, max(version) FROM engine_tables JOIN engine_versions ON table_id = id
 WHERE since <= ?1 AND (dropped = 0 OR dropped > ?1) GROUP BY id ORDER BY id"""
 _NEWEST = """
@@ -368,15 +368,15 @@ def _prune_definitions(connection: SqliteConnection, horizon: int) -> bool:
 
 def catalog_at(connection: SqliteConnection, ts: int, decoded: Mapping[tuple[int, int], TableDef]) -> list[TableDef]:
     """`decoded` has definitions that need not be read again, by id and version. Raises SnapshotTooOld."""
-    versions = list(connection.execute(_VERSIONS, (ts,)))
-    found = [table for key in versions if (table := decoded.get(key) or _definition(connection, key))]
+    versions = list(connection.execute(VERSIONS_AT, (ts,)))
+    found = [table for key in versions if (table := decoded.get(key) or read_definition(connection, key))]
     ((horizon,),) = connection.execute("SELECT horizon FROM engine_marks")  # last, because it moves before a deletion
     if ts < horizon or len(found) < len(versions):
         raise SnapshotTooOld(f"the snapshot at {ts} is too old: its schema is no longer kept; read at a later time")
     return found
 
 
-def _definition(connection: SqliteConnection, key: tuple[int, int]) -> TableDef | None:
+def read_definition(connection: SqliteConnection, key: tuple[int, int]) -> TableDef | None:
     rows = list(connection.execute(_NEWEST, key))
     if not rows and _has_replaced(connection):
         rows = list(connection.execute(_REPLACED, key))

@@ -15,7 +15,6 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference
@@ -24,11 +23,9 @@ from tests.sql.fuzz.queries import QueryGenerator
 from tests.sql.fuzz.schemas import SchemaGenerator, Table, read_tables
 from tests.sql.fuzz.values import TYPES
 from tests.sql.fuzz.writes import Contents, WriteGenerator
+from tests.support.backups import restore_from, start_log
 from txstore.errors import StoreError
-from txstore.server.backups.archive import BackupError
-from txstore.server.backups.dump import back_up
-from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import restore
+from txstore.server.backups.archive import Archive, BackupError
 
 STATEMENTS = 150  # in each round, without those that set it up or check it
 MAX_ROWS = 3_000  # a larger result is not compared
@@ -45,6 +42,8 @@ TINY_LIMITS = (
     "nodes.sql.gather.constraints:KEYS_PER_CHECK=5",
     "nodes.sql.gather.changes:FRAGMENT_ROWS=3",
     "nodes.sql.gather.changes:STEP_ROWS=12",
+    "nodes.storage.sqlite.versions:PAGE_ROWS=7",
+    "nodes.storage.sqlite.versions:PAGE_BYTES=2000",
 )
 DOCUMENTED = re.compile("converting a column that the foreign key|a deferrable constraint over")
 
@@ -73,12 +72,15 @@ class Round:
     def run(self) -> None:
         """Raises MismatchError."""
         self._databases.clear()
-        self._execute()
-        self._compare_all()
-        for table in self._base_tables():
-            self._compare_feed(table, table)
-            self._compare_snapshots(table)
-        self._compare_backup()
+        with tempfile.TemporaryDirectory() as folder:
+            _, log = start_log(self._databases.ours.client, archive := Archive(folder))
+            self._execute()
+            self._compare_all()
+            for table in self._base_tables():
+                self._compare_feed(table, table)
+                self._compare_snapshots(table)
+            log.extend()
+            self._compare_backup(archive)
 
     def _execute(self) -> None:
         self._set_up()
@@ -230,12 +232,12 @@ class Round:
                 sql, (), QueryOutcome(rows=self._databases.theirs.query(sql).rows), ours, is_ordered=False
             )
 
-    def _compare_backup(self) -> None:
+    def _compare_backup(self, archive: Archive) -> None:
+        """The archive gets the whole round through its log, so each schema change and each value has to pass that."""
         store = self._databases.ours
-        with self._checking("a restored backup"), tempfile.TemporaryDirectory() as folder:
-            backup, _ = back_up(store.client, Path(folder), ParallelJobs(concurrency=1))
+        with self._checking("a restored backup"):
             store.clear()
-            restore(store.client, backup, ParallelJobs(concurrency=1))
+            restore_from(store.client, archive)
             self._compare_all()
 
     @contextmanager

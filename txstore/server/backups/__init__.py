@@ -1,1 +1,1 @@
-"""Backs up the store to a folder, restores it, and keeps scheduled backups (docs/how-to/backups.md)."""
+"""Backs up the store continuously, and restores any point in time (docs/architecture/18-backups.md)."""

@@ -1,176 +1,229 @@
-"""Defines the files of a backup: one manifest, and one file of compressed JSON lines for each table.
+"""Defines the files of an archive, and which timestamps they can restore. Each cluster has a folder of its own.
 
-*Invariant*: a folder has a backup's name only once all its files are on the disk.
+    CLUSTER/full/UNTIL-0          a full backup: the versions that a snapshot at UNTIL sees
+    CLUSTER/log/UNTIL-AFTER       a segment of the log: the versions that begin above AFTER and up to UNTIL
+    CLUSTER/rows/UNTIL-RANDOM     rows for which one of these has no room
+    CLUSTER/head                  how far the log reaches
+    CLUSTER/id                    tells this archive from others; the first archiver creates it
+
+*Invariants*: a file is written after all that it refers to. A backup or a segment states facts about the past, so it
+does not matter who writes it, how late, or whether it overlaps with others. Gaps show in the names.
 """
 
-import fcntl
-import gzip
-import hashlib
-import io
-import os
 import re
-import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
-from datetime import UTC, datetime
-from pathlib import Path
-from typing import IO, Annotated, Any
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from txstore.protocol.requests import SchemaObject
-from txstore.server.config.data_dir import sync
+from txstore.protocol import ids
+from txstore.protocol.versions import DefinitionVersion, RowVersion
+from txstore.server.backups import envelope
+from txstore.server.backups.storage import open_storage
 
-MANIFEST, MANIFEST_SUM = "manifest.json", "manifest.sha256"
-FORMAT = 1
-_TIME, _NAME = "%Y-%m-%dT%H%M%S.%fZ", re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{6}Z_\w+")
-_STAGING = "txstore-backup.part"
+FULL, LOG, ROWS, HEAD, ID = "full/", "log/", "rows/", "head", "id"
+SECOND = 1_000 << 16  # as a difference of timestamps
+DAY = 86_400 * SECOND
+READ_AHEAD = 8  # files
+
+_CLUSTER = re.compile(r"[0-9a-f]{16,}")
+_SPAN = re.compile(r"([0-9]{19})-([0-9]{1,19})")
+
+T = TypeVar("T")
 
 
 class BackupError(Exception):
     """The message says what is wrong and what to do."""
 
 
-class RowsDigest(msgspec.Struct, frozen=True):
-    """Describes the rows of a table. `digest` is the sum of their hashes, so it does not depend on their order."""
+class Span(NamedTuple):
+    """Has the timestamps above `after` and up to `until`. That of a full backup begins at 0."""
 
-    count: int
-    digest: str
-
-
-class TableFile(msgspec.Struct, frozen=True):
-    table: str
-    file: Annotated[str, msgspec.Meta(pattern=r"^\d+\.jsonl\.gz$")]
-    sha256: str
-    rows: RowsDigest
-
-
-class SequenceState(msgspec.Struct, frozen=True):
-    sql_name: str
-    last_value: int
-    is_called: bool
-
-
-class Manifest(msgspec.Struct, frozen=True):
-    """`ts` is the timestamp of the snapshot."""
-
-    format: int
-    ts: int
-    definitions: list[SchemaObject]
-    tables: list[TableFile]
-    sequences: list[SequenceState]
+    after: int
+    until: int
 
     @property
-    def row_count(self) -> int:
-        return sum(each.rows.count for each in self.tables)
+    def file(self) -> str:
+        return f"{LOG if self.after else FULL}{self.until:019}-{self.after}"
 
 
-class DigestWriter(io.BytesIO):
-    """Takes whole JSON lines like a file, sums them up, and passes them on to `target`."""
+class Range(NamedTuple):
+    """Every timestamp from `first` to `last` can be restored."""
 
-    def __init__(self, target: IO[bytes] | gzip.GzipFile | None = None) -> None:
-        self._target, self._count, self._sum = target, 0, 0
-        self.longest = 0  # bytes of one line
-
-    def write(self, data: Any) -> int:
-        lines = data.split(b"\n")[:-1]
-        self._count += len(lines)
-        self.longest = max([self.longest, *map(len, lines)])
-        self._sum += sum(int.from_bytes(hashlib.sha256(line).digest()) for line in lines)
-        return len(data) if self._target is None else self._target.write(data)
+    first: int
+    last: int
 
     @property
-    def rows(self) -> RowsDigest:
-        return RowsDigest(self._count, f"{self._sum % (1 << 256):064x}")
+    def texts(self) -> tuple[str, str]:
+        """Returns the first and the last time within it."""
+        return time_text(min(self.last, self.first + SECOND // 1_000)), time_text(self.last)
+
+    def __str__(self) -> str:
+        if self.first == self.last:
+            return f"the full backup of {time_text(self.first)} (--time {self.first})"
+        return "from {} to {}".format(*self.texts)
 
 
-def list_backups(folder: Path) -> list[str]:
-    """Returns the names of the backups in a folder, oldest first. It leaves out those that a wrong clock has dated in
-    the future. A name has the time at which the backup began, and the id of its cluster."""
-    now = datetime.now(UTC).strftime(_TIME)
-    found = filter(_NAME.fullmatch, os.listdir(folder) if folder.exists() else ())
-    return sorted(name for name in found if name.partition("_")[0] <= now)
+class Segment(msgspec.Struct):
+    """Is a full backup or a part of the log. `row_files` has the ids of the tables in each file of further rows.
+    `counts` has the rows written and deleted, by commit timestamp and name of the table. `transactions` has ids by
+    commit timestamp, also of earlier segments."""
+
+    definitions: list[DefinitionVersion]
+    rows: list[RowVersion] = []
+    row_files: dict[str, list[int]] = {}
+    counts: dict[int, dict[str, list[int]]] = {}
+    transactions: dict[int, str] = {}
 
 
-def time_of(name: str) -> datetime:
-    return datetime.strptime(name.partition("_")[0], _TIME).replace(tzinfo=UTC)
+class Head(msgspec.Struct, frozen=True):
+    """The log ends where `idle` begins, and nothing changed within that. The other fields only inform: they say who
+    archives, what that archiver has last found in the archive, and why its last full backup failed."""
+
+    idle: Span
+    host: str
+    ranges: list[Range]
+    full_backups: list[int]
+    error: str = ""
 
 
-def cluster_of(name: str) -> str:
-    return name.partition("_")[2]
+class Archive:
+    """Is a folder or a prefix in S3. An empty `key` means no encryption."""
+
+    def __init__(self, location: str, key: str = "") -> None:
+        self.location = location
+        self.key = key
+        self.storage = open_storage(location)
+
+    def timelines(self) -> list["Timeline"]:
+        return [Timeline(self, name) for name in sorted(self.storage.names("")) if _CLUSTER.fullmatch(name)]
 
 
-def find_backup(path: Path, must_be_unambiguous: bool) -> Path:
-    """Returns the path if it is a backup, or else the newest backup in it. Raises BackupError if there is none, or if
-    the choice `must_be_unambiguous` and they are of several clusters: the newest may be of the one that awaits a
-    restore."""
-    if (path / MANIFEST).exists():
-        return path
-    if not (names := list_backups(path)):
-        raise BackupError(f"{path} is no backup and has none")
-    newest = {cluster_of(name): name for name in names}
-    if must_be_unambiguous and len(newest) > 1:
-        raise BackupError(f"{path} has backups of several clusters, so name one: {', '.join(newest.values())}")
-    return path / names[-1]
+class Timeline:
+    """Holds one cluster's files in an archive. The methods raise BackupError or OSError."""
 
+    def __init__(self, archive: Archive, cluster: str) -> None:
+        self.archive = archive
+        self.cluster = cluster
 
-@contextmanager
-def locked(folder: Path) -> Iterator[None]:
-    """Creates the folder, and keeps others from writing to it. Raises BackupError if one does."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with (folder / "txstore-backup.lock").open("a") as lock:
+    def __str__(self) -> str:
+        return f"{self.archive.location.rstrip('/')}/{self.cluster}"
+
+    def write(self, file: str, content: object) -> None:
+        name = f"{self.cluster}/{file}"
+        self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
+
+    def find(self, file: str, kind: type[T]) -> T | None:
+        """Returns None if the file is missing."""
+        name = f"{self.cluster}/{file}"
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise BackupError(f"another backup is being written to {folder}") from None
-        yield
+            content = envelope.unseal(name, self.archive.storage.read(name), self.archive.key)
+        except FileNotFoundError:
+            return None
+        except ValueError as error:
+            raise BackupError(f"{self}/{file} {error}") from error
+        try:
+            return msgspec.msgpack.decode(content, type=kind)
+        except msgspec.DecodeError as error:
+            raise BackupError(f"this version of txstore cannot read {self}/{file}: {error}") from error
+
+    def read(self, file: str, kind: type[T]) -> T:
+        if (found := self.find(file, kind)) is None:
+            raise BackupError(f"the archive is incomplete, because {self}/{file} is missing")
+        return found
+
+    def read_all(self, files: Iterable[str], kind: type[T]) -> Iterator[T]:
+        """Yields the contents in order, and fetches a few ahead."""
+        with ThreadPoolExecutor(READ_AHEAD) as threads:
+            ahead = deque[Future[T]]()
+            for file in files:
+                ahead.append(threads.submit(self.read, file, kind))
+                if len(ahead) == READ_AHEAD:
+                    yield ahead.popleft().result()
+            yield from (each.result() for each in ahead)
+
+    def full_backups(self) -> list[int]:
+        """Returns their timestamps, oldest first."""
+        return [each.until for each in self._spans(FULL)]
+
+    def segments(self) -> list[Span]:
+        return self._spans(LOG)
+
+    def inventory(self) -> "Inventory":
+        head = self.find(HEAD, Head)  # first, so that the listing has all segments before it
+        return Inventory(self, self.full_backups(), self.segments(), head.idle if head else None)
+
+    def delete_before(self, full_backup: int) -> None:
+        """Deletes what ends before that backup. In this order, an interruption leaves no backup without its rows."""
+        for folder in (FULL, LOG, ROWS):
+            old = [name for name in self._names(folder) if name[:19].isdecimal() and int(name[:19]) < full_backup]
+            self.delete(folder + name for name in old)
+
+    def delete(self, files: Iterable[str]) -> None:
+        self.archive.storage.delete([f"{self.cluster}/{file}" for file in files])
+
+    def _names(self, folder: str) -> list[str]:
+        return self.archive.storage.names(f"{self.cluster}/{folder}")
+
+    def _spans(self, folder: str) -> list[Span]:
+        return sorted(Span(int(each[2]), int(each[1])) for each in map(_SPAN.fullmatch, self._names(folder)) if each)
 
 
-@contextmanager
-def staging_folder(folder: Path, cluster: str) -> Iterator[tuple[Path, Path]]:
-    """Yields an empty folder to fill, and the path that it gets at the end. The caller must have locked `folder`."""
-    staging, final = folder / _STAGING, folder / f"{datetime.now(UTC):{_TIME}}_{cluster}"
-    shutil.rmtree(staging, ignore_errors=True)  # a process that was killed has left it
-    staging.mkdir(mode=0o700)
-    try:
-        yield staging, final
-        for path in [*staging.iterdir(), staging]:
-            sync(path)
-        staging.rename(final)
-        sync(folder)
-    finally:
-        shutil.rmtree(staging, ignore_errors=True)
+class Inventory(NamedTuple):
+    """Lists the files of a timeline. `idle` is that of the head, if there is one."""
+
+    timeline: Timeline
+    full_backups: list[int]
+    log: list[Span]
+    idle: Span | None
+
+    @property
+    def end(self) -> int:
+        """Returns the newest timestamp that any file speaks of."""
+        return max([0, *self.full_backups, *(each.until for each in self._covered())])
+
+    def ranges(self) -> list[Range]:
+        return ranges_of(self.full_backups, self._covered())
+
+    def has(self, ts: int) -> bool:
+        return any(first <= ts <= last for first, last in self.ranges())
+
+    def describe(self) -> str:
+        return ", and ".join(map(str, self.ranges())) or "nothing, because it has no full backup"
+
+    def files_for(self, ts: int) -> list[str]:
+        """Returns the full backup and the segments that give the state at `ts`. Raises BackupError at a gap."""
+        if not self.has(ts):
+            is_within = bool(self.full_backups) and self.full_backups[0] < ts <= self.end
+            problem = "is incomplete: it has a gap before" if is_within else "does not reach"
+            raise BackupError(f"{self.timeline} {problem} {time_text(ts)}. It can restore {self.describe()}")
+        start = max(each for each in self.full_backups if each <= ts)
+        return [Span(0, start).file, *(self.log_between(start, ts) if start < ts else ())]
+
+    def log_between(self, after: int, until: int) -> list[str]:
+        return [each.file for each in self.log if each.until > after and each.after < until]
+
+    def _covered(self) -> list[Span]:
+        return [*self.log, self.idle] if self.idle else self.log
 
 
-def delete(backup: Path) -> None:
-    """The caller must have locked the backup's folder. A crash leaves no half of it under its name."""
-    shutil.rmtree(backup.rename(backup.with_name(_STAGING)))
+def ranges_of(full_backups: Iterable[int], covered: Iterable[Span]) -> list[Range]:
+    """Each range begins at a full backup, and lasts as long as the spans have no gap."""
+    ranges: list[Range] = []
+    reached = 0
+    events = [*((after, False, until) for after, until in covered), *((ts, True, ts) for ts in full_backups)]
+    for start, is_full, end in sorted(events):
+        reached = max(reached, end)
+        if ranges and start <= ranges[-1].last:
+            ranges[-1] = Range(ranges[-1].first, reached)
+        elif is_full:
+            ranges.append(Range(start, reached))
+    return ranges
 
 
-def write_manifest(backup: Path, manifest: Manifest) -> None:
-    (backup / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(manifest)))
-    (backup / MANIFEST_SUM).write_text(f"{sha256_of(backup / MANIFEST)}  {MANIFEST}\n")
-
-
-def verify_backup(backup: Path) -> Manifest:
-    """Returns the manifest. Raises BackupError unless every file has its checksum, or OSError."""
-    _verify(backup / MANIFEST, (backup / MANIFEST_SUM).read_text(errors="replace").partition(" ")[0])
-    try:
-        manifest = msgspec.json.decode((backup / MANIFEST).read_bytes(), type=Manifest)
-    except msgspec.DecodeError as error:
-        raise BackupError(f"this version of txstore cannot read {backup / MANIFEST}: {error}") from error
-    if manifest.format != FORMAT:
-        raise BackupError(f"{backup} has the format {manifest.format}, which needs a newer version of txstore")
-    for each in manifest.tables:
-        _verify(backup / each.file, each.sha256)
-    return manifest
-
-
-def sha256_of(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def _verify(path: Path, sha256: str) -> None:
-    if sha256_of(path) != sha256:
-        raise BackupError(f"{path} is damaged, because it does not have its checksum: take another backup")
+def time_text(ts: int) -> str:
+    """Returns the beginning of the timestamp's millisecond, as `--time` takes it."""
+    return (ids.time_at(ts) - timedelta(milliseconds=1)).isoformat(timespec="milliseconds").replace("+00:00", "Z")

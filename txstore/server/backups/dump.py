@@ -1,80 +1,126 @@
-"""Writes a backup of the running store.
+"""Copies versions from the running store to an archive, as a full backup or as a segment of the log.
 
-*Invariant*: the schema, all rows and all sequences are those of one timestamp.
+*Invariant*: the schema, all rows and all sequences are read up to one timestamp. Only a few pages are in memory.
 """
 
-import gzip
-from functools import partial
-from pathlib import Path
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from uuid import uuid4
+
+import msgspec
+from msgspec.structs import replace
 
 from txstore.client import Cluster
 from txstore.client.loading import Progress
-from txstore.errors import SnapshotTooOld, StoreError
-from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.errors import SnapshotTooOld, Unavailable
 from txstore.protocol.requests import SchemaObject
-from txstore.server.backups import archive, schema
-from txstore.server.backups.archive import BackupError, DigestWriter, Manifest, SequenceState, TableFile
+from txstore.protocol.versions import CATALOG_SHARD, DefinitionVersion, RowVersion, VersionScan, VersionsPage
+from txstore.server.backups import schema
+from txstore.server.backups.archive import ID, ROWS, Archive, BackupError, Segment, Span, Timeline
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 
-MAX_SNAPSHOTS = 20
+FIRST_TIMEOUTS_S = (6.0, 20.0)
+INLINE_BYTES = 512 << 10  # a segment holds this much of its rows itself
 
 
-def back_up(cluster: Cluster, folder: Path, jobs: ParallelJobs, keep: int = 0) -> tuple[Path, Manifest]:
-    """Adds a backup to the folder, and then deletes all but this cluster's newest `keep`, unless that is 0.
-
-    Raises BackupError, StoreError or OSError. No backup is deleted before the new one is complete.
-    """
-    id = cluster.status(wide=False, timeout=TIMEOUT_S)["cluster_id"]
-    with archive.locked(folder):
-        with archive.staging_folder(folder, id) as (staging, backup):
-            try:
-                manifest = _save(cluster, staging, jobs)
-            except SnapshotTooOld as error:
-                message = "it took longer than snapshot_age_max_ms, or paused for history_kept_ms: raise that setting"
-                raise BackupError(message) from error
-            archive.write_manifest(staging, manifest)
-        older = [
-            name for name in archive.list_backups(folder) if archive.cluster_of(name) == id and name != backup.name
-        ]
-        for name in older[::-1][keep - 1 :] if keep else ():
-            archive.delete(folder / name)
-    return backup, manifest
+def cluster_id(cluster: Cluster, timeout: float = TIMEOUT_S) -> str:
+    if not (found := cluster.status(wide=False, timeout=timeout)["cluster_id"]):
+        raise Unavailable("the cluster is not bootstrapped yet")
+    return str(found)
 
 
-def _save(cluster: Cluster, staging: Path, jobs: ParallelJobs) -> Manifest:
-    ts, definitions = _snapshot(cluster)
-    sequences = [_sequence(cluster, ts, each.sql_name) for each in definitions if each.kind == schema.SEQUENCE]
-    tables = [each for each in definitions if each.kind == schema.TABLE]
-    files = jobs.run("saving", partial(_save_table, cluster, ts, staging), tables)
-    return Manifest(archive.FORMAT, ts, definitions, files, sequences)
+def now(cluster: Cluster, timeout: float = TIMEOUT_S) -> int:
+    """Returns a fresh timestamp, by asking for the versions after the end of time."""
+    return _page(cluster, VersionScan(CATALOG_SHARD, (1 << 63) - 1, 0), timeout).until
 
 
-def _snapshot(cluster: Cluster) -> tuple[int, list[SchemaObject]]:
-    """Returns a fresh timestamp and its schema, which is known if it is the same just before and just after."""
-    for _ in range(MAX_SNAPSHOTS):
-        definitions = schema.user_definitions(cluster.definitions(TIMEOUT_S))
-        ts = cluster.query("SELECT count(*) FROM txstore_tables", timeout=TIMEOUT_S).session_token
-        if schema.user_definitions(cluster.definitions(TIMEOUT_S)) == definitions:
-            return ts, definitions
-    raise BackupError("the schema is changing all the time: try again")
-
-
-def _sequence(cluster: Cluster, ts: int, sql_name: str) -> SequenceState:
-    sql = f"SELECT last_value, is_called FROM {sql_name}"
-    ((last_value, is_called),) = cluster.query(sql, timeout=TIMEOUT_S, as_of=ts)
-    return SequenceState(sql_name, int(last_value), bool(is_called))
-
-
-def _save_table(cluster: Cluster, ts: int, staging: Path, table: SchemaObject, progress: Progress) -> TableFile:
-    path = staging / f"{table.id}.jsonl.gz"
+def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 0) -> tuple[int, int]:
+    """Adds a full backup, and returns its timestamp and its number of rows. Unless `keep` is 0, it then deletes what is
+    older than that many of this cluster's full backups. Raises BackupError, StoreError or OSError."""
+    timeline = Timeline(archive, cluster_id(cluster))
+    timeline.find(ID, str)  # this refuses another key than the archiver's
     try:
-        with gzip.open(path, "wb", compresslevel=1) as file:
-            cluster.unload(table.name, writer := DigestWriter(file), "jsonl", progress, TIMEOUT_S, ts)
-    except SnapshotTooOld:
-        raise
-    except StoreError as error:
-        raise BackupError(f"the table {table.name} could not be read: {error}") from error
-    if writer.longest >= MAX_MESSAGE_BYTES:
-        message = f"{table.name} has a row of {writer.longest} bytes as JSON, too many for a restore: shorten it"
-        raise BackupError(message)
-    return TableFile(table.name, path.name, archive.sha256_of(path), writer.rows)
+        ts, definitions = read_definitions(cluster, 0, 0)
+        segment = Segment(definitions)
+        RowCopier(cluster, timeline, Span(0, ts), segment, [each.object for each in definitions]).run(jobs)
+    except SnapshotTooOld as error:
+        message = "it took longer than snapshot_age_max_ms, or paused for history_kept_ms: raise that setting"
+        raise BackupError(message) from error
+    timeline.write(Span(0, ts).file, segment)
+    if keep:
+        timeline.delete_before(min(ts, *timeline.full_backups()[-keep:]))
+    return ts, sum(written for written, _ in segment.counts.get(ts, {}).values())
+
+
+def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
+    while True:
+        yield (page := _page(cluster, scan))
+        if not page.next:
+            return
+        scan = replace(scan, until=page.until, cursor=page.next)
+
+
+def _page(cluster: Cluster, scan: VersionScan, timeout: float = TIMEOUT_S) -> VersionsPage:
+    """The first attempts are short, so that a node that is cut off from the others does not hold up the log."""
+    for seconds in [each for each in FIRST_TIMEOUTS_S if each < timeout]:
+        with suppress(Unavailable):
+            return cluster.versions(scan, seconds)
+    return cluster.versions(scan, timeout)
+
+
+def read_definitions(cluster: Cluster, after: int, until: int) -> tuple[int, list[DefinitionVersion]]:
+    """Also returns the timestamp that `until` stands for. The arguments are those of VersionScan."""
+    found = list(pages(cluster, VersionScan(CATALOG_SHARD, after, until)))
+    return found[0].until, [each for page in found for each in page.definitions]
+
+
+def data_shards(cluster: Cluster) -> list[str]:
+    return [each.name for each in cluster.shards(TIMEOUT_S) if each.name != CATALOG_SHARD]
+
+
+class RowCopier:
+    """Adds the rows that the `objects` have within a span to a segment, and writes its row files."""
+
+    def __init__(
+        self, cluster: Cluster, timeline: Timeline, span: Span, segment: Segment, objects: Iterable[SchemaObject]
+    ) -> None:
+        self._cluster = cluster
+        self._timeline = timeline
+        self._span = span
+        self._segment = segment
+        self._objects = {each.id: each for each in objects if schema.has_saved_rows(each)}
+        self._inline_bytes = 0
+        self._lock = threading.Lock()
+
+    def run(self, jobs: ParallelJobs) -> None:
+        """Deletes its files after a failure, because repeated attempts would fill the archive."""
+        try:
+            jobs.run("saving", self._copy_shard, data_shards(self._cluster))
+        except BaseException:
+            with suppress(OSError):
+                self._timeline.delete(self._segment.row_files)
+            raise
+
+    def _copy_shard(self, shard: str, progress: Progress) -> None:
+        count = 0
+        for page in pages(self._cluster, VersionScan(shard, *self._span, list(self._objects))):
+            if page.rows:
+                self._add(page.rows)
+            progress(count := count + len(page.rows))
+
+    def _add(self, rows: list[RowVersion]) -> None:
+        encoded, file = msgspec.msgpack.encode(rows), f"{ROWS}{self._span.until:019}-{uuid4().hex}"
+        with self._lock:
+            self._count(rows)
+            if self._inline_bytes + len(encoded) <= INLINE_BYTES:
+                self._inline_bytes += len(encoded)
+                self._segment.rows += rows
+                return
+            self._segment.row_files[file] = sorted({row.table for row in rows})
+        self._timeline.write(file, msgspec.Raw(encoded))
+
+    def _count(self, rows: list[RowVersion]) -> None:
+        for row in rows:
+            if (table := self._objects[row.table]).kind == schema.TABLE:
+                self._segment.counts.setdefault(row.ts, {}).setdefault(table.name, [0, 0])[row.values is None] += 1

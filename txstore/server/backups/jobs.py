@@ -1,4 +1,4 @@
-"""Works on several tables at once, and counts their rows."""
+"""Works on several tables or shards at once, and counts their rows."""
 
 from __future__ import annotations
 

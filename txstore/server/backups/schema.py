@@ -1,19 +1,27 @@
-"""Turns the definitions of a schema into the requests that create it again."""
+"""Selects the definitions that a backup or a restore needs, and turns them into the requests that create them."""
 
-import re
+from collections.abc import Iterable
 from graphlib import TopologicalSorter
 
 from psycopg.sql import Identifier
 
-from txstore.protocol.lexer import split_statements, tokenize
+from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.workload import COORDINATION_TABLES
+from txstore.protocol.versions import DefinitionVersion
+from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
+from txstore.server.backups.archive import BackupError
 
+RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
-_INTERNAL_TABLES = (*COORDINATION_TABLES, "txstore_canary", "txstore_decisions", "txstore_selfcheck_")
+_INTERNAL_TABLES = (
+    *COORDINATION_TABLES,
+    "txstore_canary",
+    "txstore_decisions",
+    "txstore_selfcheck_",
+    "txstore_system_host",
+)
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
-_GENERATED_ID = re.compile(r" generated always as \((?:(?!\) (?:stored|virtual) ).)*? tableoid ")
 
 Requests = list[list[str]]
 
@@ -27,29 +35,56 @@ def user_definitions(definitions: list[SchemaObject]) -> list[SchemaObject]:
     return [each for each in definitions if each.name not in internal]
 
 
+def has_saved_rows(each: SchemaObject) -> bool:
+    """A restore builds the indexes again."""
+    return each.kind in (TABLE, SEQUENCE) and not each.name.startswith(_INTERNAL_TABLES)
+
+
+def is_system(each: SchemaObject) -> bool:
+    return each.name.startswith(SYSTEM_PREFIX)
+
+
+def is_part(each: SchemaObject, table: str) -> bool:
+    """Returns whether the object is an index or an identity sequence of the table."""
+    return each.kind in ("index", PRIMARY_KEY, SEQUENCE) and each.needs[:1] == [table]
+
+
+def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
+    """Returns a table with its parts, and all that these need. Raises BackupError."""
+    if not any(each.name == name and each.kind == TABLE and not is_system(each) for each in definitions):
+        raise BackupError(f"there was no table {name} at that time: give the name that it had then, without quotes")
+    needed = {name}
+    for each in reversed(_in_dependency_order(definitions)):
+        if each.name in needed or is_part(each, name):
+            needed |= {each.name, *each.needs}
+    return [each for each in definitions if each.name in needed]
+
+
+def catalog_after(
+    catalog: dict[int, DefinitionVersion], versions: Iterable[DefinitionVersion]
+) -> dict[int, DefinitionVersion]:
+    """Returns the objects by their ids, after these later versions."""
+    newest = catalog | {each.object.id: each for each in sorted(versions, key=lambda each: each.ts)}
+    return {id: each for id, each in newest.items() if not each.is_dropped}
+
+
 def pre_data(definitions: list[SchemaObject]) -> Requests:
     """A table is created together with its primary key, so that it can have its shard key at once."""
     keys = {each.needs[0]: each for each in definitions if each.kind == PRIMARY_KEY}
     requests = []
     for each in _in_dependency_order(definitions):
         if each.kind not in (PRIMARY_KEY, FOREIGN_KEY):
-            first, *others = _statements(each.script)
+            first, *others = statements(each.script)
             if each.shard_by:
                 first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in each.shard_by)})"
-            ddl = [first, *(_statements(keys[each.name].script) if each.name in keys else ()), *others]
+            ddl = [first, *(statements(keys[each.name].script) if each.name in keys else ()), *others]
             requests += [ddl[at : at + MAX_STATEMENTS] for at in range(0, len(ddl), MAX_STATEMENTS)]
     return requests
 
 
 def post_data(definitions: list[SchemaObject]) -> Requests:
     """Foreign keys come last, so that tables and rows can be loaded in any order."""
-    return [_statements(each.script) for each in definitions if each.kind == FOREIGN_KEY]
-
-
-def with_generated_ids(definitions: list[SchemaObject]) -> set[str]:
-    """Returns the older tables that generate a column from `tableoid`, which has other values after a restore."""
-    tokens = {each.name: tokenize(each.script) for each in definitions if "tableoid" in each.script}
-    return {name for name, ddl in tokens.items() if _GENERATED_ID.search(" ".join(each.text for each in ddl))}
+    return [statements(each.script) for each in definitions if each.kind == FOREIGN_KEY]
 
 
 def _in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:
@@ -58,5 +93,5 @@ def _in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:
     return [by_name[name] for name in TopologicalSorter(needs).static_order()]
 
 
-def _statements(script: str) -> list[str]:
+def statements(script: str) -> list[str]:
     return [script[tokens[0].start : tokens[-1].end] for tokens in split_statements(script)]

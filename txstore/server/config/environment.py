@@ -7,6 +7,7 @@ A secret can come from a file instead: `NAME_FILE` names the file that holds the
 out of a container's environment, where others could read them.
 """
 
+import dataclasses
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -25,6 +26,7 @@ POSTGRES_SCHEMES = ("postgres", "postgresql")
 REDIS_SCHEMES = ("redis", "rediss")
 SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
 MIN_PASSWORD_LENGTH = 20
+MIN_BACKUP_KEY_LENGTH = 32
 CONNECT_S = 5
 SQLITE_BUSY_TIMEOUT_S = 20
 MAX_POOL_SIZE = 16
@@ -99,10 +101,32 @@ def sql_port(environment: Mapping[str, str]) -> int:
     return int(text)
 
 
-def backups(environment: Mapping[str, str]) -> Path | None:
-    """Returns the folder for scheduled backups, or None if there are none."""
-    folder = environment.get("TXSTORE_BACKUPS")
-    return Path(folder).absolute() if folder else None
+@dataclass(frozen=True)
+class BackupConfig:
+    """An empty `location` turns continuous backups off, and an empty `key` their encryption."""
+
+    location: str = ""
+    key: str = dataclasses.field(default="", repr=False)
+    kept_days: int = 7
+
+
+def backups(environment: Mapping[str, str]) -> BackupConfig:
+    location, key = environment.get("TXSTORE_BACKUPS", ""), environment.get("TXSTORE_BACKUP_KEY", "")
+    days = environment.get("TXSTORE_BACKUP_DAYS") or str(BackupConfig.kept_days)
+    if (key or environment.get("TXSTORE_BACKUP_KEY_FILE")) and len(key) < MIN_BACKUP_KEY_LENGTH:
+        message = f"TXSTORE_BACKUP_KEY needs {MIN_BACKUP_KEY_LENGTH} random characters: use `openssl rand -hex 32`."
+        raise ImproperlyConfigured(message)
+    if not days.isdecimal() or not int(days):
+        raise ImproperlyConfigured(f"TXSTORE_BACKUP_DAYS is a whole number of at least 1, not {days!r}.")
+    return BackupConfig(location and archive_location(location), key, int(days))
+
+
+def archive_location(text: str) -> str:
+    if "://" not in text:
+        return str(Path(text).absolute())
+    if not re.fullmatch(r"s3://[\w.-]+(/.*)?", text):
+        raise ImproperlyConfigured("An archive, as in TXSTORE_BACKUPS, is a folder or s3://BUCKET/PREFIX.")
+    return text
 
 
 def validate_addresses(addresses: Sequence[str]) -> None:
@@ -229,6 +253,7 @@ def web_limits(environment: Mapping[str, str]) -> WebLimits:
 
 SECRET_VARIABLES = (
     "DATABASE_URL",
+    "TXSTORE_BACKUP_KEY",
     "TXSTORE_BROKER_URL",
     "TXSTORE_CACHE_URL",
     "TXSTORE_NOTIFY_URL",

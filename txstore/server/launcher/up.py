@@ -228,6 +228,8 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         "web": [sys.executable, "-m", "txstore.server.web"],
         "sql": [sys.executable, "-m", "txstore.server.pgwire"],
     }
+    if os.environ.get("TXSTORE_BACKUPS"):
+        commands["archiver"] = [sys.executable, "-m", "txstore.server.backups"]
     if with_celery:
         # The pool uses threads, because a pool of processes would outlive a killed worker.
         pool = ["--pool=threads", "--concurrency=4", "--without-gossip", "--without-mingle"]

@@ -4,14 +4,16 @@ import time
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
+from txstore.server.backups.archive import Archive
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY, ParallelJobs
+from txstore.server.config.environment import archive_location
 
 INTERRUPTED = 130
 TIMEOUT_S = 60.0  # for each batch or page
@@ -42,18 +44,21 @@ def summary(verb: str, rows: int, where: str, start: float) -> str:
     return f"{verb} {rows:,} rows {where} in {time.monotonic() - start:.1f} s."
 
 
-def add_backup_arguments(parser: CommandParser, folder: str) -> None:
-    parser.add_argument("folder", nargs="?", type=Path, help=f"{folder} (default: TXSTORE_BACKUPS)")
+def add_backup_arguments(parser: CommandParser) -> None:
+    parser.add_argument("archive", nargs="?", help="a folder or s3://BUCKET/PREFIX (default: TXSTORE_BACKUPS)")
     parser.add_argument(
-        "--jobs", type=positive, default=DEFAULT_CONCURRENCY, help="tables at once (default: %(default)s)"
+        "--jobs", type=positive, default=DEFAULT_CONCURRENCY, help="shards or tables at once (default: %(default)s)"
     )
 
 
-def folder_of(folder: Path | None) -> Path:
-    found: Path | None = folder or settings.BACKUPS
-    if found is None:
-        raise CommandError("Name a folder, or set TXSTORE_BACKUPS. Nothing was done.", returncode=2)
-    return found
+def open_archive(location: str | None) -> Archive:
+    try:
+        found = archive_location(location) if location else settings.BACKUPS.location
+    except ImproperlyConfigured as error:
+        raise CommandError(f"{error} Nothing was done.", returncode=2) from error
+    if not found:
+        raise CommandError("Name an archive, or set TXSTORE_BACKUPS. Nothing was done.", returncode=2)
+    return Archive(found, settings.BACKUPS.key)
 
 
 def positive(text: str) -> int:

@@ -1,37 +1,122 @@
-"""`manage.py restore` restores a backup, or proves in a temporary cluster that it can be (docs/how-to/backups.md)."""
+"""`manage.py restore` restores a point in time, lists what can be restored, or tries it (docs/how-to/backups.md)."""
 
 import time
-from pathlib import Path
+from argparse import ArgumentTypeError
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from datetime import datetime
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from txstore.client import Cluster
 from txstore.errors import StoreError
+from txstore.protocol import ids
 from txstore.server import store
-from txstore.server.backups import archive, restore
-from txstore.server.backups.archive import BackupError
-from txstore.server.management.bulk import INTERRUPTED, add_backup_arguments, folder_of, jobs_with_progress, summary
+from txstore.server.backups.archive import SECOND, BackupError, Span, time_text
+from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.restore import IncompleteRestore, restore
+from txstore.server.backups.targets import Target, TargetFinder
+from txstore.server.backups.transactions import largest_commits
+from txstore.server.config.data_dir import DataDir
+from txstore.server.management import bulk
+from txstore.testing import temporary_cluster
+
+LISTED_SPAN = 3_600 * SECOND
+MAX_TIMESTAMP_DIGITS = 18
 
 
 class Command(BaseCommand):
-    help = "Restore a backup into the running cluster, which must not have its tables, and compare all rows."
+    help = "Restore the whole store into an empty cluster, or one table under a new name, and compare all rows."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        add_backup_arguments(parser, "a backup, or a folder whose newest backup is taken")
-        parser.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
+        bulk.add_backup_arguments(parser)
+        point, mode = parser.add_mutually_exclusive_group(), parser.add_mutually_exclusive_group()
+        point.add_argument("--time", type=_timestamp, default=0, help="such as 2026-11-27T18:00:00Z (default: the end)")
+        point.add_argument("--before", type=_transaction, metavar="ID", help="stop just before this transaction")
+        parser.add_argument("--table", default="", help="only this table, by the name that it had then")
+        parser.add_argument("--as", dest="new_name", default="", help="the name of the restored table")
+        parser.add_argument("--cluster", default="", metavar="ID", help="choose among several clusters in the archive")
+        mode.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
+        mode.add_argument("--list", action="store_true", help="show the ranges, and the largest transactions")
+        parser.add_argument("--since", type=_timestamp, default=0, help="list from this time on (default: for an hour)")
+        parser.add_argument("--limit", type=bulk.positive, default=20, help="list this many (default: %(default)s)")
 
-    def handle(self, *, folder: Path | None, jobs: int, drill: bool, **_: Any) -> None:
-        start = time.monotonic()
+    def handle(self, *, archive: str | None, jobs: int, new_name: str, drill: bool, **options: Any) -> None:
+        target = _target(new_name, options)
+        failed = f"The {'drill' if drill else 'listing' if options['list'] else 'restore'} has failed"
         try:
-            backup = archive.find_backup(folder_of(folder), must_be_unambiguous=not drill)
-            with jobs_with_progress(jobs) as runner:
-                done = restore.drill(backup, runner) if drill else restore.restore(store.cluster(), backup, runner)
+            finder = TargetFinder(bulk.open_archive(archive), target, store.cluster)
+            if options["list"]:
+                self._list(finder, target, options["since"], options["limit"])
+                return
+            with bulk.jobs_with_progress(jobs) as runner:
+                summary = _restore(finder, runner, target.table, new_name, drill)
+        except IncompleteRestore as error:
+            raise CommandError(f"{failed}: {error}.") from error
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
-            raise CommandError(f"The {'drill' if drill else 'restore'} has failed: {error}.") from error
+            raise CommandError(f"{failed}: {error}. Nothing was restored.") from error
         except KeyboardInterrupt:
-            message = "Stopped." if drill else "Stopped; the cluster may have a part of the backup."
-            raise CommandError(message, returncode=INTERRUPTED) from None
-        where = f"of {len(done.tables)} tables from {backup}{' in a temporary cluster' if drill else ''}"
-        self.stdout.write(summary("Restored and compared", done.row_count, where, start))
+            message = "Stopped." if drill or options["list"] else "Stopped; the cluster may have a part of the backup."
+            raise CommandError(message, returncode=bulk.INTERRUPTED) from None
+        self.stdout.write(summary)
+
+    def _list(self, finder: TargetFinder, target: Target, since: int, limit: int) -> None:
+        if not (inventories := finder.current_inventories()):
+            self.stdout.write("The archive has no backup.")
+        for each in inventories:
+            self.stdout.write(f"Cluster {each.timeline.cluster} can restore {each.describe()}.")
+            until = target.ts or each.end
+            for commit in largest_commits(each, Span(since or until - LISTED_SPAN, until), target.table, limit):
+                self.stdout.write(f"{time_text(commit.ts)}  {commit.id or commit.ts}  {commit.changes}")
+
+
+def _target(new_name: str, options: dict[str, Any]) -> Target:
+    ts, before, table = options["time"], options["before"] or "", options["table"]
+    if options["list"] and (before or new_name):
+        raise CommandError("--list takes neither --before nor --as. Nothing was done.", returncode=2)
+    if not options["list"] and (bool(table) != bool(new_name) or options["since"]):
+        raise CommandError(
+            "--table and --as need each other, and --since needs --list. Nothing was done.", returncode=2
+        )
+    if before.isdecimal():
+        ts, before = max(1, int(before) - 1), ""
+    return Target(ts, before, table, options["cluster"])
+
+
+def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool) -> str:
+    start = time.monotonic()
+    source, opening = finder.open(jobs, prefers_running=is_drill or bool(table))
+    with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
+        done = restore(cluster, snapshot, jobs, table, new_name)
+    what = f"{table} as {new_name}" if table else f"{done.tables} tables"
+    where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
+    return bulk.summary("Restored and compared", done.rows, where, start)
+
+
+@contextmanager
+def _temporary_client(jobs: ParallelJobs) -> Iterator[Cluster]:
+    jobs.show("starting a temporary cluster", 0)
+    with temporary_cluster() as (path, _):
+        data_dir = DataDir(path)
+        with Cluster.connect(",".join(data_dir.node_addresses()), secret=data_dir.cluster_secret_file) as cluster:
+            yield cluster
+
+
+def _timestamp(text: str) -> int:
+    if text.isdecimal() and len(text) <= MAX_TIMESTAMP_DIGITS:
+        return max(1, int(text))
+    try:
+        return max(1, ids.timestamp_at(datetime.fromisoformat(text)))
+    except (ValueError, TypeError):  # a time without an offset raises TypeError
+        raise ArgumentTypeError(f"{text!r} is not a time with its offset, such as 2026-11-27T18:00:00Z") from None
+
+
+def _transaction(text: str) -> str:
+    """Accepts an id or a commit timestamp."""
+    try:
+        return str(_timestamp(text)) if text.isdecimal() else ids.to_text(ids.from_text(text))
+    except ValueError as error:
+        raise ArgumentTypeError(str(error)) from None

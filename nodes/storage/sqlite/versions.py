@@ -1,0 +1,94 @@
+"""Reads pages of the versions of rows and definitions, for backups (docs/architecture/18-backups.md).
+
+Unlike a change feed, it also reads sequences, dropped tables, and the copies that schema changes are filling.
+
+*Invariant*: the horizon is checked in the local transaction that reads the versions, so a page is complete or refused.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from nodes.sql.schema import ALL_CHANGES, CATALOG_TABLE, FIRST_ROWS, FeedScan, TableDef
+from nodes.sql.versions import RowConverter, definition_version
+from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.feed import ChangeScanner, size_of
+from nodes.storage.sqlite.layout import layout_of
+from nodes.storage.sqlite.spills import read_timestamp
+from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
+from txstore.errors import SnapshotTooOld
+from txstore.protocol.versions import CATALOG_SHARD, VersionScan, VersionsPage
+
+PAGE_ROWS, PAGE_BYTES = 20_000, 2 << 20
+
+_SNAPSHOT = f"SELECT *, ?1, false FROM ({VERSIONS_AT}) WHERE ?2 = 0"
+_CHANGED = """
+SELECT table_id, version, since, false FROM engine_versions WHERE since > ?2 AND since <= ?1
+UNION ALL SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id), dropped, true FROM engine_tables
+WHERE dropped > ?2 AND dropped <= ?1"""
+
+
+class _Cursor(msgspec.Struct, array_like=True):
+    """Names the last version of a page."""
+
+    table: int = 0
+    ts: int = 0
+    key: list[Any] = []
+
+
+def read_versions(connection: SqliteConnection, scan: VersionScan, ts: int, horizon: int) -> VersionsPage:
+    """Works within the local transaction that has read the horizon. Raises SnapshotTooOld."""
+    if (scan.after or ts) < horizon:
+        raise SnapshotTooOld(f"the timestamp {scan.after or ts} is too old, because history is kept from {horizon} on")
+    cursor = msgspec.msgpack.decode(scan.cursor, type=_Cursor) if scan.cursor else _Cursor()
+    if scan.shard == CATALOG_SHARD:
+        return _definitions(connection, scan.after, ts, cursor)
+    return _rows(connection, scan, ts, cursor)
+
+
+def _definitions(connection: SqliteConnection, after: int, until: int, cursor: _Cursor) -> VersionsPage:
+    page, size = VersionsPage(until), 0
+    for id, version, ts, is_dropped in sorted(connection.execute(_CHANGED if after else _SNAPSHOT, (until, after))):
+        if id == CATALOG_TABLE or (id, ts) <= (cursor.table, cursor.ts):
+            continue
+        if (entry := read_definition(connection, (id, version))) is None:
+            raise SnapshotTooOld(f"the schema at {ts} is no longer kept")
+        page.definitions.append(definition_version(entry, ts, bool(is_dropped)))
+        size += len(entry.script)
+        if size >= PAGE_BYTES:
+            page.next = msgspec.msgpack.encode(_Cursor(id, ts))
+            break
+    return page
+
+
+def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _Cursor) -> VersionsPage:
+    page, size = VersionsPage(until), 0
+    for id in sorted(scan.tables):
+        if id < cursor.table or (table := _materialized(connection, id)) is None:
+            continue
+        start = cursor if id == cursor.table else _Cursor(id, scan.after + 1)
+        scanner = ChangeScanner(connection, id, _feed_scan(table, start, ALL_CHANGES if scan.after else FIRST_ROWS))
+        converter = RowConverter(table)
+        for ts, key, row in scanner.versions(until if scan.after else read_timestamp(connection, id, until)):
+            page.rows.append(converter.version(ts if scan.after else until, key, row))
+            size += size_of(key) + size_of(row or ())
+            if len(page.rows) == PAGE_ROWS or size >= PAGE_BYTES:
+                page.next = msgspec.msgpack.encode(_Cursor(id, ts if scan.after else 1, key))
+                return page
+    return page
+
+
+def _materialized(connection: SqliteConnection, id: int) -> TableDef | None:
+    """Returns the newest definition, which has the columns of all older ones, or None if the table has had no rows."""
+    found = list(connection.execute("SELECT definition, laid_out FROM engine_tables WHERE id = ?", (id,)))
+    if not found:
+        raise SnapshotTooOld(f"the table with the id {id} is not kept")
+    return layout_of(found[0][0]).table if found[0][1] else None
+
+
+def _feed_scan(table: TableDef, start: _Cursor, part: int) -> FeedScan:
+    columns = [each.sql for each in table.columns]
+    keys = [columns[at] for at in table.primary_key]
+    return FeedScan(start.ts - 1, start.key, table.physical, keys, columns, PAGE_ROWS, PAGE_BYTES, part)

@@ -1,0 +1,172 @@
+"""Runs archivers as processes, with a folder and with a real S3 server."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import boto3
+import pytest
+from botocore.exceptions import BotoCoreError, ClientError
+
+from tests.support.admin import AdminClient
+from tests.support.backups import restore_from
+from tests.support.cluster import ROOT, LocalCluster, drop_everything, free_ports, running_cluster
+from tests.support.docs import examples
+from tests.support.processes import die_with_parent
+from tests.support.up import Up, ports, terminate
+from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.client import Cluster
+from txstore.server.backups import dump, targets
+from txstore.server.backups.archive import Archive, BackupError, Timeline
+from txstore.server.backups.targets import Target
+from txstore.server.config.data_dir import DataDir
+
+KEY = "0123456789abcdef" * 2
+WEED = ROOT / ".venv/seaweedfs/bin/weed"  # `make test-long` installs it
+
+Start = Callable[..., subprocess.Popen[bytes]]
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    """Yields a function that starts a process, which is killed after the test."""
+
+    def start_process(*command: str | Path, **variables: str) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen([*die_with_parent(), *command], cwd=ROOT, env={**os.environ, **variables})
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    with ExitStack() as stack:
+        yield start_process
+
+
+@pytest.fixture
+def bucket(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Starts SeaweedFS with TLS and one account, and sets the variables for it."""
+
+    def is_writable() -> bool:
+        with suppress(BotoCoreError, ClientError):
+            if not client.list_buckets()["Buckets"]:
+                client.create_bucket(Bucket="backups")
+            return bool(client.put_object(Bucket="backups", Key="other", Body=b"x"))
+        return False
+
+    key, certificate, accounts = (tmp_path / name for name in ("s3.key", "s3.crt", "s3.json"))
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=s3 -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*request.split(), "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    account = {"name": "test", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]}
+    accounts.write_text(json.dumps({"identities": [account]}))
+    names = [f"{server}.port{kind}" for server in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+    options = dict[str, object](zip(names, free_ports(len(names)), strict=True))
+    options |= {"dir": tmp_path, "ip": "127.0.0.1", "master.volumeSizeLimitMB": 16, "volume.max": 50, "s3": "true"}
+    options |= {"s3.port.iceberg": 0, "s3.config": accounts, "s3.key.file": key, "s3.cert.file": certificate}
+    start(WEED, "server", *(f"-{name}={value}" for name, value in options.items()))
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{options['s3.port']}")
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(certificate))
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    client = boto3.Session().client("s3")
+    eventually(is_writable, "SeaweedFS")
+    return "s3://backups/of/txstore"
+
+
+def start_archiver(start: Start, nodes: LocalCluster, archive: Archive) -> subprocess.Popen[bytes]:
+    variables = {"TXSTORE_BACKUPS": archive.location, "TXSTORE_BACKUP_KEY": archive.key}
+    return start(sys.executable, "-m", "txstore.server.backups", TXSTORE_HOME=str(nodes.directory), **variables)
+
+
+def commit_and_wait(client: Cluster, archive: Archive, sql: str) -> None:
+    """Returns once the commit can be restored."""
+    ts, timeline = client.execute_many([(sql, [])]).commit_ts, Timeline(archive, dump.cluster_id(client))
+    eventually(lambda: any(each.last >= ts for each in timeline.inventory().ranges()), f"the archive has {sql}")
+
+
+def test_another_archiver_continues_the_log_of_a_paused_one(
+    local_cluster: LocalCluster, client: Cluster, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(targets, "ASK_S", TIMEOUT_S)
+    first = start_archiver(start, local_cluster, archive := Archive(str(tmp_path)))
+    commit_and_wait(client, archive, "CREATE TABLE notes (id int)")
+    first.send_signal(signal.SIGSTOP)
+    start_archiver(start, local_cluster, archive)
+    commit_and_wait(client, archive, "INSERT INTO notes VALUES (1), (2)")
+    first.send_signal(signal.SIGCONT)
+    wrong = client.execute_many([("DELETE FROM notes", [])]).id
+    assert restore_from(client, archive, Target(before=wrong, table="notes"), "copy").rows == 2
+    assert len(archive.timelines()[0].inventory().ranges()) == 1
+
+
+@pytest.mark.long
+def test_folders_that_are_not_shared_each_get_a_complete_archive(
+    local_cluster: LocalCluster, client: Cluster, start: Start, tmp_path: Path
+) -> None:
+    client.execute("CREATE TABLE apart (id int)")
+    for count, name in enumerate("ab", 1):
+        start_archiver(start, local_cluster, archive := Archive(str(tmp_path / name)))
+        commit_and_wait(client, archive, "INSERT INTO apart VALUES (1)")
+        assert restore_from(client, archive, Target(table="apart"), name).rows == count
+    (tmp_path / "a").rename(tmp_path / "unmounted")
+    commit_and_wait(client, archive := Archive(str(tmp_path / "a")), "INSERT INTO apart VALUES (1)")
+    assert restore_from(client, archive, Target(table="apart"), "again").rows == 3
+
+
+@pytest.mark.long
+def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
+    client: Cluster, bucket: str, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive, fill = Archive(bucket, KEY), "INSERT INTO notes SELECT repeat('secret', 99) FROM generate_series(1, 3000)"
+    with running_cluster(tmp_path / "lost", shards=2) as lost, lost.client() as source:
+        first = start_archiver(start, lost, archive)
+        commit_and_wait(source, archive, "CREATE TABLE notes (body text)")
+        second = start_archiver(start, lost, archive)
+        first.kill()
+        lost.kill(1)
+        lost.wait_ready()
+        commit_and_wait(source, archive, fill)
+        second.kill()
+    drop_everything(client)
+    assert restore_from(client, archive).rows == 3_000
+
+    (timeline,) = archive.timelines()
+    timeline.delete(each.file for each in timeline.segments())
+    with pytest.raises(BackupError, match="is incomplete"):
+        restore_from(client, archive, Target(timeline.inventory().end))
+    many = [f"many/{number}" for number in range(1_010)]  # more than one request lists or deletes
+    for name in many:
+        archive.storage.write(name, b"")
+    assert len(archive.storage.names("many/")) == len(many)
+    archive.storage.delete(many)
+    assert archive.storage.names("many/") == []
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+    with pytest.raises(OSError, match="SignatureDoesNotMatch"):
+        Archive(bucket).timelines()
+    monkeypatch.delenv("AWS_CA_BUNDLE")
+    with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
+        Archive(bucket).timelines()
+
+
+@pytest.mark.long
+def test_the_commands_of_the_guide_run_and_the_admin_shows_the_range(tmp_path: Path) -> None:
+    script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/backups.md", "sh"))
+    data_dir = DataDir(tmp_path / "data")
+    variables = {**ports(), "TXSTORE_BACKUPS": str(tmp_path / "archive"), "TXSTORE_BACKUP_KEY": KEY}
+    up = Up(data_dir, **variables)
+    try:
+        up.wait_ready()
+        admin = AdminClient(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}")
+        admin.log_in(data_dir.admin_password())
+        eventually(lambda: "What can be restored" in admin.get("/admin/backups/"))
+        environment = {**os.environ, **variables, "TXSTORE_HOME": str(data_dir.path)}
+        result = subprocess.run(["sh", "-ec", script], cwd=ROOT, env=environment, capture_output=True, text=True)
+    finally:
+        terminate(up)
+    assert result.returncode == 0, result.stderr
+    assert "Restored and compared 2 rows of 1 tables" in result.stdout

@@ -1,0 +1,66 @@
+"""The health check and the admin's page judge the head of the archive."""
+
+import json
+import time
+
+import pytest
+
+from monitoring import collect
+from monitoring.checks.base import StatusPoll
+from monitoring.checks.rules import BackupAge
+from txstore.server.backups.archive import HEAD, SECOND, Archive, Head, Range, Span, Timeline, time_text
+from txstore.server.config.data_dir import DataDir
+from txstore.server.config.environment import BackupConfig
+
+HOUR_S = 3_600
+
+
+@pytest.fixture
+def timeline(settings, tmp_path, monkeypatch):
+    """No node answers."""
+    monkeypatch.setattr(collect, "status", lambda *_: StatusPoll(None))
+    settings.BACKUPS = BackupConfig(str(tmp_path))
+    return Timeline(Archive(str(tmp_path)), "ab" * 12)
+
+
+def state():
+    return BackupAge(warn_lag_s=HOUR_S, fail_lag_s=3 * HOUR_S).evaluate(collect.backups(), {})[0].state
+
+
+def write_head(timeline, full_hours, lag_hours, error=""):
+    now, full, last = (int(time.time() - hours * HOUR_S) * SECOND for hours in (0, full_hours, lag_hours))
+    timeline.write(HEAD, Head(Span(now, now), "b.example", [Range(full, last)], [full], error))
+    return last
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [(0, "ok"), (1, "ok"), (3, "warn")])
+def test_only_a_cluster_on_several_hosts_needs_backups(settings, tmp_path, hosts, expected):
+    settings.DATA_DIR = DataDir(tmp_path)
+    settings.DATA_DIR.hosts_file.write_text(json.dumps([{"node": n, "address": f"h{n}"} for n in range(hosts)]))
+    assert state() == expected
+
+
+@pytest.mark.parametrize(
+    ("head", "expected"),
+    [
+        ((5, 0), "ok"),
+        ((5, 2), "warn"),
+        ((5, 4), "fail"),
+        ((27, 0), "warn"),
+        ((51, 2), "fail"),
+        ((5, 0, "full"), "fail"),
+    ],
+)
+def test_the_check_judges_the_newest_point_and_the_newest_full_backup(timeline, head, expected):
+    assert state() == "warn"
+    write_head(timeline, *head)
+    assert state() == expected
+
+
+def test_the_page_shows_the_range_or_why_it_cannot(timeline, admin_client, settings):
+    last = write_head(timeline, 5, 0)
+    assert time_text(last) in admin_client.get("/admin/backups/").text
+    settings.BACKUPS = BackupConfig(timeline.archive.location, "k" * 32)
+    assert "The archive cannot be read" in admin_client.get("/admin/backups/").text
+    settings.BACKUPS = BackupConfig()
+    assert "TXSTORE_BACKUPS" in admin_client.get("/admin/backups/").text

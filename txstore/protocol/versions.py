@@ -1,0 +1,63 @@
+"""Defines the versions of rows and definitions that backups consist of (docs/architecture/18-backups.md).
+
+Tables are named by their ids in the catalog, and columns by their positions, because no schema change alters these.
+Values are PostgreSQL's texts. Archives store these types, so fields may only be added at the end, with a default.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from txstore.protocol.requests import SchemaObject
+
+CATALOG_SHARD = "s0"
+
+
+class VersionScan(msgspec.Struct, array_like=True, frozen=True):
+    """Asks for the versions that begin above the timestamp `after` and up to `until`, which is 0 for now. If `after` is
+    0, it asks for those that a snapshot at `until` sees. CATALOG_SHARD has the definitions, and each other shard has
+    its rows of the `tables`. `cursor` is the `next` of the previous page."""
+
+    shard: str
+    after: int
+    until: int
+    tables: list[int] = []
+    cursor: bytes = b""
+
+
+class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
+    """Rows that are older than the column are shorter than its `position`, and have the `missing_value`."""
+
+    name: str
+    position: int
+    missing_value: str | None
+
+
+class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
+    """Defines or drops an object at `ts`. `columns` are those that a restore writes. A sequence has its last value and
+    whether that was used, whose missing values count until it has a row. A schema change is still filling an object
+    that `is_staged`."""
+
+    ts: int
+    object: SchemaObject
+    columns: list[StoredColumn]
+    is_staged: bool
+    is_dropped: bool
+
+
+class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """`key` identifies the row within its table. `values` is None if it was deleted at `ts`."""
+
+    table: int
+    key: bytes
+    ts: int
+    values: list[str | None] | None
+
+
+class VersionsPage(msgspec.Struct, array_like=True):
+    """`next` is empty after the last page."""
+
+    until: int
+    definitions: list[DefinitionVersion] = []
+    rows: list[RowVersion] = []
+    next: bytes = b""

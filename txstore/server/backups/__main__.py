@@ -1,0 +1,32 @@
+"""`python -m txstore.server.backups` runs an archiver. It does nothing unless TXSTORE_BACKUPS is set."""
+
+import logging
+import os
+import signal
+import socket
+import sys
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+from txstore.server import store
+from txstore.server.backups.archive import Archive
+from txstore.server.backups.archiver import Archiver
+
+
+def main() -> None:
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "txstore.settings")
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))  # it may end at any moment, also within a full backup
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    try:
+        config, host = settings.BACKUPS, settings.DATA_DIR.host()
+        if config.location:
+            name = host.address if host else socket.gethostname()
+            Archiver(store.cluster, Archive(config.location, config.key), config.kept_days, name).run()
+        signal.pause()
+    except (ImproperlyConfigured, OSError) as error:
+        sys.exit(f"The archiver cannot start: {error}")
+
+
+if __name__ == "__main__":
+    main()

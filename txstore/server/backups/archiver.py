@@ -1,0 +1,188 @@
+"""Extends the log every two seconds, makes a full backup each day, and deletes what has expired.
+
+The archivers of one archive elect one of them. That only saves work, because a former one can do no harm (archive.py).
+Hosts that do not share their folder have different archives, so each of them writes a complete one.
+
+*Invariant*: a segment never claims a span that was not read. If the history has expired, the log gets a gap.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from uuid import uuid4
+
+from txstore.client import Cluster, Lock
+from txstore.errors import SnapshotTooOld, StoreError
+from txstore.protocol.versions import DefinitionVersion
+from txstore.server.backups import dump, schema
+from txstore.server.backups.archive import (
+    DAY,
+    HEAD,
+    ID,
+    SECOND,
+    Archive,
+    BackupError,
+    Head,
+    Inventory,
+    Segment,
+    Span,
+    Timeline,
+    ranges_of,
+    time_text,
+)
+from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
+from txstore.server.backups.transactions import IdFinder
+
+INTERVAL_S, CAMPAIGN_S, TTL_S = 2.0, 1.0, 4.0
+MAINTENANCE_S, MAINTENANCE_RETRY_S = 3_600.0, 30.0
+FULL_BACKUP_EVERY = DAY
+MAX_SPAN = 10 * SECOND  # limits the commits in one segment while the log catches up
+ERRORS = (BackupError, StoreError, OSError)
+
+logger = logging.getLogger(__name__)
+
+
+class LogWriter:
+    """Continues a timeline's log from its head. After an error, `extend` can be called again."""
+
+    def __init__(self, cluster: Callable[[], Cluster], timeline: Timeline, host: str) -> None:
+        self._cluster = cluster
+        self._timeline = timeline
+        self._host = host
+        self._ids = IdFinder([each["group"] for each in cluster().status(timeout=TIMEOUT_S)["groups"]])
+        self._catalog: dict[int, DefinitionVersion] | None = None  # as of the end of `idle`
+        head = self._read_head()
+        self.idle = head.idle
+        self.began_at = head.idle.until  # this writer has left no gap since then
+        self._listed = head  # what the archive had at the last maintenance
+        self.error = head.error
+
+    def extend(self) -> None:
+        """Archives all commits up to now."""
+        now, step = dump.now(self._cluster()), MAX_SPAN
+        if now < self.idle.until:
+            raise BackupError(f"{self._timeline} is ahead of its cluster, whose files were set back: use another place")
+        try:
+            while self.idle.until < now:
+                has_written = self._archive(min(now, self.idle.until + step))
+                step = MAX_SPAN if has_written else 2 * step
+                self._write_head()
+        except SnapshotTooOld:
+            logger.error("the log has a gap from %s on, because that history has expired", time_text(self.idle.until))
+            self.idle, self.began_at, self._catalog = Span(now, now), now, None
+            self._write_head()
+
+    def on_listed(self, found: Inventory) -> None:
+        """Takes what the next heads report."""
+        self._listed = Head(found.idle or self.idle, self._host, found.ranges(), found.full_backups)
+        self.error = ""
+
+    def _archive(self, until: int) -> bool:
+        cluster, after = self._cluster(), self.idle.until
+        if self._catalog is None:
+            self._catalog = schema.catalog_after({}, dump.read_definitions(cluster, 0, after)[1])
+        segment = Segment(dump.read_definitions(cluster, after, until)[1])
+        versions = [*segment.definitions[::-1], *self._catalog.values()]  # the last, and so the oldest, name counts
+        copier = dump.RowCopier(cluster, self._timeline, Span(after, until), segment, [v.object for v in versions])
+        copier.run(ParallelJobs())
+        segment.transactions = self._ids.find(cluster, {*segment.counts, *(each.ts for each in segment.definitions)})
+        if has_changes := segment != Segment([]):
+            self._timeline.write(Span(self.idle.after, until).file, segment)
+        self.idle = Span(until if has_changes else self.idle.after, until)
+        self._catalog = schema.catalog_after(self._catalog, segment.definitions)
+        return has_changes
+
+    def _read_head(self) -> Head:
+        """Without a head, the log goes on after its last segment, or begins now."""
+        try:
+            if (head := self._timeline.find(HEAD, Head)) is not None:
+                return head
+        except BackupError as error:
+            logger.error("%s; it will be replaced", error)
+        end = max((each.until for each in self._timeline.segments()), default=0) or dump.now(self._cluster())
+        return Head(Span(end, end), self._host, [], [])
+
+    def _write_head(self) -> None:
+        listed = self._listed
+        written = Span(max(self.began_at, listed.idle.until), self.idle.until)
+        ranges = ranges_of(listed.full_backups, [*map(Span._make, listed.ranges), written])
+        self._timeline.write(HEAD, Head(self.idle, self._host, ranges, listed.full_backups, self.error))
+
+
+def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: ParallelJobs) -> None:
+    """Makes a full backup if the newest is old, or if the log has a gap after it. Then it deletes what the last
+    `kept_days` do not need."""
+    found = timeline.inventory()
+    if not found.has(found.end) or found.end - found.full_backups[-1] >= FULL_BACKUP_EVERY:
+        ts, rows = dump.back_up(cluster, timeline.archive, jobs)
+        logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)
+    if expired := [ts for ts in found.full_backups if ts <= found.end - int(kept_days * DAY)]:
+        timeline.delete_before(expired[-1])
+
+
+class Archiver:
+    """Campaigns, and archives while it leads. It outlasts every failure of the cluster and of the archive."""
+
+    def __init__(self, cluster: Callable[[], Cluster], archive: Archive, kept_days: float, host: str) -> None:
+        self._cluster = cluster
+        self._archive = archive
+        self._kept_days = kept_days
+        self._host = host
+        self._last_error = ""
+        self._maintenance = threading.Thread()
+        self._maintain_at = 0.0
+
+    def run(self) -> None:
+        while True:
+            try:
+                self._campaign()
+            except ERRORS as error:
+                if str(error) != self._last_error:
+                    logger.error("this archiver cannot work, and keeps trying: %s", error)
+                self._last_error = str(error)
+                time.sleep(CAMPAIGN_S)
+
+    def _campaign(self) -> None:
+        """An archiver that fails resigns, because another host may still reach the archive."""
+        timeline = Timeline(self._archive, dump.cluster_id(self._cluster()))
+        if timeline.find(ID, str) is None:
+            timeline.write(ID, uuid4().hex)
+        id = timeline.read(ID, str)
+        name = f"txstore.archiver.{id}"
+        while self._cluster().leader(name) is not None:
+            time.sleep(CAMPAIGN_S)
+        leadership = self._cluster().campaign(name, TTL_S, holder=self._host)
+        if leadership.acquire(blocking=False):
+            try:
+                self._lead(timeline, id, leadership)
+            finally:
+                with suppress(StoreError):
+                    leadership.release()
+
+    def _lead(self, timeline: Timeline, id: str, leadership: Lock) -> None:
+        """Ends when the lock is lost, or when the archive has been emptied or exchanged."""
+        writer, maintained_from = LogWriter(self._cluster, timeline, self._host), 0
+        logger.info("this archiver writes to %s", timeline)
+        while not leadership.is_lost and timeline.find(ID, str) == id:
+            next_at = time.monotonic() + INTERVAL_S
+            writer.extend()
+            self._last_error = ""
+            is_due = writer.began_at != maintained_from or time.monotonic() >= self._maintain_at
+            if is_due and not self._maintenance.is_alive():
+                maintained_from = writer.began_at
+                self._maintenance = threading.Thread(target=self._maintain, args=(timeline, writer), daemon=True)
+                self._maintenance.start()
+            time.sleep(max(0.0, next_at - time.monotonic()))
+
+    def _maintain(self, timeline: Timeline, writer: LogWriter) -> None:
+        """Runs beside the log, because a full backup may take hours. So it also goes on if the lock is lost."""
+        try:
+            maintain(self._cluster(), timeline, self._kept_days, ParallelJobs(concurrency=1))
+            writer.on_listed(timeline.inventory())
+            self._maintain_at = time.monotonic() + MAINTENANCE_S
+        except ERRORS as error:
+            logger.error("a full backup, or the deletion of old ones, has failed: %s", error)
+            writer.error = str(error)
+            self._maintain_at = time.monotonic() + MAINTENANCE_RETRY_S

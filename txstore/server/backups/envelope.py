@@ -1,0 +1,66 @@
+"""Compresses the files of an archive, and protects them with a checksum or with authenticated encryption.
+
+    PLAIN      | SHA-256 of the name and the body | body
+    ENCRYPTED  | random salt                      | body under AES-256-GCM, with the name as associated data
+
+HKDF derives each file's key and nonce from the operator's key and the salt.
+
+*Invariants*: a file opens only under the name that it was written with. With a key, only encrypted files open.
+"""
+
+import hashlib
+import os
+import zlib
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+PLAIN, ENCRYPTED = b"txstore2p", b"txstore2e"
+SALT_BYTES = KEY_BYTES = 32  # the checksum has this size too
+NONCE_BYTES = 12
+NOT_ENCRYPTED = "is not encrypted, although TXSTORE_BACKUP_KEY is set: if you trust it, unset that"
+
+
+def seal(name: str, content: bytes, key: str) -> bytes:
+    body = zlib.compress(content, 1)
+    if not key:
+        return PLAIN + _checksum(name, body) + body
+    salt = os.urandom(SALT_BYTES)
+    cipher, nonce = _cipher(key, salt)
+    return ENCRYPTED + salt + cipher.encrypt(nonce, body, name.encode())
+
+
+def unseal(name: str, data: bytes, key: str) -> bytes:
+    """Raises ValueError, whose message continues a sentence that begins with the file."""
+    start = len(PLAIN) + SALT_BYTES
+    kind, header, body = data[: len(PLAIN)], data[len(PLAIN) : start], data[start:]
+    if kind == ENCRYPTED:
+        return zlib.decompress(_decrypt(name, header, body, key))
+    if kind != PLAIN:
+        raise ValueError("is damaged, or needs a newer version of txstore")
+    if key:
+        raise ValueError(NOT_ENCRYPTED)
+    if header != _checksum(name, body):
+        raise ValueError("is damaged, because it does not have its checksum")
+    return zlib.decompress(body)
+
+
+def _decrypt(name: str, salt: bytes, body: bytes, key: str) -> bytes:
+    if not key:
+        raise ValueError("is encrypted: set TXSTORE_BACKUP_KEY")
+    cipher, nonce = _cipher(key, salt)
+    try:
+        return cipher.decrypt(nonce, body, name.encode())
+    except InvalidTag:
+        raise ValueError("is damaged, or TXSTORE_BACKUP_KEY is not the key that it was encrypted with") from None
+
+
+def _cipher(key: str, salt: bytes) -> tuple[AESGCM, bytes]:
+    derived = HKDF(SHA256(), KEY_BYTES + NONCE_BYTES, salt, ENCRYPTED).derive(os.fsencode(key))
+    return AESGCM(derived[:KEY_BYTES]), derived[KEY_BYTES:]
+
+
+def _checksum(name: str, body: bytes) -> bytes:
+    return hashlib.sha256(name.encode() + b"\0" + body).digest()

@@ -1,0 +1,134 @@
+"""Computes the state at one timestamp from an archive, in a temporary SQLite file.
+
+The newest version of each row and definition wins, so the files can be replayed in any order, and more than once.
+
+*Invariant*: a snapshot exists only once every file that it needs has been read and verified.
+"""
+
+import hashlib
+import sqlite3
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from txstore.client import Cluster
+from txstore.client.bulk.records import Record
+from txstore.client.loading import Progress
+from txstore.protocol.requests import SchemaObject
+from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn, VersionScan
+from txstore.server.backups import dump, schema
+from txstore.server.backups.archive import BackupError, Inventory, Segment
+from txstore.server.backups.jobs import ParallelJobs
+
+_CREATE = """
+PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
+CREATE TABLE versions (id INTEGER, key BLOB, ts INTEGER, row BLOB, PRIMARY KEY (id, key))"""
+_PUT = """
+INSERT INTO versions VALUES (?, ?, ?, ?)
+ON CONFLICT (id, key) DO UPDATE SET ts = excluded.ts, row = excluded.row WHERE excluded.ts > ts"""
+_ROWS = "SELECT row FROM versions WHERE id = ? AND row IS NOT NULL ORDER BY key"
+
+
+class Snapshot(Protocol):
+    """Holds what a restore writes. Its methods take the ids of the `definitions`, and may run in several threads."""
+
+    ts: int
+    definitions: list[SchemaObject]
+
+    def records(self, table: int) -> Iterator[Record]:
+        """Yields the rows, always in the same order."""
+
+    def sequence(self, id: int) -> tuple[int, bool]:
+        """Returns the arguments of `setval`."""
+
+    def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
+        """Reads the restored table, and returns whether it has the same rows."""
+
+
+@contextmanager
+def replay(inventory: Inventory, ts: int, jobs: ParallelJobs, table: str = "") -> Iterator[Snapshot]:
+    """With a `table`, the snapshot has only that, and what it needs. Raises BackupError or OSError."""
+    with tempfile.TemporaryDirectory(prefix="txstore-restore-") as folder:
+        path = Path(folder, "rows.db")
+        try:
+            with closing(sqlite3.connect(path)) as db, db:
+                db.executescript(_CREATE)
+                catalog = _replay(db, inventory, ts, jobs, table)
+        except sqlite3.Error as error:
+            raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
+        yield ReplayedSnapshot(ts, catalog, path)
+
+
+def _replay(
+    db: sqlite3.Connection, inventory: Inventory, ts: int, jobs: ParallelJobs, table: str
+) -> dict[int, DefinitionVersion]:
+    def put(rows: list[RowVersion]) -> None:
+        db.executemany(_PUT, ((row.table, row.key, row.ts, _encoded(row)) for row in rows if row.ts <= ts))
+        jobs.show("reading the archive", db.total_changes)
+
+    versions, row_files = list[DefinitionVersion](), dict[str, list[int]]()
+    for segment in inventory.timeline.read_all(inventory.files_for(ts), Segment):
+        versions += [each for each in segment.definitions if each.ts <= ts]
+        row_files |= segment.row_files
+        put(segment.rows)
+    catalog = schema.catalog_after({}, versions)
+    objects = schema.user_definitions([each.object for each in catalog.values() if not each.is_staged])
+    ids = {each.id for each in (schema.of_table(objects, table) if table else objects)}
+    needed = [file for file, tables in row_files.items() if not table or ids.intersection(tables)]
+    for rows in inventory.timeline.read_all(needed, list[RowVersion]):
+        put([row for row in rows if row.table in ids])
+    return {id: catalog[id] for id in sorted(ids)}
+
+
+def _encoded(row: RowVersion) -> bytes | None:
+    return None if row.values is None else msgspec.msgpack.encode(row.values)
+
+
+class ReplayedSnapshot:
+    """Implements Snapshot."""
+
+    def __init__(self, ts: int, catalog: dict[int, DefinitionVersion], path: Path) -> None:
+        self.ts = ts
+        self.definitions = [each.object for each in catalog.values()]
+        self._catalog = catalog
+        self._path = path
+
+    def records(self, table: int) -> Iterator[Record]:
+        columns = self._catalog[table].columns
+        names = tuple(each.name for each in columns)
+        for number, values in enumerate(self._rows(table), 1):
+            yield Record(number, names, _as_json(columns, values))
+
+    def sequence(self, id: int) -> tuple[int, bool]:
+        last_value, is_called = next(self._rows(id), [each.missing_value for each in self._catalog[id].columns])
+        return int(str(last_value)), is_called == "1"
+
+    def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
+        return digest(_read_back(cluster, restored, progress)) == digest(each.text for each in self.records(table))
+
+    def _rows(self, id: int) -> Iterator[list[str | None]]:
+        with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
+            for (row,) in db.execute(_ROWS, (id,)):
+                yield msgspec.msgpack.decode(row)
+
+
+def _read_back(cluster: Cluster, table: DefinitionVersion, progress: Progress) -> Iterator[bytes]:
+    count = 0
+    for shard in dump.data_shards(cluster):
+        for page in dump.pages(cluster, VersionScan(shard, 0, table.ts, [table.object.id])):
+            yield from (_as_json(table.columns, row.values) for row in page.rows if row.values is not None)
+            progress(count := count + len(page.rows))
+
+
+def _as_json(columns: list[StoredColumn], values: list[str | None]) -> bytes:
+    width = len(values)
+    return msgspec.json.encode({c.name: values[c.position] if c.position < width else c.missing_value for c in columns})
+
+
+def digest(rows: Iterable[bytes]) -> int:
+    """Returns the sum of their hashes, which does not depend on their order."""
+    return sum(int.from_bytes(hashlib.sha256(row).digest()) for row in rows)

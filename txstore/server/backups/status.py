@@ -1,0 +1,42 @@
+"""Tells the health check and the admin what the archive has. It reads only the head, and needs no majority."""
+
+from functools import cache
+
+from django.conf import settings
+from django.utils import timezone
+
+from monitoring import collect
+from monitoring.checks.rules import BackupStatus
+from txstore.protocol import ids
+from txstore.server.backups.archive import HEAD, Archive, BackupError, Head, Timeline
+
+_open_archive = cache(Archive)
+
+
+def own_head() -> Head | None:
+    """Returns the head of this cluster, or the newest one if no node has answered. Raises BackupError or OSError."""
+    archive, status = _open_archive(settings.BACKUPS.location, settings.BACKUPS.key), collect.status().last
+    timelines = [Timeline(archive, status["cluster_id"])] if status and status["cluster_id"] else archive.timelines()
+    heads = filter(None, (each.find(HEAD, Head) for each in timelines))
+    return max(heads, key=lambda each: each.idle.until, default=None)
+
+
+def read_status() -> tuple[BackupStatus, Head | None]:
+    if not settings.BACKUPS.location:
+        return BackupStatus(is_enabled=False, hosts=len(settings.DATA_DIR.hosts())), None
+    try:
+        head = own_head()
+    except (BackupError, OSError) as error:
+        return BackupStatus(error=f"the archive cannot be read: {error}"), None
+    error = f"the archiver reports: {head.error}" if head and head.error else ""
+    if head is None or not head.ranges:
+        return BackupStatus(error=error), head
+    return BackupStatus(lag_s=_age_s(head.ranges[-1].last), age_s=_age_s(head.full_backups[-1]), error=error), head
+
+
+def backup_status() -> BackupStatus:
+    return read_status()[0]
+
+
+def _age_s(ts: int) -> float:
+    return max(0.0, (timezone.now() - ids.time_at(ts)).total_seconds())

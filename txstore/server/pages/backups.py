@@ -1,0 +1,35 @@
+"""Shows what the archive can restore, and the commands that do it."""
+
+from django.conf import settings
+from django.http import HttpRequest, HttpResponse
+
+from monitoring.checks.rules import BackupAge
+from monitoring.checks.states import FAIL, OK, WARN
+from monitoring.pages.views import render_page, staff_page
+from txstore.protocol import ids
+from txstore.server.backups.archive import time_text
+from txstore.server.backups.status import read_status
+from txstore.server.config.data_dir import MANAGE
+
+LABELS = {OK: ("up to date", "good"), WARN: ("behind", "busy"), FAIL: ("failing", "bad")}
+
+
+@staff_page
+def backups(request: HttpRequest) -> HttpResponse:
+    status, head = read_status()
+    (sample,) = BackupAge().evaluate(status, {})
+    state, label = LABELS[sample.state] if status.is_enabled else ("off", "busy")
+    content = {
+        "location": settings.BACKUPS.location,
+        "is_encrypted": bool(settings.BACKUPS.key),
+        "kept_days": settings.BACKUPS.kept_days,
+        "message": sample.message,
+        "state": state,
+        "label": label,
+        "manage": MANAGE,
+    }
+    if head is not None:
+        content["host"] = head.host
+        content["ranges"] = [(*each.texts, *map(ids.time_at, each)) for each in reversed(head.ranges)]
+        content["full_backups"] = list(map(time_text, head.full_backups))
+    return render_page(request, "txstore/backups", "Backups", content)
