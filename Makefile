@@ -16,12 +16,13 @@ PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durati
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
 # services), curl, strace (to see what reached the disk), a browser, libfaketime (wrong clocks), a
-# compiler for the nodes, Prometheus, Alertmanager, nginx, and Java with the JDBC driver.
+# compiler for the nodes, Prometheus, Alertmanager, nginx, HAProxy, systemd (to check the unit), and Java with the JDBC driver.
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-headless-shell fonts-dejavu-core \
-	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl $(JDBC_PACKAGES)
+	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl haproxy systemd $(JDBC_PACKAGES)
+HOSTS_PACKAGES := iproute2 nftables tcpdump
 
-.PHONY: help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
+.PHONY: hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites
 
@@ -52,6 +53,7 @@ help:
 	@echo "make image          build and run the files in docker/ without Docker; needs root and debootstrap"
 	@echo
 	@echo "Fault injection:"
+	@echo "make hosts          follow the guide for three hosts, and kill, cut off and destroy them (ARGS=--once); needs root"
 	@echo "make kill           move money while nodes are killed (N=3 rounds)"
 	@echo "make atomic-kill    run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
 	@echo "make failover       measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
@@ -99,8 +101,9 @@ test: packages check
 
 # In the first part, the workers take files as they come. pytest exits with 5 if ARGS select no test of one part.
 test-long: packages compiled
-	@sh txstore/bootstrap.sh seaweedfs
-	@sh txstore/bootstrap.sh packages debootstrap
+	@sh txstore/bootstrap.sh conda seaweedfs seaweedfs=4.18
+	@sh txstore/bootstrap.sh conda kubernetes kubernetes-server=1.34 kubernetes-client etcd
+	@sh txstore/bootstrap.sh packages debootstrap $(HOSTS_PACKAGES)
 	$(PYTEST) -n 4 --dist loadfile -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
 	$(PYTEST) -n 2 --dist loadgroup -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 
@@ -121,6 +124,10 @@ check: venv
 sim: venv
 	$(PYTHON) -m tests.contract --seeds $(SEEDS)
 	$(PYTHON) -m tests.sim --seeds $(SEEDS)
+
+hosts: packages venv
+	@sh txstore/bootstrap.sh packages $(HOSTS_PACKAGES)
+	$(PYTHON) -m tests.e2e.hosts $(ARGS)
 
 kill: venv
 	$(PYTHON) -m tests.e2e.faults.kill --rounds $(N)

@@ -11,7 +11,8 @@ import sys
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 
-from txstore.server.config.data_dir import DataDirError
+from txstore.server.config import shared_settings
+from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
 PACKAGES = ("nodes", "txstore", "monitoring")
@@ -28,6 +29,7 @@ def run() -> None:
         sys.stdout.write(f"txstore {VERSION}\n")
         return
     try:
+        os.environ.update(shared_settings.defaults(DataDir.from_env(), os.environ))
         execute_from_command_line(sys.argv)
     except (ImproperlyConfigured, DataDirError) as error:
         _fail(str(error))

@@ -4,7 +4,7 @@
 #   bootstrap.sh python            name a missing Python or venv, change nothing
 #   bootstrap.sh venv              the above, then .venv with what requirements.txt pins, and then `postgres`
 #   bootstrap.sh postgres          put conda-forge's PostgreSQL for the nodes into .venv, if micromamba is installed
-#   bootstrap.sh seaweedfs         put conda-forge's SeaweedFS, the S3 server of the long tests, into .venv
+#   bootstrap.sh conda DIR NAME... put conda-forge's packages for the long tests into .venv/DIR
 #   bootstrap.sh packages NAME...  install Debian packages as root, or list the missing ones
 #
 # The script prefers SYSTEM_PYTHON, and otherwise takes the first suitable Python on the PATH. A distribution builds
@@ -15,7 +15,6 @@ set -eu
 cd "$(dirname "$0")/.."
 
 POSTGRES=postgresql=18.6
-SEAWEEDFS=seaweedfs=4.18
 
 needs() {
     echo "$1" >&2
@@ -79,10 +78,13 @@ install_postgres() {
     fi
 }
 
-install_seaweedfs() {
-    [ ! -x .venv/seaweedfs/bin/weed ] || return 0
-    command -v micromamba >/dev/null || { echo "The long tests need micromamba, to install SeaweedFS." >&2 && exit 2; }
-    micromamba create --quiet --yes --prefix "$(cd .venv && pwd -P)/seaweedfs" --override-channels -c conda-forge $SEAWEEDFS
+install_from_conda() {
+    prefix=$(cd .venv && pwd -P)/$1
+    shift
+    [ "$(cat "$prefix/installed" 2>/dev/null)" != "$*" ] || return 0
+    command -v micromamba >/dev/null || { echo "The long tests need micromamba, to install $*." >&2 && exit 2; }
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "$@"
+    echo "$*" >"$prefix/installed"
 }
 
 check_packages() {
@@ -122,7 +124,7 @@ venv)
     install_postgres
     ;;
 postgres) install_postgres ;;
-seaweedfs) install_seaweedfs ;;
+conda) install_from_conda "$@" ;;
 packages) check_packages "$@" ;;
 *) echo "bootstrap.sh: no such command: $command" >&2 && exit 2 ;;
 esac

@@ -22,14 +22,15 @@ from txstore.server.config.theme import UNFOLD as UNFOLD
 gc.set_threshold(20_000)  # with the default of 700, collections take a fifth of the time that Django needs to start
 
 DATA_DIR = DataDir.from_env()
+HOST = DATA_DIR.host()
 environment.validate_addresses(DATA_DIR.nodes_at)
 ENVIRONMENT = with_secret_files(os.environ)
 
 SECRET_KEY = DATA_DIR.django_secret_key()
 DEBUG = False
 PROXIES = environment.proxies(os.environ)
-PUBLIC_URL = environment.public_url(ENVIRONMENT)
-globals().update(environment.origins(ENVIRONMENT))
+PUBLIC_URL = environment.public_url(ENVIRONMENT, HOST)
+globals().update(environment.origins(ENVIRONMENT, HOST))
 # Nothing grants access by the scheme, so a caller who forges this header only gets Secure cookies.
 SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
 
@@ -118,7 +119,7 @@ STORE_CLIENT = "txstore.server.store.cluster"
 DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
 BACKUP_CONDITION = "txstore.server.backups.status.backup_status"
 SERVER_PROBES = "txstore.server.worker.probes.probe_servers"
-SERVERS = environment.servers(ENVIRONMENT)
+SERVERS = [HOST.web_url, HOST.sql_url] if HOST else environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
 ALERTMANAGER_PASSWORD = environment.alertmanager_password(ENVIRONMENT)

@@ -11,6 +11,7 @@ MENU = {
     "Cluster": (
         ("Cluster", "hub", "monitoring:cluster"),
         ("Operations", "build", "admin:txstore_operation_changelist"),
+        ("Hosts", "lan", "hosts"),
         ("Nodes", "dns", "nodes"),
         ("Backups", "backup", "backups"),
         ("History", "monitoring", "monitoring:history"),

@@ -17,15 +17,18 @@ from txstore.server.launcher.up import is_free
 
 
 class Up:
-    """Runs `manage.py up` on `data_dir`, and writes its output to the file `output` next to the data directory."""
+    """Runs `manage.py up`, or the command in `arguments`, and writes its output next to the data directory."""
 
-    def __init__(self, data_dir: DataDir, **variables: str) -> None:
+    def __init__(self, data_dir: DataDir, *arguments: str, **variables: str) -> None:
         self.data_dir = data_dir
         self.output_file = data_dir.path.with_name("output")
         environment = {**os.environ, "TXSTORE_HOME": str(data_dir.path), "TXSTORE_COMPILE": "0", **variables}
         with self.output_file.open("wb") as output:
             self.process = subprocess.Popen(
-                [sys.executable, str(ROOT / "manage.py"), "up"], env=environment, stdout=output, stderr=output
+                [sys.executable, str(ROOT / "manage.py"), *(arguments or ["up"])],
+                env=environment,
+                stdout=output,
+                stderr=output,
             )
         logs.show_on_failure(data_dir.path, lambda: self.process.poll() is None)
 

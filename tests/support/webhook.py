@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +15,7 @@ class WebhookReceiver:
     """Answers with each of `statuses` in turn, then with 204. Only the bodies that have the fields of `match` use up
     `statuses`. `received` holds each body with its content type."""
 
-    def __init__(self) -> None:
+    def __init__(self, address: tuple[str, int], tls: ssl.SSLContext | None) -> None:
         self.statuses: list[int] = []
         self.match: dict[str, str] = {}
         self.received: list[dict[str, Any]] = []
@@ -33,14 +34,18 @@ class WebhookReceiver:
             def log_message(self, *_: object) -> None:
                 pass
 
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.server = ThreadingHTTPServer(address, Handler)
+        if tls:
+            self.server.socket = tls.wrap_socket(self.server.socket, server_side=True, do_handshake_on_connect=False)
         self.url = f"http://127.0.0.1:{self.server.server_port}/hook"
 
 
 @contextmanager
-def webhook_server() -> Iterator[WebhookReceiver]:
-    """Runs a receiver on a free port of 127.0.0.1."""
-    found = WebhookReceiver()
+def webhook_server(
+    address: tuple[str, int] = ("127.0.0.1", 0), tls: ssl.SSLContext | None = None
+) -> Iterator[WebhookReceiver]:
+    """Runs a receiver, by default on a free port of 127.0.0.1."""
+    found = WebhookReceiver(address, tls)
     thread = threading.Thread(target=found.server.serve_forever)
     thread.start()
     try:

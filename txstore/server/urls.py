@@ -88,6 +88,7 @@ urlpatterns = [
     path("admin/alerts/", include("txstore.server.pages.alerts")),
     path("admin/backups/", include([path("", backups.backups, name="backups")])),
     path("admin/cluster/groups/", include([path("<str:name>/", group.group, name="group")])),
+    path("admin/cluster/hosts/", include("txstore.server.pages.hosts")),
     path("admin/cluster/nodes/", include(NODE_PAGES)),
     path("admin/connections/", include("txstore.server.pages.connections")),
     path("admin/console/", include([path("", console.console, name="console")])),

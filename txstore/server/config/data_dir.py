@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import ipaddress
 import json
 import os
+import re
 import secrets
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +35,7 @@ DOCS, TEMPLATES = ((PROJECT / "txstore" if IS_INSTALLED else PROJECT) / name for
 # Messages tell the user to type these commands.
 UP, MANAGE = ("txstore up", "txstore") if IS_INSTALLED else ("make up", ".venv/bin/python manage.py")
 BROKER_FOLDERS = ("queue", "control")
+NO_ADDRESS = "127.0.0.1:0"
 REMOVED = "removed"  # the mark that a removed node leaves in its data
 
 
@@ -57,7 +60,8 @@ class Topology:
 @dataclass(frozen=True)
 class Host:
     """Describes one host of a cluster on several. `address` is the name or IP address at which the other hosts reach
-    it. Its certificates are also valid for `names`, such as that of a load balancer."""
+    it. Its certificates are also valid for `names`, such as that of a load balancer. Its node takes the place of the
+    node `replaces`, unless that is 0. The constructor raises DataDirError for an unusable name."""
 
     node: int
     address: str
@@ -66,10 +70,24 @@ class Host:
     node_port: int = 7101
     web_port: int = 8000
     sql_port: int = 5433
+    replaces: int = 0
+
+    def __post_init__(self) -> None:
+        for name in (self.address, *self.names):
+            if not _is_host_name(name):
+                raise DataDirError(f"{name!r} is not a host's name in lower case, nor its IP address without a port.")
+
+    def as_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @property
+    def listen(self) -> str:
+        """Its programs listen on all interfaces, because `address` may be that of a router."""
+        return "::" if ":" in self.address else "0.0.0.0"
 
     def at(self, port: int) -> str:
         """Returns `host:port`."""
-        return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
+        return with_port(self.address, port)
 
     @property
     def web_url(self) -> str:
@@ -95,6 +113,8 @@ class DataDir:
         self.constants_file = self.path / "constants.toml"
         self.host_file = self.path / "host.json"
         self.hosts_file = self.path / "hosts.json"
+        self.settings_file = self.path / "settings.json"
+        self.programs_file = self.path / "programs.json"
         self.pid_file = self.path / "up.pid"
         self.removed_file = self.path / "removed-nodes"
         self.api_token_file = folder / "api-token"
@@ -157,6 +177,16 @@ class DataDir:
         """Returns this host, or None unless `init` or `join` created the data directory."""
         return Host(**json.loads(self.host_file.read_text())) if self.host_file.exists() else None
 
+    def require_host(self) -> Host:
+        """Returns this host. Raises DataDirError if there is none."""
+        if (host := self.host()) is None:
+            raise DataDirError(f"This needs a host that `{MANAGE} init` or `join` has set up, and {self.path} is none.")
+        return host
+
+    def shared_settings(self) -> dict[str, str]:
+        """Returns the variables that all hosts share, as this one last read them from the store."""
+        return json.loads(self.settings_file.read_text()) if self.exists() and self.settings_file.exists() else {}
+
     def hosts(self) -> list[Host]:
         """Returns all hosts, as this one last read them from the store, or [] if `host` returns None."""
         return [Host(**each) for each in json.loads(self.hosts_file.read_text())] if self.hosts_file.exists() else []
@@ -165,6 +195,8 @@ class DataDir:
         """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
         if self.nodes_at:
             return self.nodes_at
+        if hosts := self.hosts():
+            return list(dict.fromkeys(host.at(host.node_port) for host in hosts))
         if not self.has_cluster():
             return []
         known = self._initial_addresses() | self.joined_addresses()
@@ -246,10 +278,10 @@ class DataDir:
 
     def require_own_or_empty(self) -> None:
         """Raises DataDirError if the directory is neither empty nor a data directory."""
-        if not self.path.exists() or self.exists():
+        if not self.path.exists() or self.exists() or self.host_file.exists():
             return
-        # A first `up` that was killed in its first moments may have left these.
-        leftovers = {self.pid_file, self.topology_file.with_name("home.toml.new")}
+        # A first `up` that was killed in its first moments may have left these. A new volume has the last one.
+        leftovers = {self.pid_file, *(self.path / name for name in ("home.toml.new", "host.json.new", "lost+found"))}
         if not self.path.is_dir() or any(file not in leftovers for file in self.path.iterdir()):
             message = f"{self.path} is not empty and not a txstore data directory: name another one in TXSTORE_HOME."
             raise DataDirError(message)
@@ -268,6 +300,9 @@ class DataDir:
         for folder in (self.path / "logs", *(self.broker / name for name in BROKER_FOLDERS)):
             folder.mkdir(parents=True, exist_ok=True)
         self.record_removals()
+        if host := self.host():
+            self._configure_host(host, topology, metrics_port)
+            return
         for node in set(self.initial_nodes()) & set(addresses):
             (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
             write_atomically(self.node_config(node), self._node_config_text(node, topology, addresses, metrics_port))
@@ -275,8 +310,20 @@ class DataDir:
             config = self._node_config_text(node, topology, addresses, metrics_port, address)
             write_atomically(self.node_config(node), config)
 
+    def _configure_host(self, host: Host, topology: Topology, metrics_port: int) -> None:
+        """Writes the configuration of a host's only node. It must name n1, even after that was removed."""
+        peers = {each.node: each.at(each.node_port) for each in self.hosts()}
+        initial = {1: peers.pop(1, NO_ADDRESS)}
+        peers.pop(host.node, None)
+        addresses = {"listen": with_port(host.listen, host.node_port), "advertise": host.at(host.node_port)}
+        (self.node_folder(host.node) / "data").mkdir(parents=True, exist_ok=True)
+        text = self._config_text(host.node, topology, addresses, metrics_port, initial, peers)
+        write_atomically(self.node_config(host.node), text)
+
     def check_can_join(self, node: int) -> None:
         """Raises DataDirError if a new node cannot have this number."""
+        if self.host():
+            raise DataDirError(f"Each host runs one node: add a host with `{MANAGE} cluster join-token`.")
         if not self.has_cluster():
             raise DataDirError(f"{self.path} holds no cluster that a node could join: run `{UP}` first.")
         initial = self._initial_addresses()
@@ -348,12 +395,24 @@ class DataDir:
     def _node_config_text(
         self, node: int, topology: Topology, addresses: dict[int, str], metrics_port: int, listen: str = ""
     ) -> str:
-        metrics = f'metrics = "127.0.0.1:{metrics_port + node - 1}"\n' if metrics_port else ""
         others = {other: at for other, at in self.joined_addresses().items() if other != node} if listen else {}
+        own = {"listen": listen or addresses[node]}
+        return self._config_text(node, topology, own, metrics_port and metrics_port + node - 1, addresses, others)
+
+    def _config_text(
+        self,
+        node: int,
+        topology: Topology,
+        own: dict[str, str],
+        metrics_port: int,
+        addresses: dict[int, str],
+        others: dict[int, str],
+    ) -> str:
+        metrics = f'metrics = "127.0.0.1:{metrics_port}"\n' if metrics_port else ""
         joined = f"\n[joined]\n{_table(others)}" if others else ""
         return (
             f"node = {node}\n"
-            f'listen = "{listen or addresses[node]}"\n'
+            f"{_table(own)}"
             f"{metrics}"
             f"data = {_quoted(self.node_folder(node) / 'data')}\n"
             f"secrets = {_quoted(self.secrets)}\n"
@@ -406,6 +465,11 @@ def write_atomically(path: Path, text: str) -> None:
     sync(path.parent)
 
 
+def write_if_changed(path: Path, text: str) -> None:
+    if not path.exists() or path.read_text() != text:
+        write_atomically(path, text)
+
+
 def sync(path: Path) -> None:
     """Makes a file's contents or a folder's names durable."""
     descriptor = os.open(path, os.O_RDONLY)
@@ -429,7 +493,18 @@ def _text_of(file: Path) -> str:
     return file.read_text(errors="replace") if file.exists() else ""
 
 
-def _table(addresses: dict[int, str]) -> str:
+def _is_host_name(name: str) -> bool:
+    try:
+        return not ipaddress.ip_address(name).is_unspecified and "%" not in name and name == name.lower()
+    except ValueError:
+        return bool(re.fullmatch(r"(?=.{1,253}$)([a-z0-9-]{1,63}\.)*[a-z][a-z0-9-]{0,62}", name))
+
+
+def with_port(address: str, port: int) -> str:
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def _table(addresses: Mapping[Any, str]) -> str:
     return "".join(f'{number} = "{address}"\n' for number, address in addresses.items())
 
 

@@ -20,7 +20,7 @@ from django.core.validators import validate_email
 from django.http.request import split_domain_port
 from environ import Env
 
-from txstore.server.config.data_dir import DataDir
+from txstore.server.config.data_dir import DataDir, Host
 
 POSTGRES_SCHEMES = ("postgres", "postgresql")
 REDIS_SCHEMES = ("redis", "rediss")
@@ -156,16 +156,17 @@ def alertmanager_password(environment: Mapping[str, str]) -> str:
     return password
 
 
-def public_url(environment: Mapping[str, str]) -> str:
+def public_url(environment: Mapping[str, str], host: Host | None = None) -> str:
     """Returns the address that links in notifications begin with."""
-    local = f"http://127.0.0.1:{environment.get('TXSTORE_WEB_PORT') or 8000}"
+    local = host.web_url if host else f"http://127.0.0.1:{environment.get('TXSTORE_WEB_PORT') or 8000}"
     return _http_url("TXSTORE_PUBLIC_URL", environment.get("TXSTORE_PUBLIC_URL") or "").rstrip("/") or local
 
 
-def origins(environment: Mapping[str, str]) -> dict[str, list[str]]:
+def origins(environment: Mapping[str, str], host: Host | None = None) -> dict[str, list[str]]:
     """Returns Django's settings for the hosts and origins that it accepts. `up` and its checks ask at 127.0.0.1."""
     public = urlsplit(public_url(environment).lower())
     hosts = environment.get("TXSTORE_ALLOWED_HOSTS", "localhost,127.0.0.1,[::1]").split(",")
+    hosts += [f"[{name}]" if ":" in name else name for name in (host.address, *host.names)] if host else []
     origin = f"{public.scheme}://{public.netloc.removesuffix(':443' if public.scheme == 'https' else ':80')}"
     return {
         "ALLOWED_HOSTS": list(dict.fromkeys([*hosts, "127.0.0.1", split_domain_port(public.netloc)[0]])),

@@ -20,7 +20,8 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 from txstore.errors import TRANSIENT_ERRNOS
@@ -31,6 +32,7 @@ MAX_LOG_BYTES = 10 * 1024 * 1024
 STOP_S = 5.0
 MIN_UPTIME_S = 10.0
 POLL_INTERVAL_S = 1.0
+RUNNING, DOWN, DONE = "running", "down", "done"
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -52,6 +54,19 @@ class Program:
     success_message: str = ""
 
 
+@dataclass(frozen=True)
+class ProgramState:
+    """Says since when a program is RUNNING, DOWN or DONE, and how it has exited. `code` is its last exit status."""
+
+    name: str
+    log: str
+    state: str
+    since: datetime
+    exits: int = 0
+    last_exit: str = ""
+    code: int | None = None
+
+
 class Supervisor:
     """Runs programs until SIGINT, SIGTERM or SIGHUP; a second signal ends them without waiting."""
 
@@ -71,6 +86,9 @@ class Supervisor:
                 self._sleep(wait_s)
         finally:
             self._stop()
+
+    def states(self) -> list[ProgramState]:
+        return [child.state for child in self._children]
 
     def _catch_signals(self) -> None:
         """Every signal also wakes the loop; a SIGHUP that the caller ignores (nohup) stays ignored."""
@@ -108,6 +126,7 @@ class _Child:
 
     def __init__(self, program: Program, environment: dict[str, str], report: Callable[[str], None]) -> None:
         self.program = program
+        self.state = ProgramState(program.name, str(program.log), DOWN, datetime.now(UTC))
         self._environment = environment
         self._report = report
         self._process: subprocess.Popen[bytes] | None = None
@@ -178,6 +197,7 @@ class _Child:
         """Returns whether somebody else runs the program, and reports that once."""
         was_external, self._is_external = self._is_external, is_locked(self.program.lock)
         if self._is_external and not was_external:
+            self._enter(RUNNING)
             who = f"{self.program.name} runs already, as {describe_process(self.program.pid_file)}"
             self._report(f"{who}: it is left alone, and will be started here when that process exits")
         return self._is_external
@@ -197,14 +217,21 @@ class _Child:
                 preexec_fn=lambda: die_with_parent(supervisor),
             )
         self._started_at, self._has_pid_file = now, False
+        self._enter(RUNNING)
+
+    def _enter(self, state: str) -> None:
+        self.state = replace(self.state, state=state, since=datetime.now(UTC))
 
     def _on_exit(self, now: float) -> None:
         code = self.reap()
         if code == 0 and self.program.success_message:
             self._due_at = None
+            self._enter(DONE)
             self._report(self.program.success_message)
             return
         how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
+        self.state = replace(self.state, exits=self.state.exits + 1, last_exit=how, code=code)
+        self._enter(DOWN)
         if self.program.restart_s is None or code == self.program.final_code:
             self._due_at = None
             self._report(f"{self.program.name} {how} and stays down; its log is {self.program.log}")

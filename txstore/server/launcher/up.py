@@ -3,7 +3,7 @@
 It reads the options from the environment, and refuses wrong ones before it changes anything.
 
 *Invariants*: only one `up` runs on a data directory, because it locks `up.pid`. A data directory keeps the shape that
-it was created with. Every program listens on 127.0.0.1.
+it was created with. Every program listens on 127.0.0.1, unless the data directory is that of one host of several.
 """
 
 import fcntl
@@ -26,10 +26,19 @@ import msgspec
 from nodes.constants import Constants
 from txstore.server.config import environment as secret_files
 from txstore.server.config import tls
-from txstore.server.config.data_dir import MAX_NODE, DataDir, DataDirError, Topology, python_path_variables
+from txstore.server.config.data_dir import (
+    MANAGE,
+    MAX_NODE,
+    DataDir,
+    DataDirError,
+    Host,
+    Topology,
+    python_path_variables,
+    with_port,
+)
 from txstore.server.config.environment import SQL_PORT
 from txstore.server.launcher.progress import ProgressDisplay
-from txstore.server.launcher.supervisor import Program
+from txstore.server.launcher.supervisor import Program, ProgramState
 
 ENGINES = ("sqlite",)
 MAX_NODES, MAX_SHARDS, MAX_PORT = 5, 999, 65_535
@@ -42,6 +51,11 @@ EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its clu
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
 CERTIFICATE_FILES = (*tls.VARIABLES[tls.WEB], *tls.VARIABLES[tls.SQL])
+HOST_PORTS = {f"{name}_port": f"TXSTORE_{name.upper()}_PORT" for name in ("agent", "node", "web", "sql")}
+
+
+class NotAMember(Exception):
+    """This host's node was removed from its cluster, or has lost its data."""
 
 
 @dataclass(frozen=True)
@@ -54,6 +68,15 @@ class UpOptions:
     restart_s: float | None
     metrics_port: int = FIRST_NODE_PORT + METRICS_PORT_OFFSET
     sql_port: int = SQL_PORT
+    host: Host | None = None
+
+    @property
+    def web_url(self) -> str:
+        return self.host.web_url if self.host else f"http://127.0.0.1:{self.web_port}"
+
+    @property
+    def loopback(self) -> str:
+        return "::1" if self.host and ":" in self.host.listen else "127.0.0.1"
 
     def addresses(self) -> dict[int, str]:
         return {node: f"127.0.0.1:{self.node_port + node - 1}" for node in range(1, self.topology.nodes + 1)}
@@ -66,6 +89,11 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
         if environment.get(name):
             message = f"{name} is for programs that are started one by one; up starts its own nodes: unset it."
             raise DataDirError(message)
+    _check_constants(data_dir)
+    if host := data_dir.host():
+        if not data_dir.exists():
+            raise DataDirError(f"The setup of this host was interrupted: repeat `{MANAGE} init` or `join`.")
+        return _host_options(environment, host, data_dir.topology())
     stored = data_dir.topology() if data_dir.exists() else Topology()
     nodes = _integer(environment, "TXSTORE_NODES", stored.nodes, 1, MAX_NODES)
     topology = Topology(
@@ -75,7 +103,6 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
         engine=environment.get("TXSTORE_ENGINE") or stored.engine,
     )
     _check_topology(topology, stored, data_dir)
-    _check_constants(data_dir)
     options = UpOptions(
         topology=topology,
         web_port=_integer(environment, "TXSTORE_WEB_PORT", 8000, 1, MAX_PORT),
@@ -84,6 +111,34 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
     )
     options = replace(options, metrics_port=_metrics_port(environment, options))
     return replace(options, sql_port=_sql_port(environment, options))
+
+
+def _host_options(environment: Mapping[str, str], host: Host, topology: Topology) -> UpOptions:
+    """The other hosts know this one's ports, so they cannot change."""
+    for field, variable in HOST_PORTS.items():
+        if environment.get(variable, "") not in ("", str(port := getattr(host, field))):
+            raise DataDirError(f"This host was set up with {variable}={port}, and its ports cannot change.")
+    restart_s = _restart_s(environment.get("TXSTORE_RESTART_S") or "1")
+    options = UpOptions(topology, host.web_port, host.node_port, restart_s, sql_port=host.sql_port, host=host)
+    return replace(options, metrics_port=_metrics_port(environment, options))
+
+
+def new_host(environment: Mapping[str, str], address: str, names: list[str]) -> Host:
+    """Describes this machine as the host of n1. Raises DataDirError if a name or a port cannot be used."""
+    ports = {
+        field: _integer(environment, name, getattr(Host, field), 1, MAX_PORT) for field, name in HOST_PORTS.items()
+    }
+    if len(set(ports.values())) < len(ports):
+        raise DataDirError(f"{', '.join(HOST_PORTS.values())} must all differ.")
+    host = Host(1, address, names, **ports)
+    check_ports(_host_options(environment, host, Topology(nodes=1)))
+    return host
+
+
+def topology_of_hosts(environment: Mapping[str, str]) -> Topology:
+    """A cluster on several hosts begins with one node, and the hosts that join get the other replicas."""
+    shards = _integer(environment, "TXSTORE_SHARDS", Topology.shards, 1, MAX_SHARDS)
+    return Topology(1, shards, _integer(environment, "TXSTORE_REPLICAS", Topology.replicas, 1, MAX_NODES))
 
 
 def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
@@ -162,6 +217,8 @@ def check_ports(options: UpOptions) -> None:
         raise DataDirError(message)
     deadline = time.monotonic() + PORT_GRACE_S
     ports = {options.web_port: "TXSTORE_WEB_PORT", options.sql_port: "TXSTORE_SQL_PORT", **assigned}
+    if options.host:
+        ports = {getattr(options.host, field): variable for field, variable in HOST_PORTS.items()}
     for port, variable in ports.items():
         while not is_free(port):
             if time.monotonic() > deadline:
@@ -210,7 +267,7 @@ def _take_lock(data_dir: DataDir, file: TextIO) -> None:
 
 def programs(data_dir: DataDir, options: UpOptions, with_celery: bool = True) -> list[Program]:
     """Returns all programs of the cluster, starting with the nodes that have not been removed."""
-    nodes = [*data_dir.initial_nodes(), *data_dir.joining_nodes()]
+    nodes = [options.host.node] if options.host else [*data_dir.initial_nodes(), *data_dir.joining_nodes()]
     return [*(_node(data_dir, number, options.restart_s) for number in nodes), *_services(data_dir, with_celery)]
 
 
@@ -228,6 +285,9 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         "web": [sys.executable, "-m", "txstore.server.web"],
         "sql": [sys.executable, "-m", "txstore.server.pgwire"],
     }
+    if host := data_dir.host():
+        commands = {name: [*command, "--address", host.listen] for name, command in commands.items()}
+        commands["agent"] = [sys.executable, "-m", "txstore.server.agent"]
     if os.environ.get("TXSTORE_BACKUPS"):
         commands["archiver"] = [sys.executable, "-m", "txstore.server.backups"]
     if with_celery:
@@ -257,9 +317,11 @@ def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[st
     }
 
 
-def not_ready_reason(web_port: int, timeout_s: float, context: ssl.SSLContext | None = None) -> str:
+def not_ready_reason(
+    web_port: int, timeout_s: float, context: ssl.SSLContext | None = None, address: str = "127.0.0.1"
+) -> str:
     """Asks `/readyz`, and returns why the cluster cannot serve yet, or "" if it can."""
-    url = f"{'https' if context else 'http'}://127.0.0.1:{web_port}/readyz"
+    url = f"{'https' if context else 'http'}://{with_port(address, web_port)}/readyz"
     try:
         with urlopen(url, timeout=timeout_s, context=context) as response:
             return "" if response.status == 200 else f"the web server answers {response.status}"
@@ -271,9 +333,9 @@ def not_ready_reason(web_port: int, timeout_s: float, context: ssl.SSLContext | 
         return "the web server does not answer yet"
 
 
-def sql_not_ready_reason(sql_port: int) -> str:
+def sql_not_ready_reason(sql_port: int, address: str = "127.0.0.1") -> str:
     try:
-        socket.create_connection(("127.0.0.1", sql_port), timeout=1).close()
+        socket.create_connection((address, sql_port), timeout=1).close()
     except OSError:
         return "the SQL server does not answer yet"
     return ""
@@ -285,6 +347,22 @@ def _explain_readyz(answer: HTTPError) -> str:
         if b"ok\tnode_answers" in answer.read():
             return "not every group has a leader yet"
     return "the nodes are not connected yet"
+
+
+def joining_reason(data_dir: DataDir, host: Host | None) -> str:
+    """Returns "" unless this host is still becoming a member."""
+    if host is None or host in data_dir.hosts():
+        return ""
+    return f"n{host.node} is joining; the other hosts must be able to reach {host.at(host.node_port)}"
+
+
+def check_is_member(host: Host | None, states: list[ProgramState]) -> None:
+    """Raises NotAMember if this host's node has left its cluster, so that its servers stop too."""
+    if host and states[0].code == EXIT_NOT_A_MEMBER:
+        raise NotAMember(
+            f"n{host.node} no longer belongs to the cluster, so this host has stopped; {states[0].log} says why."
+            f" To use the host again, run `{MANAGE} reset`, and join with a new token."
+        )
 
 
 class ReadinessReporter:
@@ -312,16 +390,21 @@ class ReadinessReporter:
         if not self._is_announced and time.monotonic() > self._next_hint_at:
             self._next_hint_at += self.HINT_INTERVAL_S
             self._steps.print_line(
-                f"Not ready yet: http://127.0.0.1:{self._options.web_port}/readyz and the logs in {self._data_dir.path}"
+                f"Not ready yet: {self._options.web_url}/readyz and the logs in {self._data_dir.path}"
             )
         return self.POLL_S
 
 
 def welcome(data_dir: DataDir, options: UpOptions) -> str:
-    url, sql_url = f"http://127.0.0.1:{options.web_port}", f"postgresql://admin@127.0.0.1:{options.sql_port}/txstore"
+    url, sql_url, curl = options.web_url, f"postgresql://admin@127.0.0.1:{options.sql_port}/txstore", "curl"
+    if host := options.host:
+        sql_url = (
+            f"postgresql://admin@{host.at(host.sql_port)}/txstore?sslmode=verify-full&sslrootcert={data_dir.ca_file}"
+        )
+        curl += f" --cacert {data_dir.ca_file}"
     return (
         f"txstore is ready at {url}/ (API: {url}/api/v1/); Ctrl-C ends it.\n"
         f"The password of the user admin is in {data_dir.admin_password_file}\n"
-        f'  curl -H "Authorization: Bearer $(cat {data_dir.api_token_file})" {url}/api/v1/cluster\n'
+        f'  {curl} -H "Authorization: Bearer $(cat {data_dir.api_token_file})" {url}/api/v1/cluster\n'
         f'  PGPASSWORD=$(cat {data_dir.admin_password_file}) psql "{sql_url}"'
     )

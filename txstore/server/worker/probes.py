@@ -67,7 +67,9 @@ def _probe(server: str, secret: str) -> ProbeResult:
 
 def _probe_rest(server: str, token: str) -> None:
     body = json.dumps({"statements": [{"sql": QUERY}]}).encode()
-    context = tls.client_context(settings.DATA_DIR, os.environ, is_local=urlsplit(server).hostname == "127.0.0.1")
+    context = tls.client_context(
+        settings.DATA_DIR, os.environ, is_local=bool(settings.HOST) or urlsplit(server).hostname == "127.0.0.1"
+    )
     post_json(
         f"{server}/api/v1/transactions",
         body,

@@ -7,12 +7,13 @@ from contextlib import suppress
 from signal import SIGTERM
 from typing import Any
 
+import msgspec
 from django.conf import settings
 from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.server.config import tls
-from txstore.server.config.data_dir import DataDir, DataDirError, private_files
+from txstore.server.config.data_dir import DataDir, DataDirError, private_files, write_if_changed
 from txstore.server.launcher import compiler, database, up
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
@@ -63,14 +64,24 @@ class Command(BaseCommand):
         context = tls.client_context(data_dir, environment, is_local=True)
 
         def not_ready_reason() -> str:
-            return up.not_ready_reason(options.web_port, 2.0, context) or up.sql_not_ready_reason(options.sql_port)
+            return (
+                up.joining_reason(data_dir, options.host)
+                or up.not_ready_reason(options.web_port, 2.0, context, options.loopback)
+                or up.sql_not_ready_reason(options.sql_port, options.loopback)
+            )
 
         reporter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
+        supervisor = Supervisor(programs, environment, steps.print_line)
 
         def on_poll() -> float:
+            up.check_is_member(options.host, supervisor.states())
             with suppress(OSError):  # if the disk is full, the next turn tries again
                 data_dir.record_removals()  # a node's folder may be deleted as soon as the node has exited
+                write_if_changed(data_dir.programs_file, msgspec.json.encode(supervisor.states()).decode())
             return reporter.on_poll()
 
-        Supervisor(programs, environment, steps.print_line).run(on_poll)
+        try:
+            supervisor.run(on_poll)
+        except up.NotAMember as error:
+            raise CommandError(str(error), returncode=up.EXIT_NOT_A_MEMBER) from error
         steps.print_line("txstore has ended.")

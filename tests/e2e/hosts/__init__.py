@@ -1,0 +1,1 @@
+"""Tests a cluster on several hosts. `make hosts` runs this package."""

@@ -1,0 +1,151 @@
+"""A second host joins a first one and takes its place. Both are on this machine, with their own ports."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import timedelta
+
+import httpx
+import psycopg
+import pytest
+from django.core.management import CommandError, call_command
+
+from tests.support.cluster import ROOT, free_ports
+from tests.support.up import Up, terminate
+from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.server.config import shared_settings
+from txstore.server.config.authority import Authority
+from txstore.server.config.data_dir import DataDir, DataDirError
+from txstore.server.hosts import reports, rpc, tokens
+from txstore.server.launcher import up
+
+MAIL = {"TXSTORE_MAIL_TO": "operators@example.com"}
+
+
+def host_ports() -> dict[str, str]:
+    return dict(zip(up.HOST_PORTS.values(), map(str, free_ports(4)), strict=True))
+
+
+def set_up(data_dir: DataDir, *arguments: str, **variables: str) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in {"TXSTORE_HOME": str(data_dir.path), **host_ports(), **variables}.items():
+            patch.setenv(name, value)
+        call_command(*arguments, "--no-start")
+
+
+def connect(data_dir: DataDir, password: str, sslmode: str = "verify-full") -> psycopg.Connection:
+    url = f"{data_dir.require_host().sql_url}/txstore?user=admin"
+    return psycopg.connect(url, password=password, sslmode=sslmode, sslrootcert=data_dir.ca_file, autocommit=True)
+
+
+@pytest.fixture(scope="module")
+def start() -> Iterator[Callable[..., Up]]:
+    started: list[Up] = []
+
+    def start_host(data_dir: DataDir, *arguments: str, **variables: str) -> Up:
+        started.append(Up(data_dir, *arguments, TXSTORE_METRICS_PORT="0", **variables))
+        started[-1].wait_ready()
+        return started[-1]
+
+    yield start_host
+    for each in started:
+        terminate(each)
+
+
+@pytest.fixture(scope="module")
+def first(start, tmp_path_factory) -> Up:
+    data_dir = DataDir(tmp_path_factory.mktemp("first") / "home")
+    set_up(data_dir, "init", "--address=127.0.0.1", "--name=store.example.com", TXSTORE_SHARDS="1", **MAIL)
+    data_dir.constants_file.write_text("election_timeout_ms = 8000\n")
+    return start(data_dir, "up", "--without-celery")
+
+
+@pytest.fixture
+def empty(tmp_path) -> DataDir:
+    return DataDir(tmp_path / "home")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["init"], "--address is missing"),
+        (["init", "--address=0.0.0.0"], "not a host's name"),
+        (["init", "--address=db1:7101"], "without a port"),
+        (["init", "--address=db1", '--name=a"b'], "not a host's name"),
+        (["init", "--address=db1", f"--authority={__file__}"], "cannot be used"),
+        (["join", "abc"], "not a join token"),
+        (["join", f"{'0' * 32}.{'0' * 64}@127.0.0.1:1", "--timeout=0"], "does not answer"),
+    ],
+)
+def test_wrong_arguments_create_nothing(empty: DataDir, arguments: list[str], message: str) -> None:
+    with pytest.raises(CommandError, match=message):
+        set_up(empty, *arguments)
+    assert not empty.path.exists()
+
+
+def test_a_setup_can_be_repeated_and_an_interrupted_one_is_never_started(empty: DataDir, tmp_path) -> None:
+    (own := tmp_path / "own.pem").write_text(Authority.generate().text)
+    set_up(empty, "init", "--address=db1", f"--authority={own}")
+    set_up(empty, "init", "--address=db1")
+    assert empty.authority().text == own.read_text()
+    with pytest.raises(CommandError, match="holds the host db1"):
+        set_up(empty, "init", "--address=db2")
+    empty.topology_file.unlink()
+    with pytest.raises(DataDirError, match="interrupted"):
+        up.options_from({}, empty)
+    set_up(empty, "init", "--address=db2")
+    assert empty.authority().text != own.read_text()
+
+
+def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:
+    revoked = tokens.issue(first.data_dir)
+    tokens.revoke_all(first.data_dir)
+    valid = tokens.issue(first.data_dir)
+    for message, *arguments in [
+        ("was revoked", revoked),
+        ("expired at", tokens.issue(first.data_dir, timedelta(0))),
+        ("is wrong", replace(valid, secret="0" * 32)),
+        ("another authority", replace(valid, fingerprint="0" * 64)),
+        ("the members are n1", valid, "--replace=n7"),
+    ]:
+        with pytest.raises(CommandError, match=message):
+            set_up(empty, "join", *map(str, arguments))
+    assert not empty.path.exists()
+    tls = rpc.trusting(first.data_dir.ca_file.read_text())
+    with pytest.raises(rpc.AgentError, match="does not know"):
+        rpc.call(valid.agent, tls, "/report", valid.secret, "web", reports.HostReport, TIMEOUT_S)
+
+
+def test_a_wrong_setting_reaches_no_host(first: Up) -> None:
+    command = [sys.executable, ROOT / "manage.py", "cluster", "configure", "TXSTORE_MAIL_TO=nobody"]
+    environment = {**os.environ, "TXSTORE_HOME": str(first.data_dir.path)}
+    assert "not a mail address" in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
+
+
+def test_a_host_joins_with_one_command_and_takes_over_from_the_first(first: Up, start, empty, monkeypatch) -> None:
+    password = first.data_dir.admin_password()
+    with connect(first.data_dir, password) as connection:
+        connection.execute("CREATE TABLE accounts (id INT PRIMARY KEY)")
+        connection.execute("INSERT INTO accounts VALUES (7)")
+    token = str(tokens.issue(first.data_dir))
+    second = start(empty, "join", token, "--replace=n1", **host_ports())
+    assert "joins as n2 at 127.0.0.1, and replaces n1" in second.output()
+    assert first.process.wait(TIMEOUT_S) == up.EXIT_NOT_A_MEMBER
+    host = empty.require_host()
+    eventually(lambda: empty.hosts() == [host])
+    assert shared_settings.defaults(empty, {}) == MAIL
+    with connect(empty, password) as connection:
+        assert connection.execute("TABLE accounts").fetchall() == [(7,)]
+    with pytest.raises(psycopg.OperationalError, match="TLS"):
+        connect(empty, password, "disable")
+    headers = {"Authorization": f"Bearer {first.data_dir.api_token()}", "Host": "store.example.com"}
+    with httpx.Client(verify=ssl.create_default_context(cafile=first.data_dir.ca_file), timeout=TIMEOUT_S) as client:
+        name = {"sni_hostname": "store.example.com"}
+        client.get(f"{host.web_url}/api/v1/tables/accounts", headers=headers, extensions=name).raise_for_status()
+    monkeypatch.setattr(reports, "TIMEOUT_S", TIMEOUT_S)
+    assert "n2 is a member" in reports.of_host(first.data_dir, host, "agent").log

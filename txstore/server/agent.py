@@ -1,0 +1,174 @@
+"""`python -m txstore.server.agent` runs on each host of a cluster on several (docs/architecture/19-hosts.md).
+
+It makes this host's node a member, and copies the list of hosts and the shared settings from the store into the data
+directory. Over HTTPS, it admits joining hosts, and tells the admin of other hosts about its programs.
+
+*Invariants*: only a request with a valid join token gets secrets. SQL and REST do not depend on the agent.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import logging
+import socket
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any
+
+import msgspec
+
+from txstore.client import Cluster
+from txstore.errors import StoreError
+from txstore.http_client import shut_down_after
+from txstore.server import store
+from txstore.server.config.data_dir import DataDir, DataDirError, Host, write_if_changed
+from txstore.server.config.tls import ServerCertificate
+from txstore.server.hosts import registry, reports, setup, tokens
+
+SYNC_INTERVAL_S, RETRY_INTERVAL_S = 2.0, 0.5
+READ_TIMEOUT_S = 10.0
+MAX_CONNECTIONS, MAX_REQUEST_BYTES = 64, 16 << 10
+
+logger = logging.getLogger("txstore.agent")
+
+
+class Membership:
+    """Takes this host from its first start to being a registered member, and then follows the registry."""
+
+    def __init__(self, data_dir: DataDir) -> None:
+        self.is_registered = False
+        self._data_dir = data_dir
+        self._host = data_dir.require_host()
+        self._lock = threading.Lock()
+
+    def run(self) -> None:
+        logged = ""
+        while True:
+            try:
+                self.is_registered = self.is_registered or self._join(store.cluster())
+                if self.is_registered:
+                    self.sync(store.cluster())
+                logged = ""
+            except (StoreError, OSError) as error:
+                if logged != (logged := type(error).__name__):
+                    logger.warning("waiting for the cluster: %s", error)
+            time.sleep(SYNC_INTERVAL_S if self.is_registered else RETRY_INTERVAL_S)
+
+    def _join(self, cluster: Cluster) -> bool:
+        """Takes the next step, and returns whether it was the last. Each can be repeated."""
+        host, status = self._host, cluster.status()
+        if any(node == host.node for node, *_ in status["waiting"]):
+            with store.operator_client() as operator:
+                operator.add_node(host.node)
+        if not any(each["node"] == host.node and each["ready"] for each in status["nodes"]):
+            return False
+        if host.replaces and host.replaces not in status["gone"]:
+            with store.operator_client() as operator:
+                operator.replace_node(host.replaces, host.node)
+        registry.register(cluster, host, self._data_dir.shared_settings())
+        logger.info("n%d is a member of the cluster", host.node)
+        return True
+
+    def sync(self, cluster: Cluster) -> None:
+        with self._lock:
+            hosts, variables = registry.read(cluster)
+            gone = cluster.status(wide=False)["gone"]
+            write_if_changed(
+                self._data_dir.hosts_file, f"[{','.join(each.as_json() for each in hosts if each.node not in gone)}]"
+            )
+            write_if_changed(self._data_dir.settings_file, json.dumps(variables))
+        for host in hosts:
+            if host.node in gone:
+                registry.unregister(cluster, host.node)
+
+
+class AgentServer(ThreadingTCPServer):
+    """Serves each connection in a thread, and closes those above MAX_CONNECTIONS at once."""
+
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = MAX_CONNECTIONS
+
+    def __init__(self, data_dir: DataDir, membership: Membership) -> None:
+        self.data_dir = data_dir
+        self.membership = membership
+        self._certificate = ServerCertificate(data_dir.server_certificate_file, data_dir.server_certificate_file)
+        self._slots = threading.Semaphore(MAX_CONNECTIONS)
+        host = data_dir.require_host()
+        self.address_family = socket.AF_INET6 if ":" in host.listen else socket.AF_INET
+        super().__init__((host.listen, host.agent_port), AgentHandler)
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        return self._slots.acquire(blocking=False)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        try:
+            request.settimeout(READ_TIMEOUT_S)
+            with (
+                suppress(OSError),
+                self._certificate.read().context.wrap_socket(request, server_side=True) as connection,
+                shut_down_after(setup.JOIN_TIMEOUT_S, connection),
+            ):
+                super().finish_request(connection, client_address)
+        finally:
+            self._slots.release()
+
+
+class AgentHandler(BaseHTTPRequestHandler):
+    """Answers the calls of txstore/server/hosts/rpc.py. The body of an error is its message."""
+
+    server: AgentServer
+
+    def do_POST(self) -> None:
+        try:
+            body = self.rfile.read(min(max(0, int(self.headers.get("Content-Length", 0))), MAX_REQUEST_BYTES))
+            status, answer = 200, self._answer(self.headers.get("Authorization", "").removeprefix("Bearer "), body)
+        except (DataDirError, ValueError) as error:
+            status, answer = 403, str(error)
+            logger.warning("refused %s: %.200r", self.client_address[0], answer)
+        except StoreError as error:
+            status, answer = 503, f"The cluster cannot admit a host now: {error}."
+        data = msgspec.json.encode(answer)
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(data)))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def _answer(self, secret: str, body: bytes) -> Any:
+        data_dir = self.server.data_dir
+        if self.path == "/authority":
+            return data_dir.ca_file.read_text()
+        if self.path == "/join":
+            tokens.check(data_dir, secret)
+            return self._admit(data_dir, msgspec.json.decode(body, type=Host))
+        if self.path == "/report" and hmac.compare_digest(secret.encode(), reports.secret(data_dir).encode()):
+            return reports.local(data_dir, msgspec.json.decode(body, type=str))
+        raise DataDirError("The agent does not know this request, or its secret.")
+
+    def _admit(self, data_dir: DataDir, host: Host) -> setup.JoinResponse:
+        self.server.membership.sync(store.cluster())
+        data_dir.authority()  # without its key, the new host could not issue its certificates
+        names = list(dict.fromkeys([*data_dir.require_host().names, *host.names]))
+        host = registry.admit(store.cluster(), replace(host, names=names))
+        logger.info("admitted %s as n%d; it asked from %s", host.address, host.node, self.client_address[0])
+        files = {file.name: file.read_text() for file in setup.shared_files(data_dir) if file.exists()}
+        return setup.JoinResponse(host, data_dir.topology(), files)
+
+    def log_message(self, *_: Any) -> None:
+        """Logs nothing for ordinary requests."""
+
+
+def main() -> None:
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    data_dir = DataDir.from_env()
+    membership = Membership(data_dir)
+    threading.Thread(target=AgentServer(data_dir, membership).serve_forever, daemon=True).start()
+    membership.run()
+
+
+if __name__ == "__main__":
+    main()

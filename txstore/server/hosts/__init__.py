@@ -1,0 +1,1 @@
+"""Runs a cluster on several hosts (docs/how-to/production.md, docs/architecture/19-hosts.md)."""

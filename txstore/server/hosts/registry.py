@@ -1,0 +1,85 @@
+"""Keeps the list of hosts, and the settings that they share, in the store.
+
+*Invariant*: a node number is given once, because its row is never deleted. The row has a description only while
+the node is a member.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from txstore.client import Cluster, Transaction
+from txstore.server.config.data_dir import MAX_NODE, DataDirError, Host
+
+TIMEOUT_S = 20.0
+_SCHEMA = (
+    "CREATE TABLE IF NOT EXISTS txstore_system_hosts (node BIGINT PRIMARY KEY, description TEXT)",
+    "CREATE TABLE IF NOT EXISTS txstore_system_host_settings (id BIGINT PRIMARY KEY, variables TEXT NOT NULL)",
+)
+_HOSTS = "SELECT node, description FROM txstore_system_hosts"
+_SETTINGS = "SELECT variables FROM txstore_system_host_settings WHERE id = 1"
+_REGISTER = "INSERT INTO txstore_system_hosts VALUES ($1, $2) ON CONFLICT (node) DO UPDATE SET description = $2"
+_SEED = "INSERT INTO txstore_system_host_settings VALUES (1, $1) ON CONFLICT DO NOTHING"
+
+
+def register(cluster: Cluster, host: Host, variables: Mapping[str, str]) -> None:
+    """Lists a host whose node is a member. The `variables` of the first one become the shared settings."""
+    for sql in _SCHEMA:
+        cluster.execute(sql, timeout=TIMEOUT_S)
+    steps = [(_REGISTER, [host.node, host.as_json()]), (_SEED, [json.dumps(variables)])]
+    cluster.execute_many(steps, timeout=TIMEOUT_S)
+
+
+def read(cluster: Cluster) -> tuple[list[Host], dict[str, str]]:
+    """Returns the registered hosts by their numbers, and the shared settings."""
+    hosts, settings = cluster.execute_many([(_HOSTS, []), (_SETTINGS, [])]).results
+    return [Host(**json.loads(text)) for _, text in sorted(hosts.rows) if text], json.loads(settings.rows[0][0])
+
+
+def unregister(cluster: Cluster, node: int) -> None:
+    cluster.execute("UPDATE txstore_system_hosts SET description = NULL WHERE node = $1", [node])
+
+
+def configure(cluster: Cluster, changes: Mapping[str, str]) -> None:
+    """Changes shared settings. An empty value removes one."""
+
+    def change(txn: Transaction) -> None:
+        variables = {**json.loads(txn.query(_SETTINGS)[0][0]), **changes}
+        text = json.dumps({name: value for name, value in variables.items() if value})
+        txn.execute("UPDATE txstore_system_host_settings SET variables = $1 WHERE id = 1", [text])
+
+    cluster.run(change, timeout=TIMEOUT_S)
+
+
+def admit(cluster: Cluster, host: Host) -> Host:
+    """Returns a joining host with its node's number, and with the node that it replaces. Raises DataDirError if it
+    cannot join."""
+    status = cluster.status()
+    replaces = _replaced_node(status, host)
+    used = [*status["gone"], *(each["node"] for each in status["nodes"]), *(each[0] for each in status["waiting"])]
+
+    def reserve(txn: Transaction) -> int:
+        node = max(used + [row[0] for row in txn.query(_HOSTS)]) + 1
+        if node > MAX_NODE:
+            raise DataDirError(f"The cluster has used all {MAX_NODE} node numbers: restore a backup into a new one.")
+        txn.execute("INSERT INTO txstore_system_hosts VALUES ($1, NULL)", [node])
+        return node
+
+    return replace(host, node=cluster.run(reserve, timeout=TIMEOUT_S), replaces=replaces)
+
+
+def _replaced_node(status: dict[str, Any], host: Host) -> int:
+    """A host that comes with the address of a member replaces that member, which has evidently lost its data."""
+    members = {each["node"]: each for each in status["nodes"]}
+    if host.replaces and host.replaces not in members:
+        names = ", ".join(each["name"] for each in members.values())
+        raise DataDirError(f"n{host.replaces} cannot be replaced, because the members are {names}.")
+    for node, member in sorted(members.items(), reverse=True):
+        if member["address"] == host.at(host.node_port):
+            if member["up"] or host.replaces not in (0, node):
+                raise DataDirError(f"n{node} has the address {member['address']}: name another one with --address.")
+            return node
+    return host.replaces

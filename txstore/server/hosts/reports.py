@@ -1,0 +1,83 @@
+"""Reports the programs of each host, and their recent logs. It does not use the store, so it needs no majority."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import psutil
+from django.utils.crypto import salted_hmac
+
+from txstore.server.config.data_dir import DataDir, Host
+from txstore.server.hosts import rpc
+from txstore.server.launcher.supervisor import ProgramState
+from txstore.version import VERSION
+
+TIMEOUT_S = 2.0
+LOG_LINES, LOG_BYTES = 200, 64 << 10
+
+
+@dataclass(frozen=True)
+class HostReport:
+    """Describes a host, or has only the `error` that says why it did not answer. `log` is the requested one's end."""
+
+    error: str = ""
+    version: str = ""
+    load: float = 0.0
+    cores: int = 0
+    free_memory_bytes: int = 0
+    free_disk_bytes: int = 0
+    programs: list[ProgramState] = field(default_factory=list)
+    log: str = ""
+
+
+def secret(data_dir: DataDir) -> str:
+    """Returns what a web server sends to be given a report."""
+    return salted_hmac(__name__, "", data_dir.django_secret_key(), algorithm="sha256").hexdigest()
+
+
+def local(data_dir: DataDir, program: str = "") -> HostReport:
+    """Describes this host, with the log of `program`. There are no programs unless `up` has started them."""
+    file = data_dir.programs_file
+    programs = msgspec.json.decode(file.read_bytes(), type=list[ProgramState]) if file.exists() else []
+    return HostReport(
+        version=VERSION,
+        load=os.getloadavg()[0],
+        cores=os.cpu_count() or 1,
+        free_memory_bytes=psutil.virtual_memory().available,
+        free_disk_bytes=shutil.disk_usage(data_dir.path).free if data_dir.path.exists() else 0,
+        programs=programs,
+        log="".join(_tail(Path(each.log)) for each in programs if each.name == program),
+    )
+
+
+def of_host(data_dir: DataDir, host: Host | None, program: str = "") -> HostReport:
+    """Asks the host's agent, unless it is this host."""
+    if host is None or host == data_dir.host():
+        return local(data_dir, program)
+    tls = rpc.trusting(data_dir.ca_file.read_text())
+    try:
+        return rpc.call(host.at(host.agent_port), tls, "/report", secret(data_dir), program, HostReport, TIMEOUT_S)
+    except rpc.AgentError as error:
+        return HostReport(error=str(error))
+
+
+def of_all(data_dir: DataDir) -> list[tuple[Host | None, HostReport]]:
+    """Asks all hosts at once. A cluster on one machine has the single host None."""
+    hosts = data_dir.hosts() or [None]
+    with ThreadPoolExecutor(len(hosts)) as threads:
+        return list(zip(hosts, threads.map(partial(of_host, data_dir), hosts), strict=True))
+
+
+def _tail(log: Path) -> str:
+    try:
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - LOG_BYTES))
+            return "\n".join(file.read(LOG_BYTES).decode(errors="replace").splitlines()[-LOG_LINES:])
+    except OSError as error:
+        return f"The log cannot be read: {error}"

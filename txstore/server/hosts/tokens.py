@@ -1,0 +1,77 @@
+"""Issues and checks the tokens with which hosts join. They follow kubeadm's bootstrap tokens.
+
+A token reads `SECRET.FINGERPRINT@HOST:PORT`. The joining host trusts the agent at that address only if its authority
+has the fingerprint, and the agent trusts the joining host only if it sends the secret.
+
+*Invariants*: only the issuing host accepts a token. It keeps the secret's hash, and not the secret.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from txstore.server.config.data_dir import MANAGE, DataDir, DataDirError, write_atomically
+
+LIFETIME = timedelta(hours=1)
+REVOKED = "revoked"
+ADVICE = f"Get a new one with `{MANAGE} cluster join-token` on a host of the cluster."
+_FORM = re.compile(r"([0-9a-f]{32})\.([0-9a-f]{64})@((?:[\w.-]+|\[[0-9a-f:]+\]):\d{1,5})", re.ASCII)
+
+
+@dataclass(frozen=True)
+class JoinToken:
+    secret: str = field(repr=False)
+    fingerprint: str
+    agent: str
+
+    @classmethod
+    def parse(cls, text: str) -> JoinToken:
+        """Raises DataDirError unless the text has the form of a token."""
+        if not (found := _FORM.fullmatch(text.strip())):
+            raise DataDirError(f"This is not a join token, or only a part of one. {ADVICE}")
+        return cls(*found.groups())
+
+    def __str__(self) -> str:
+        return f"{self.secret}.{self.fingerprint}@{self.agent}"
+
+
+def digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def issue(data_dir: DataDir, lifetime: timedelta = LIFETIME) -> JoinToken:
+    """Returns a token with which any number of hosts can join until it expires."""
+    host, secret = data_dir.require_host(), secrets.token_hex(16)
+    _folder(data_dir).mkdir(mode=0o700, exist_ok=True)
+    write_atomically(_folder(data_dir) / digest(secret), (datetime.now(UTC) + lifetime).isoformat())
+    return JoinToken(secret, digest(data_dir.ca_file.read_text()), host.at(host.agent_port))
+
+
+def instructions(token: JoinToken, lifetime: timedelta = LIFETIME) -> str:
+    minutes = f"{lifetime / timedelta(minutes=1):g} minutes"
+    return f"To add a host, run this on it within {minutes}. Keep the token secret.\n  {MANAGE} join {token}"
+
+
+def revoke_all(data_dir: DataDir) -> None:
+    for file in list(_folder(data_dir).glob("*")):
+        write_atomically(file, REVOKED)
+
+
+def check(data_dir: DataDir, secret: str) -> None:
+    """Raises DataDirError with the reason unless the secret is that of a valid token."""
+    file = _folder(data_dir) / digest(secret)
+    if not file.exists():
+        raise DataDirError(f"The join token is wrong. {ADVICE}")
+    if (text := file.read_text()) == REVOKED:
+        raise DataDirError(f"The join token was revoked. {ADVICE}")
+    if (expiry := datetime.fromisoformat(text)) <= datetime.now(UTC):
+        raise DataDirError(f"The join token expired at {expiry:%Y-%m-%d %H:%M:%S} UTC. {ADVICE}")
+
+
+def _folder(data_dir: DataDir) -> Path:
+    return data_dir.path / "join-tokens"

@@ -1,0 +1,34 @@
+"""`manage.py init` creates a cluster on its first host, prints the command with which others join, and runs."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import CommandParser
+
+from txstore.server.config.data_dir import DataDir, DataDirError
+from txstore.server.config.environment import with_secret_files
+from txstore.server.config.shared_settings import SHARED
+from txstore.server.hosts import setup, tokens
+from txstore.server.launcher import up
+from txstore.server.management.host_command import HostCommand, creating
+
+
+class Command(HostCommand):
+    help = "Create a cluster for several hosts on this one, print the command for the others, and run it."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        super().add_arguments(parser)
+        parser.add_argument("--authority", type=Path, help="a PEM file with the key and certificate of your own CA")
+
+    def set_up(self, data_dir: DataDir, *, address: str, name: list[str], authority: Path | None, **_: Any) -> None:
+        if not address:
+            raise DataDirError("--address is missing: give the name or IP address at which other hosts reach this one.")
+        host = up.new_host(os.environ, address, name)
+        topology = up.topology_of_hosts(os.environ)
+        variables = {each: value for each, value in with_secret_files(os.environ).items() if each in SHARED and value}
+        ca = setup.read_authority(authority) if authority else ""
+        with creating(data_dir):
+            setup.create_first(data_dir, host, topology, variables, ca)
+            self.stdout.write(f"Created a cluster, with this host as n1. It needs {topology.replicas} hosts.")
+            self.stdout.write(tokens.instructions(tokens.issue(data_dir)))

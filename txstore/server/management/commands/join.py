@@ -1,0 +1,51 @@
+"""`manage.py join TOKEN` makes this host a member of the cluster that issued the token, and runs."""
+
+import os
+import time
+from dataclasses import replace
+from typing import Any
+
+from django.core.management.base import CommandParser
+
+from txstore.server.config.data_dir import DataDir, Host
+from txstore.server.hosts import setup
+from txstore.server.hosts.rpc import AgentError
+from txstore.server.hosts.tokens import JoinToken
+from txstore.server.launcher import up
+from txstore.server.management.host_command import TOKEN_VARIABLE, HostCommand, creating
+from txstore.server.operations.subcommands import node_number
+
+RETRY_INTERVAL_S = 1.0
+
+
+class Command(HostCommand):
+    help = "Join the cluster that issued the token, and run this host's programs."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        super().add_arguments(parser)
+        parser.add_argument("token", nargs="?", help=f"from `init` or `cluster join-token` (default: {TOKEN_VARIABLE})")
+        parser.add_argument("--replace", type=node_number, default=0, help="the node whose place it takes, such as n2")
+        parser.add_argument("--timeout", type=float, default=120.0, help="seconds to wait for the cluster (120)")
+
+    def set_up(self, data_dir: DataDir, **options: Any) -> None:
+        token = JoinToken.parse(options["token"] or os.environ.get(TOKEN_VARIABLE, ""))
+        host = up.new_host(os.environ, options["address"] or setup.own_address(token.agent), options["name"])
+        response = self._request(token, replace(host, replaces=options["replace"]), options["timeout"])
+        with creating(data_dir):
+            setup.create(data_dir, response)
+        replaces = f", and replaces n{response.host.replaces}" if response.host.replaces else ""
+        self.stdout.write(f"This host joins as n{response.host.node} at {host.address}{replaces}.")
+
+    def _request(self, token: JoinToken, host: Host, timeout_s: float) -> setup.JoinResponse:
+        """Waits for the other host, which may still be starting."""
+        deadline, has_waited = time.monotonic() + timeout_s, False
+        while True:
+            try:
+                return setup.request_join(token, host)
+            except AgentError as error:
+                if not error.is_retryable or time.monotonic() >= deadline:
+                    raise
+                if not has_waited:
+                    self.stderr.write(f"{error} Trying again for {timeout_s:g} s.")
+                has_waited = True
+            time.sleep(RETRY_INTERVAL_S)

@@ -1,0 +1,48 @@
+"""Change the settings that all hosts share, or list their names. Example: `configure TXSTORE_MAIL_TO=a@b.org`."""
+
+import os
+import subprocess
+import sys
+from argparse import ArgumentParser
+from typing import Any
+
+from django.conf import settings
+from django.core.management.base import CommandError
+from rich.console import Console
+
+from txstore.server import store
+from txstore.server.config.data_dir import python_path_variables
+from txstore.server.config.shared_settings import SHARED
+from txstore.server.hosts import registry
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    explanation = "NAME=VALUE sets one, NAME= removes it, and NAME takes a secret from the environment"
+    parser.add_argument("assignments", nargs="*", metavar="NAME[=VALUE]", help=explanation)
+
+
+def run(console: Console, assignments: list[str], **_: Any) -> None:
+    settings.DATA_DIR.require_host()
+    if changes := dict(map(_parse, assignments)):
+        _validate(changes)
+        registry.configure(store.cluster(), changes)
+        console.print("Each host uses the new settings from its next start: restart one at a time.", soft_wrap=True)
+    console.print(f"These are set: {', '.join(sorted(registry.read(store.cluster())[1])) or 'none'}", soft_wrap=True)
+
+
+def _parse(assignment: str) -> tuple[str, str]:
+    name, has_value, value = assignment.partition("=")
+    if name not in SHARED:
+        raise CommandError(f"{name} is not one of the shared settings: {', '.join(SHARED)}. Nothing was changed.")
+    if not has_value and name not in settings.ENVIRONMENT:
+        raise CommandError(f"{name} has no value, and is not in the environment. Nothing was changed.")
+    return name, value if has_value else settings.ENVIRONMENT[name]
+
+
+def _validate(changes: dict[str, str]) -> None:
+    """Loads Django's settings with the new values, because a wrong one would keep every host from starting."""
+    environment = {name: value for name, value in os.environ.items() if name.removesuffix("_FILE") not in changes}
+    environment |= python_path_variables(os.environ) | changes
+    command = [sys.executable, "-c", "import txstore.settings"]
+    if (result := subprocess.run(command, env=environment, capture_output=True, text=True)).returncode:
+        raise CommandError(f"{result.stderr.splitlines()[-1].partition(': ')[2]} Nothing was changed.")

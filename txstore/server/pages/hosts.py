@@ -1,0 +1,51 @@
+"""Shows all hosts with their programs. Logs can quote rows and names, so only operators who may read see them."""
+
+from __future__ import annotations
+
+from django.conf import settings
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import render
+from django.urls import path
+
+from monitoring.pages.views import render_page, staff_fragment, staff_page
+from txstore.server.config.data_dir import MANAGE
+from txstore.server.hosts import reports
+from txstore.server.models import OPERATE, READ
+
+
+def _context() -> dict[str, object]:
+    return {"hosts": reports.of_all(settings.DATA_DIR), "this_host": settings.DATA_DIR.host(), "manage": MANAGE}
+
+
+@staff_page
+def index(request: HttpRequest) -> HttpResponse:
+    return render_page(request, "txstore/hosts", "Hosts", _context())
+
+
+@staff_fragment
+def index_live(request: HttpRequest) -> HttpResponse:
+    return render(request, "txstore/_hosts.html", _context())
+
+
+@staff_page
+def log(request: HttpRequest, node: int, program: str) -> HttpResponse:
+    """The node 0 stands for this machine."""
+    if not request.user.has_perms((READ, OPERATE)):
+        raise PermissionDenied
+    hosts = {0: None} | {host.node: host for host in settings.DATA_DIR.hosts()}
+    if node not in hosts:
+        raise Http404("there is no such host")
+    report = reports.of_host(settings.DATA_DIR, hosts[node], program)
+    if not report.error and all(each.name != program for each in report.programs):
+        raise Http404("there is no such program")
+    title = f"Log of {program} on {hosts[node].address if node else 'this machine'}"
+    context = {"report": report, "node": node, "program": program, "lines": reports.LOG_LINES}
+    return render_page(request, "txstore/host_log", title, context, 503 if report.error else 200)
+
+
+urlpatterns = [
+    path("", index, name="hosts"),
+    path("live/", index_live, name="hosts-live"),
+    path("<int:node>/<str:program>/", log, name="host-log"),
+]
