@@ -96,6 +96,7 @@ def test_a_setup_can_be_repeated_and_an_interrupted_one_is_never_started(empty: 
     with pytest.raises(CommandError, match="holds the host db1"):
         set_up(empty, "init", "--address=db2")
     empty.topology_file.unlink()
+    empty.node_secret_file.unlink()
     with pytest.raises(DataDirError, match="interrupted"):
         up.options_from({}, empty)
     set_up(empty, "init", "--address=db2")
