@@ -195,8 +195,8 @@ class DataDir:
         """Returns the `host:port` of each current node in the order of their numbers, or [] before the first `up`."""
         if self.nodes_at:
             return self.nodes_at
-        if hosts := self.hosts():
-            return list(dict.fromkeys(host.at(host.node_port) for host in hosts))
+        if own := self.host():  # the list lacks this host until it has joined
+            return list(dict.fromkeys(host.at(host.node_port) for host in (*self.hosts(), own)))
         if not self.has_cluster():
             return []
         known = self._initial_addresses() | self.joined_addresses()
