@@ -94,7 +94,7 @@ def refusal_of(address: str, credential: str) -> str:
 
 def refuse_credentials(bed: Testbed) -> None:
     first, second, third = bed.machines
-    first.run("txstore cluster issue-credential shop > ~/shop.pem")
+    first.run("txstore cluster issue-credential shop --rights monitor --output ~/shop.pem")
     credential = (first.home / "shop.pem").read_text()
     eventually(lambda: not refusal_of(third.address, credential))
     second.run("txstore cluster revoke-credential shop")

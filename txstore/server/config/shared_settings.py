@@ -24,6 +24,12 @@ SHARED = (
 )
 
 
+def of(environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the shared settings in an environment. Without S3, an account at AWS is just the operator's own."""
+    uses_s3 = environment.get("TXSTORE_BACKUPS", "").startswith("s3://")
+    return {name: environment[name] for name in SHARED if environment.get(name) and (uses_s3 or "AWS_" not in name)}
+
+
 def defaults(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str, str]:
     """Returns the shared settings that this host's own environment does not override."""
     stored = data_dir.shared_settings()

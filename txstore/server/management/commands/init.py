@@ -6,9 +6,9 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from txstore.server.config import shared_settings
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.server.config.environment import with_secret_files
-from txstore.server.config.shared_settings import SHARED
 from txstore.server.hosts import setup, tokens
 from txstore.server.launcher import up
 from txstore.server.management.host_command import HostCommand, creating
@@ -26,7 +26,7 @@ class Command(HostCommand):
             raise DataDirError("--address is missing: give the name or IP address at which other hosts reach this one.")
         host = up.new_host(os.environ, address, name)
         topology = up.topology_of_hosts(os.environ)
-        variables = {each: value for each, value in with_secret_files(os.environ).items() if each in SHARED and value}
+        variables = shared_settings.of(with_secret_files(os.environ))
         ca = setup.read_authority(authority) if authority else ""
         with creating(data_dir):
             setup.create_first(data_dir, host, topology, variables, ca)
